@@ -9,11 +9,11 @@ import pytest
 
 import dsm
 from dsm.errors import ClosedError, UsageError
-from dsm.worker import attach, attachment, session
+from dsm.worker import attach, attachment, discovery, session
 from dsm.worker import node as node_module
 from helpers.threads import InterruptAtStep
 
-LINES = {module.__name__ for module in (attach, attachment, node_module, session)}
+LINES = {module.__name__ for module in (attach, attachment, discovery, node_module, session)}
 
 
 @pytest.mark.parametrize("action", ["map", "close"])
