@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import math
 import operator
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, SupportsIndex
@@ -159,6 +160,17 @@ def check_shape(shape: ShapeLike) -> tuple[int, ...]:
     return sizes
 
 
+def default_consistency() -> str:
+    """Return the consistency of arrays and regions that do not name one."""
+    text = os.environ.get("DSM_CONSISTENCY") or "sequential"
+    if text not in ("sequential", "release"):
+        raise UsageError(
+            f"DSM_CONSISTENCY is {text!r}; it must be sequential or release. For bounded staleness, pass "
+            "consistency= and max_staleness= to each array"
+        )
+    return text
+
+
 def check_options(page_size: int, consistency: str, home: str | int, nbytes: int) -> None:
     """Raise an error if an option is invalid or the region would be too large."""
     page_size = as_integer(page_size, "page_size", "Pass an integer number of bytes")
@@ -245,7 +257,7 @@ def array_options(
     shape: ShapeLike,
     dtype: npt.DTypeLike,
     *,
-    consistency: str,
+    consistency: str | None,
     page_size: int,
     home: str | int,
     fill: Any,
@@ -263,6 +275,7 @@ def array_options(
     if found.itemsize == 0 and found.kind in "SU":
         found = np.zeros((), found).dtype
     nbytes = math.prod(sizes) * found.itemsize
+    consistency = default_consistency() if consistency is None else consistency
     check_options(page_size, consistency, home, nbytes)
     if len(sizes) > MAX_DIMENSIONS:  # including the dimensions of a subarray dtype
         raise UsageError(f"shape {sizes} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}")
@@ -287,7 +300,7 @@ def region_options(
     name: str | None,
     nbytes: SupportsIndex,
     *,
-    consistency: str,
+    consistency: str | None,
     page_size: int,
     home: str | int,
     fill: int | bytes,
@@ -301,6 +314,7 @@ def region_options(
         fill = bytes([fill])
     if not isinstance(fill, bytes):
         raise UsageError(f"fill is {short_repr(fill)}. Pass bytes, or an integer from 0 to 255")
+    consistency = default_consistency() if consistency is None else consistency
     check_options(page_size, consistency, home, size)
     return RegionOptions(
         nbytes=size,

@@ -107,7 +107,7 @@ class Node:
 
     def array(
         self, name: str | None, shape: layouts.ShapeLike, dtype: npt.DTypeLike = "f8", *,
-        consistency: str = "sequential", page_size: int = 4096, home: str | int = "first-touch",
+        consistency: str | None = None, page_size: int = 4096, home: str | int = "first-touch",
         fill: Any = 0, order: str = "C", max_staleness: float | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array, or open it if an array with that name exists.
@@ -129,7 +129,8 @@ class Node:
             ``"release"``: the array behaves the same way if the program orders conflicting accesses with
             locks, barriers or other synchronization objects.  Several nodes can then write to different parts
             of a page at the same time.  ``"bounded"``: a read can return a value that is up to
-            `max_staleness` old, and writers never wait for readers.
+            `max_staleness` old, and writers never wait for readers.  None uses DSM_CONSISTENCY, or
+            ``"sequential"`` if that variable is not set.
         page_size
             How many bytes move between nodes at a time: a power of two from 4096 to 2 MiB.  Use large pages
             for data that is read or written sequentially, and small pages for data that several nodes write.
@@ -175,7 +176,7 @@ class Node:
         return self._regions.create(options)[0].whole_array()
 
     def from_array(
-        self, name: str | None, array: npt.ArrayLike, *, consistency: str = "sequential",
+        self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array and copy an existing array's values to it, or open it if the name exists.
@@ -236,7 +237,7 @@ class Node:
         return self._regions.open(name).whole_array()
 
     def region(
-        self, name: str | None, nbytes: SupportsIndex | None = None, *, consistency: str = "sequential",
+        self, name: str | None, nbytes: SupportsIndex | None = None, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
         max_staleness: float | None = None,
     ) -> Region:  # fmt: skip
@@ -329,11 +330,10 @@ class Node:
     def pin(self, array: np.ndarray[Any, Any] | Region, write: bool = True) -> paging.Pin:
         """Return a context manager that fetches the pages of an array and keeps them on this node.
 
-        Use this for system calls, which cannot fetch pages that are missing on this node.  Without a pin,
-        ``f.readinto(a)``, ``sock.recv_into(a)``, ``a.tofile(f)`` and `numpy.save` can fail with EFAULT or
-        transfer only some of the bytes.  Other nodes that need the pages have to wait until the ``with``
-        block ends, so keep it short.  With ``consistency="release"``, a thread that holds a pin can release a
-        lock, but it cannot acquire one or wait at a barrier.
+        Use this when the kernel or a device accesses the memory directly, as with O_DIRECT, io_uring and
+        RDMA.  Ordinary I/O on files, pipes and sockets needs no pin.  Other nodes that need the pages have to
+        wait until the ``with`` block ends, so keep it short.  With ``consistency="release"``, a thread that
+        holds a pin can release a lock, but it cannot acquire one or wait at a barrier.
 
         Parameters
         ----------
