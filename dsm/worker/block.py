@@ -18,7 +18,7 @@ from dsm.errors import UsageError
 from dsm.memory.sizeclasses import SIZES
 from dsm.worker import arguments, current, layouts
 from dsm.worker.heapmemory import HeapMemory
-from dsm.worker.regions import Region
+from dsm.worker.regions import Region, array_in
 
 #: Used as the size class of blocks that do not have one: large blocks, and blocks with their own region.
 NO_CLASS = 255
@@ -125,7 +125,7 @@ class Block(msgspec.Struct, eq=False):
             )
         region, offset = self._region()
         try:
-            return np.ndarray(sizes, found, buffer=np.asarray(region), offset=offset)
+            return array_in(np.asarray(region), sizes, found, offset)
         except ValueError as error:
             raise UsageError(
                 f"numpy cannot make an array of shape {arguments.short_repr(sizes)} and dtype {found}: "

@@ -103,6 +103,7 @@ class Heap:
         return f"<dsm.Heap {self.name!r}: {self.options.kind}, {self.options.manager}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        self._memory.check_open()
         return _open_heap, (self._memory.context.attachment.cluster, self._memory.number)
 
     # -- blocks ------------------------------------------------------------------------------------------

@@ -368,6 +368,7 @@ class Lease(LeaseHandle):
         return f"<dsm.Lease {self.id}: {self.nbytes} bytes{access}{ended}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        self._check()  # a pool waits forever for a task that its worker cannot unpickle
         return _open_reference, (self._reference(),)
 
     def _reference(self) -> LeaseRef:

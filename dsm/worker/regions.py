@@ -15,6 +15,7 @@ import contextlib
 import errno
 import os
 from collections.abc import Callable
+from pickle import PickleBuffer
 from typing import Any, TypeVar
 
 import numpy as np
@@ -183,17 +184,35 @@ class Region:
         return f"<dsm.Region {self.name or self.number!r}: {self.size} bytes at {self.address:#x}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _open_region, (self.number,)
+        self._check_open()
+        return _open_region, (self._table._attachment.cluster, self.number)
+
+
+class _ArrayBase(np.ndarray[Any, Any]):
+    """The ``base`` of a shared array, with the same shape and dtype."""
+
+
+def array_in(
+    memory: Any, shape: tuple[int, ...], dtype: np.dtype[Any], offset: int, **layout: Any
+) -> np.ndarray[Any, Any]:
+    """Return an array in the buffer `memory` that is the ``base`` of its views, as a new numpy array is.
+
+    Libraries such as scipy.sparse copy an array that is much smaller than its base.  To find the base of a
+    view, numpy follows the chain of bases until the type changes.  `_ArrayBase` ends this search for the
+    array's views, and `PickleBuffer` ends it for the array itself.  `layout` is ``order`` or ``strides``.
+    """
+    buffer: Any = PickleBuffer(memory)
+    return _ArrayBase(shape, dtype, buffer, offset, **layout).view(np.ndarray)
 
 
 def _view(memory: np.ndarray[Any, Any], layout: types.ArrayLayout, offset: int) -> np.ndarray[Any, Any]:
-    dtype = layouts.decode_dtype(layout.dtype)
-    order: Any = layout.order
-    return np.ndarray(tuple(layout.shape), dtype, buffer=memory, offset=offset, order=order)
+    return array_in(
+        memory, tuple(layout.shape), layouts.decode_dtype(layout.dtype), offset, order=layout.order
+    )
 
 
-def _open_region(number: int) -> Region:
-    region: Region = current.attach()._regions.open(number)
+def _open_region(cluster: str, number: int) -> Region:
+    region: Region = current.attach_to(cluster, "this region")._regions.open(number)
     return region
 
 
