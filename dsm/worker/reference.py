@@ -1,25 +1,29 @@
 """Small, picklable references to shared arrays, which let any attached worker access the same memory.
 
-This module contains `ArrayRef`, and a reducer for multiprocessing.  With the reducer, queues, pools and pipes
-send shared arrays as references.  Plain `pickle` does not use the reducer; it copies the values, which is the
-right choice for files.
+This module contains `ArrayRef`, and the reducer with which pools and queues send shared arrays and tensors as
+references (see `dsm.worker.libraries`).  Plain `pickle` does not use the reducer; it copies the values, which
+is the right choice for files.
 """
 
 from __future__ import annotations
 
+import sys
 import uuid
 from dataclasses import dataclass
 from typing import Any, overload
 
 import numpy as np
 
+from dsm import _native
 from dsm.errors import UsageError
+from dsm.worker import libraries
 from dsm.worker.block import Block, BlockRef
 from dsm.worker.current import attach_to, current_node
 from dsm.worker.heldleases import HeldLease
 from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
+from dsm.worker.regions import array_in
 
 
 @dataclass(frozen=True)
@@ -66,9 +70,7 @@ class ArrayRef:
             memory = self.lease.lease()._memory
         else:
             memory = np.asarray(node._regions.get(self.region) or node._regions.open(self.region))
-        array: np.ndarray[Any, Any] = np.ndarray(
-            self.shape, self.dtype, buffer=memory, offset=self.offset, strides=self.strides
-        )
+        array = array_in(memory, self.shape, self.dtype, self.offset, strides=self.strides)
         array.flags.writeable = self.writeable and memory.flags.writeable
         return array
 
@@ -150,26 +152,55 @@ def _lease_of(node: Node, held: HeldLease, write: bool) -> LeaseRef:
 
     For a read-only array, the reference contains the read key if this process knows it.
     """
-    key = held.write_key if write or held.read_key is None else held.read_key
+    key = (held.write_key or held.read_key) if write else (held.read_key or held.write_key)
     assert key is not None
     return LeaseRef(node.cluster, uuid.UUID(held.lease), key)
 
 
 def install() -> None:
-    """Make multiprocessing send arrays in regions as references."""
-    from multiprocessing.reduction import ForkingPickler
-
-    for cls in (np.ndarray, np.recarray, np.matrix):
-        ForkingPickler.register(cls, _reduce)
+    """Make multiprocessing and similar libraries send arrays in regions as references."""
+    libraries.install(_reduce)
 
 
-def _reduce(array: np.ndarray[Any, Any]) -> Any:
-    found = None if array.dtype.hasobject else _reference(array)
-    if found is None:
-        return array.__reduce_ex__(4)  # the pickler may not support out-of-band buffers
-    return _rebuild, (found, type(array))
+def _reduce(what: Any) -> Any:
+    """Pickle a shared array or the storage of a shared tensor as a reference; see `libraries.Reducer`."""
+    cls = type(what)
+    if cls is np.ndarray or cls is np.recarray or cls is np.matrix:  # other subclasses have their own state
+        return _reduce_array(what)
+    if cls.__name__ in ("UntypedStorage", "TypedStorage") and cls.__module__ == "torch.storage":
+        return _reduce_storage(what)
+    return NotImplemented
+
+
+def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
+    owner = array
+    while isinstance(owner.base, np.ndarray):
+        owner = owner.base
+    # If numpy owns the memory, it may free it while a reference is in flight.
+    found = None if owner.flags.owndata or array.dtype.hasobject else _reference(array)
+    return NotImplemented if found is None else (_rebuild, (found, type(array)))
 
 
 def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray[Any, Any]:
     array = reference.array()
     return array if cls is np.ndarray else array.view(cls)
+
+
+def _reduce_storage(storage: Any) -> Any:
+    """Reduce the memory of a tensor.  PyTorch itself pickles its shape, strides and flags."""
+    untyped = getattr(storage, "_untyped_storage", storage)
+    node: Node | None = current_node()
+    if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
+        return NotImplemented
+    found = _native.region_find(untyped.data_ptr())
+    region = node._regions.get(found[0]) if found else None
+    if found is None or region is None:
+        return NotImplemented
+    memory = region.array(untyped.nbytes(), "u1", found[1])
+    return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)
+
+
+def _rebuild_storage(cls: type, reference: ArrayRef, dtype: Any) -> Any:
+    torch = sys.modules["torch"]  # unpickling `cls` has imported it
+    untyped = torch.from_numpy(reference.array()).untyped_storage()
+    return untyped if dtype is None else cls(wrap_storage=untyped, dtype=dtype, _internal=True)
