@@ -167,7 +167,8 @@ static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_
   if (timeout_ns > 0 && !load_relaxed(&without_ns)) {
     struct timespec limit = {timeout_ns / 1000000000, timeout_ns % 1000000000};
     long count = syscall(SYS_epoll_pwait2, epoll_fd, events, room, &limit, NULL, (size_t)8);
-    if (count >= 0 || errno != ENOSYS) return (int)count;
+    /* The seccomp filters of some containers answer EPERM to calls that they do not know. */
+    if (count >= 0 || (errno != ENOSYS && errno != EPERM)) return (int)count;
     store_relaxed(&without_ns, 1);
   }
   int64_t milliseconds = timeout_ns <= 0 ? timeout_ns : (timeout_ns + 999999) / 1000000;
