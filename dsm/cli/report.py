@@ -177,9 +177,9 @@ def scrub(text: str) -> str:
     """Return `text` without secrets, and with USER, HOST, ADDRESS and ~ in place of private names."""
     for secret in _secrets():
         text = text.replace(secret, "(secret)")
-    for home in sorted({str(Path.home()), os.path.expanduser("~")}, key=len, reverse=True):
-        if len(home) > 1:
-            text = text.replace(home, "~")
+    home = os.path.expanduser("~")  # stays "~" if the user has no home directory
+    if len(home) > 1:
+        text = text.replace(home, "~").replace(str(Path(home)), "~")
     for name, placeholder in ((_user(), "USER"), (socket.getfqdn(), "HOST"), (socket.gethostname(), "HOST")):
         if name and name != "localhost":
             text = re.sub(rf"(?<![\w.-]){re.escape(name)}(?![\w-]|\.\w)", placeholder, text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import subprocess
 import sys
 from pathlib import Path
@@ -88,3 +89,10 @@ def test_errors_name_the_file(path, monkeypatch, capsys):
     monkeypatch.setattr(report, "_report", lambda: iter(["x"]))
     assert report.run(report.argparse.Namespace(output=Path(path))) == 1
     assert f"cannot write {path}: " in capsys.readouterr().err
+
+
+def test_a_user_needs_neither_a_name_nor_a_home(monkeypatch):
+    for name in ("HOME", "LOGNAME", "USER", "LNAME", "USERNAME"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(pwd, "getpwuid", {}.__getitem__)
+    assert report.scrub("/opt/dsm at 192.0.2.1") == "/opt/dsm at ADDRESS"
