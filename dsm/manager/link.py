@@ -27,8 +27,8 @@ from dsm.wire.header import Family, Fields
 
 #: How many times a link calls `recv` before other descriptors get their turn.
 _ROUNDS = 16
-#: Extracts tcpi_last_ack_recv (in milliseconds before now) from struct tcp_info.
-_TCP_INFO = struct.Struct("<56xI")
+#: Extracts tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv (milliseconds ago) from struct tcp_info.
+_TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_BYTES = 104
 #: Memory of one entry in the queue, including its Python objects.
 _ENTRY_BYTES = 300
@@ -288,13 +288,15 @@ class Link:
     def check_silence(self) -> None:
         """Close the link if the peer's host has not acknowledged any sent data for `PEER_SILENCE_S`.
 
-        TCP_USER_TIMEOUT does not help: it also closes connections to a process that is only stopped, although
-        its host still answers the probes of a full window.
+        A stopped process lets its window fill up.  Its host still answers the probes of that window, but the
+        kernel sends them less and less often.  So silence counts only if data had to be sent again, or if two
+        probes in a row have no answer; a single one may be in flight.  TCP_USER_TIMEOUT would close the
+        connection even if every probe is answered.
         """
         queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
         info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        (silent_ms,) = _TCP_INFO.unpack_from(info)
-        if any(queued) and silent_ms > PEER_SILENCE_S * 1000:
+        retransmits, probes, silent_ms = _TCP_INFO.unpack_from(info)
+        if any(queued) and (retransmits or probes > 1) and silent_ms > PEER_SILENCE_S * 1000:
             self.lose(f"its host has not answered for {silent_ms / 1000:.0f} s")
 
     def _broken(self, reason: str) -> None:

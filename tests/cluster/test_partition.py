@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import socket
+import struct
 
 import pytest
 
@@ -12,6 +13,7 @@ from dsm.loop import Loop
 from dsm.manager.link import Inbox, Link
 from dsm.testing import Cluster
 from helpers import sequential_programs
+from helpers.waiting import wait_until
 
 
 def test_a_manager_that_is_stopped_for_a_while_stays_a_member():
@@ -36,8 +38,8 @@ def test_a_killed_member_is_lost_to_all_others():
         assert cluster.workers[0].call(sequential_programs.live_nodes) == [0, 1]
 
 
-def test_a_peer_with_a_full_window_is_not_silent():
-    """The peer's kernel still answers the probes of a full window."""
+def test_a_peer_with_a_full_window_is_not_silent(monkeypatch):
+    """The peer's kernel still answers the probes of a full window, however rare they become."""
     listener = socket.create_server(("127.0.0.1", 0))
     sock = socket.create_connection(listener.getsockname())
     peer, _ = listener.accept()
@@ -48,6 +50,8 @@ def test_a_peer_with_a_full_window_is_not_silent():
         with pytest.raises(BlockingIOError):
             while True:
                 link.sock.send(bytes(1 << 20))
+        monkeypatch.setattr("dsm.manager.link.PEER_SILENCE_S", 0.25)
+        wait_until(lambda: _ms_since_last_answer(sock) > 250)
         link.check_silence()
         assert not lost
     finally:
@@ -55,6 +59,10 @@ def test_a_peer_with_a_full_window_is_not_silent():
         loop.close()
         peer.close()
         listener.close()
+
+
+def _ms_since_last_answer(sock):
+    return struct.unpack("56xI", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 60))[0]
 
 
 def _fill(node):
