@@ -1,35 +1,26 @@
 """`attach`: connect this process to a node.
 
-A process has one `Node`, which is closed when the interpreter exits and attached again in a child of fork.
-If the process ends with an uncaught exception, it is reported as dead, so that workers that wait for it at a
-barrier get an error.
+A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`) and is attached again
+in a child of fork.
 """
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
-from multiprocessing import process, util
 
 from dsm.errors import DSMError, LimitError, UsageError
-from dsm.worker import current, discovery, hooks, oslimits, reference
+from dsm.worker import current, discovery, ending, hooks, oslimits, reference
 from dsm.worker.current import current_node
 from dsm.worker.faulterrors import Raiser
 from dsm.worker.node import Node
 from dsm.worker.threads import RequestLock
-
-#: Priority of multiprocessing's finalizers: this one runs after all others.
-_LAST = -1000
 
 #: Guards the variables below and `current.node`; a child of fork makes a new one.
 _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
 _prepared = False
-#: True if an exception ends this process.  When `atexit` runs, multiprocessing has already cleared the
-#: exception.
-_failed = False
 
 
 def attach() -> Node:
@@ -66,6 +57,11 @@ def attach() -> Node:
     node: Node | None = current_node()
     if node is not None and not node.lost:
         return node
+    if sys.is_finalizing():
+        raise UsageError(
+            "cannot attach: Python is shutting down and starts no more threads. Attach before the program "
+            "ends, and leave the node open"
+        )
     with _lock:
         if _attaching:
             raise UsageError(
@@ -98,10 +94,8 @@ def _prepare() -> None:
     _prepared = True
     hooks.install()
     reference.install()
-    atexit.register(_close_at_exit)
+    ending.install()
     os.register_at_fork(after_in_child=_after_fork)
-    util.register_after_fork(_announce_end, _announce_at_end)
-    _announce_at_end()
 
 
 def _current_raiser() -> Raiser:
@@ -109,33 +103,6 @@ def _current_raiser() -> Raiser:
     if _raiser is None:
         _raiser = Raiser()
     return _raiser
-
-
-def _close_at_exit() -> None:
-    node = current_node()
-    if node is not None:
-        node._close(_is_failing())
-
-
-def _is_failing() -> bool:
-    """Whether an uncaught exception other than SystemExit ends this process."""
-    global _failed
-    kind = sys.exc_info()[0]  # multiprocessing calls this before it handles the exception of its function
-    if kind is not None:
-        _failed = not issubclass(kind, SystemExit)
-    return _failed or (hasattr(sys, "last_value") and not hasattr(sys, "ps1"))
-
-
-def _announce_end() -> None:
-    node = current_node()
-    if node is not None and not _is_failing():
-        node._attachment.announce_end()
-
-
-def _announce_at_end(_: object = None) -> None:
-    """Announce the end of a child of multiprocessing, which may exit without running `atexit`."""
-    if process.parent_process() is not None:
-        util.Finalize(None, _announce_end, exitpriority=_LAST)
 
 
 def _after_fork() -> None:

@@ -6,6 +6,7 @@ reason.  The thread then closes the lease's region and queues its callbacks (`ds
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections import deque
@@ -90,7 +91,7 @@ class HeldLeases:
 
     def listen(self) -> None:
         """Start the thread that waits for leases to end, unless it is already running."""
-        if not self._listener:
+        if not self._listener and not sys.is_finalizing():
             arguments = (self.attachment.session, self._listener)
             threading.Thread(target=self._listen, args=arguments, name="dsm-leases", daemon=True).start()
 
@@ -149,6 +150,16 @@ class HeldLeases:
                     logger.exception("cannot close region %d, a lease that has ended", number)
 
     # -- the end of the attachment -----------------------------------------------------------------------
+
+    def drop_callbacks(self) -> None:
+        """Drop all callbacks at the end of the program.
+
+        Python never finalizes objects that a daemon thread refers to.  Through a callback, the listening
+        thread would refer to the program's global variables, so its open files would not be flushed.
+        """
+        self._callbacks.close()
+        for held in list(self._held.values()):
+            held.callbacks.clear()
 
     def close(self) -> None:
         """Drop all callbacks, because this process is closing its node."""

@@ -18,6 +18,9 @@ has these consequences:
   taken by a service thread.
 * In a service thread, calls that would have to wait raise `UsageError` (`check_may_wait`).  Calls that only
   free something (free, release, destroy) continue in a new thread (`finishes_elsewhere`).
+
+After the `atexit` functions, Python stops all other threads wherever they are, and then runs the remaining
+finalizers.  While `sys.is_finalizing` is true, dsm must therefore neither start a thread nor wait for one.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ import functools
 import os
 import select
 import signal
+import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -94,7 +98,11 @@ class RequestLock:
 
     def __enter__(self) -> None:
         check_may_wait()
-        self._lock.acquire()
+        if not self._lock.acquire(not sys.is_finalizing()):
+            raise UsageError(
+                "cannot make this call in a finalizer: Python is shutting down and has stopped a daemon "
+                "thread in the middle of a similar call. Make the call in an atexit function"
+            )
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
@@ -142,7 +150,7 @@ class Watcher:
     def stop(self) -> None:
         """Stop the thread and wait until it has finished."""
         os.eventfd_write(self._stop_fd, 1)
-        if self._thread is not threading.current_thread():
+        if self._thread is not threading.current_thread() and not sys.is_finalizing():
             self._thread.join()
         os.close(self._stop_fd)
 

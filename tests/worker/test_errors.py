@@ -194,19 +194,6 @@ for use in [*uses, lambda: a.tobytes(), lambda: np.add(a, 1)]:
     assert (result.stdout, result.returncode) == ("closed\n" * 6, 0), result.stderr
 
 
-def test_an_array_can_be_used_while_the_interpreter_exits(run_worker):
-    result = run_worker(
-        """
-import atexit, dsm
-atexit.register(lambda: print("sum", a.sum()))  # runs after dsm's own, which was registered later
-node = dsm.attach()
-a = node.array(None, 10_000)
-"""
-    )
-    assert result.returncode == 0
-    assert "region" in result.stderr and "closed its node" in result.stderr
-
-
 def test_lost_pages_read_as_nan_where_the_error_is_ignored(node, needs_fake):
     a = lost(node, "poison")
     value = np.zeros(1)

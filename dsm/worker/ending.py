@@ -1,0 +1,75 @@
+"""The end of a worker's program.
+
+The worker stays attached until its process ends, so `atexit` functions, finalizers and daemon threads can use
+shared memory like any other memory.  The manager then passes on the worker's locks and publishes its writes.
+It counts the worker as dead unless the worker has announced a normal end, which this module does if no
+uncaught exception ended the program.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import ctypes
+import inspect
+import multiprocessing
+import multiprocessing.util  # registers its exit function now, so that it runs after `_at_exit`
+import os
+import sys
+import threading
+
+from dsm.worker.current import current_node
+
+#: The id of this process if it is a child of multiprocessing whose function raised an exception.
+_failed_child: int | None = None
+
+
+def install() -> None:
+    """Register the functions that run at the end of this process and of its forks."""
+    atexit.register(_at_exit)
+    with contextlib.suppress(RuntimeError):  # the main thread has already finished
+        threading._register_atexit(_after_main_thread)  # type: ignore[attr-defined]
+
+
+def _after_main_thread() -> None:
+    """Handle the end of a child of multiprocessing, which may exit without running `_at_exit`.
+
+    `Process._bootstrap` catches the exception of the child's function without calling any hook, and then
+    waits for the other threads, which calls this function.  Only its local variables show the outcome.
+    """
+    global _failed_child
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "_bootstrap":
+        frame = frame.f_back
+    if frame is None:
+        return
+    # sys.exit(1) gives the same status as an exception, but does not make `_bootstrap` import traceback.
+    exited = "traceback" in frame.f_code.co_varnames and "traceback" not in frame.f_locals
+    if frame.f_locals.get("exitcode") == 1 and not exited:
+        _failed_child = os.getpid()
+    _report(failed=_failed_child == os.getpid())
+
+
+def _at_exit() -> None:
+    node = current_node()
+    if node is None:
+        return
+    # The last garbage collection must not close the connection while other finalizers still need it.
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(node._attachment.session))
+    node._leases.drop_callbacks()
+    _report(failed=_failed_child == os.getpid() or (hasattr(sys, "last_value") and not hasattr(sys, "ps1")))
+
+
+def _report(failed: bool) -> None:
+    node = current_node()
+    if node is None:
+        return
+    if not failed:
+        node._attachment.announce_end()
+    elif _waits_for_others():  # they may be waiting for this worker, so they must learn of the failure now
+        node._close(failed=True)
+
+
+def _waits_for_others() -> bool:
+    """Whether this process will join its children or call MPI_Finalize before it ends."""
+    return "mpi4py.MPI" in sys.modules or any(not child.daemon for child in multiprocessing.active_children())
