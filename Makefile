@@ -15,9 +15,13 @@ CHAOS_EVENTS ?= 200
 FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
+VERSIONS ?= 3.14 3.13 3.12 3.11
 
 SHIM_SOURCES := $(wildcard dsm/_native/*.c dsm/_native/*.h dsm/_native/build_shim.py)
 LINTED := dsm tests examples setup.py
+# Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
+VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,errors fork handlers reference) \
+	$(patsubst %,tests/cluster/test_%.py,exit finalizers handlers)
 
 # Variables of the caller must not change what the interpreter in .venv imports.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
@@ -36,7 +40,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test matrix lint simulate chaos fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -72,6 +76,21 @@ demo: setup  ## smooth a terrain on two nodes with four workers, and write terra
 
 test: setup  ## run the test suite, or a part of it: PYTEST_ARGS="-k name"
 	@$(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
+
+newer: setup  ## run the tests that depend on the interpreter with a Python newer than 3.11
+	@.ci/with-python '$(filter-out 3.11,$(VERSIONS))' test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
+
+versions: setup  ## run the test suite with every version of Python: VERSIONS="3.13 3.12"
+	@failed=; for version in $(VERSIONS); do \
+		.ci/with-python $$version 'test examples bench' $(PYTEST_ARGS) || failed="$$failed $$version"; \
+	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
+
+libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
+	@DSM_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
+
+$(VENV)/.libraries: $(VENV)/.shim
+	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'
+	@touch $@
 
 matrix: setup  ## run the examples with all combinations of nodes, workers and options
 	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto tests/examples $(PYTEST_ARGS)

@@ -86,6 +86,13 @@ def test_python_too_old(bare):
 
 
 def test_no_file_depends_on_this_machine():
-    for name in ("Makefile", "pyproject.toml", "setup.py", ".ci/prerequisites.sh", ".ci/run"):
+    for name in (
+        "Makefile",
+        "pyproject.toml",
+        "setup.py",
+        ".ci/prerequisites.sh",
+        ".ci/run",
+        ".ci/with-python",
+    ):
         text = (ROOT / name).read_text()
         assert "http" not in text and "index-url" not in text and os.path.expanduser("~") not in text
