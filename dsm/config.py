@@ -1,9 +1,10 @@
-"""Settings that managers and launchers read from environment variables.
+"""Settings that managers, launchers and workers read from environment variables.
 
 ===================================  =====================================================================
 ``DSM_ADDRESS_LOW``, ``…_HIGH``      range of addresses for regions, in hexadecimal; set on the first node
 ``DSM_LEASE_BYTES``                  maximum total size of all mapped leases; set on the first node
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
+``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 
@@ -71,6 +72,21 @@ def lease_bytes(environ: Mapping[str, str]) -> int | None:
     """
     text = environ.get("DSM_LEASE_BYTES")
     return bytes_of(text, "DSM_LEASE_BYTES") if text else None
+
+
+def syscalls(environ: Mapping[str, str]) -> bool:
+    """Return whether system calls on shared memory should fetch absent pages.
+
+    Raises
+    ------
+    UsageError
+        DSM_SYSCALLS is neither on nor off.
+    """
+    text = environ.get("DSM_SYSCALLS") or "on"
+    enabled = {"on": True, "1": True, "off": False, "0": False}.get(text.strip().lower())
+    if enabled is None:
+        raise UsageError(f"DSM_SYSCALLS is {text!r}; it must be on or off")
+    return enabled
 
 
 #: Log levels that DSM_LOG accepts, with their values in `logging`.

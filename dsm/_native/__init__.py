@@ -370,9 +370,14 @@ def worker_statuses(lost: int, closed: int, limit: int) -> None:
     lib.dsm_worker_statuses(lost, closed, limit)
 
 
-def handler_check() -> bool:
-    """Install our SIGSEGV handler again if it was replaced; return whether it was."""
-    return check(lib.dsm_handler_check(), "install the SIGSEGV handler") == 1
+def syscalls_enable(enabled: bool) -> None:
+    """Choose whether system calls on regions fetch absent pages.  Call this before mapping a region."""
+    lib.dsm_syscalls_enable(enabled)
+
+
+def syscalls_state() -> int:
+    """Return 1 if system calls fetch pages, 0 if that is disabled, or the negative errno of the filter."""
+    return int(lib.dsm_syscalls_state())
 
 
 def region_map(

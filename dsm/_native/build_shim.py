@@ -47,8 +47,8 @@ def builder(base: Path) -> FFI:
             "-Wno-unused-parameter",
             "-fvisibility=hidden",
         ],
-        extra_link_args=["-s"],
-        libraries=["pthread"],
+        extra_link_args=["-s", "-Wl,-z,now"],  # redirect.c explains `-z now`
+        libraries=["pthread", "dl"],
     )
     return ffi
 

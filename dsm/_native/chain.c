@@ -1,112 +1,105 @@
-/* The SIGSEGV handlers of other libraries.
+/* The program's own handlers for SIGSEGV and SIGSYS.
  *
- * Another library may install its handler before ours, or replace ours later, as faulthandler.enable() does.  These
- * handlers are kept in a chain.  A fault outside our regions goes to the newest one, which is called as the kernel
- * would call it.  If that handler faults or raises SIGSEGV again, the next older one is called.  For example,
- * faulthandler prints its traceback, installs its predecessor (ours) again, and raises the signal.  The last step is
- * the default action, so a real segmentation fault still kills the process.
+ * Our two handlers must stay installed.  So calls of sigaction for these signals are redirected here (libc.c), and only
+ * change a record.  A signal that is not ours goes to the recorded handler, which is called as the kernel would call
+ * it.  If the program has no handler, the default action kills the process.
+ *
+ * Code that bypasses libc can still replace our handler.  The service thread notices such an *intruder* and installs
+ * ours again.  The intruder then gets foreign signals first.  It regards our handler as its predecessor, so a signal
+ * that it passes back goes on to the recorded handler.
  */
 #include "worker.h"
 
 #include <sys/syscall.h>
-#include <ucontext.h>
 
-#define CHAIN 8      /* handlers kept: the oldest and the newest seven */
-#define SNAPSHOTS 16 /* a replaced chain is kept for a while, because a thread may be reading it */
-#define REPEATS 64   /* after returning to the same fault this often, a handler is considered useless */
+#define REPEATS 64 /* after returning to the same fault this often, a handler is considered useless */
 #define REPEAT_NS 200000000u
 
 struct chain {
-  uint32_t length;
-  struct sigaction action[CHAIN]; /* oldest first */
-  _Atomic int spent[CHAIN];       /* with SA_RESETHAND: it was called */
+  struct sigaction ours;
+  struct sigaction program;  /* what sigaction reports */
+  struct sigaction intruder; /* SIG_DFL: no intruder */
 };
 
-static struct chain snapshots[SNAPSHOTS];
-static uint32_t published;
-static _Atomic(struct chain *) current;
+static struct chain chains[2];
+static _Atomic int locked;
 static _Atomic int dying; /* the default action was installed */
-static dsm_handler *_Atomic ours;
+static pid_t owner;       /* a child of vfork shares this memory, but has its own handlers */
 
-/* With this model, the first access to thread-local data allocates nothing, so the handler may use it. */
-#define THREAD static __thread __attribute__((tls_model("initial-exec")))
-THREAD uint32_t depth;        /* how many handlers of the chain are running in this thread */
-THREAD uintptr_t depth_frame; /* the stack frame that called the innermost one, to detect that it left with longjmp */
-THREAD uint64_t last_address, last_ns;
-THREAD uint32_t repeats;
+THREAD_LOCAL uintptr_t intruder_frame; /* the stack frame that is calling the intruder; 0: none */
+THREAD_LOCAL uint64_t last_address, last_ns;
+THREAD_LOCAL uint32_t repeats;
 
-static bool same_handler(const struct sigaction *a, const struct sigaction *b) {
-  return (a->sa_flags & SA_SIGINFO) == (b->sa_flags & SA_SIGINFO) && a->sa_handler == b->sa_handler;
+SIGNAL_SAFE static struct chain *lock_chain(int signal, sigset_t *old) {
+  dsm_block_signals(old);
+  while (atomic_exchange(&locked, 1)) dsm_pause();
+  return &chains[signal == SIGSYS];
 }
 
-/* Add the newest handler to the chain.  If it is there already, move it. */
-static void push(const struct sigaction *action) {
-  static const struct chain empty;
-  const struct chain *old = load_relaxed(&current);
-  if (!old) old = &empty;
-  struct chain *new = &snapshots[published++ % SNAPSHOTS];
-  uint32_t skip = old->length == CHAIN ? 1 : 0, length = 0;
-  for (uint32_t i = 0; i < old->length; i++) {
-    if ((i == 1 && skip) || same_handler(&old->action[i], action)) continue;
-    store_relaxed(&new->spent[length], load_relaxed(&old->spent[i]));
-    new->action[length++] = old->action[i];
-  }
-  store_relaxed(&new->spent[length], 0);
-  new->action[length++] = *action;
-  new->length = length;
-  store_release(&current, new);
+SIGNAL_SAFE static void unlock_chain(const sigset_t *old) {
+  store_release(&locked, 0);
+  dsm_restore_signals(old);
 }
 
-int dsm_chain_install(dsm_handler *handler) {
-  struct sigaction now;
-  if (sigaction(SIGSEGV, NULL, &now) != 0) return -errno;
-  store_ordered(&ours, handler);
-  if ((now.sa_flags & SA_SIGINFO) && now.sa_sigaction == handler) return 0;
-  push(&now);
-  struct sigaction action = {.sa_sigaction = handler, .sa_flags = SA_SIGINFO | SA_ONSTACK | SA_RESTART};
-  sigfillset(&action.sa_mask);
-  return sigaction(SIGSEGV, &action, NULL) == 0 ? 1 : -errno;
+/* ---- installing handlers ---- */
+
+void dsm_chain_reset(void) {
+  owner = getpid();
+  store_ordered(&locked, 0);
 }
 
-int dsm_handler_check(void) {
-  dsm_handler *handler = load_ordered(&ours);
-  if (!handler || load_relaxed(&dying)) return 0;
+void dsm_chain_install(int signal, const struct sigaction *ours) {
   sigset_t old;
-  dsm_lock(&old);
-  int result = dsm_chain_install(handler);
-  dsm_unlock(&old);
-  return result;
+  struct chain *chain = lock_chain(signal, &old);
+  owner = getpid();
+  chain->ours = *ours;
+  sigaction(signal, ours, &chain->program);
+  unlock_chain(&old);
 }
 
-/* When our handler returns, the instruction faults again and the default action kills the process.  If the signal was
- * sent by a process, it must be sent again. */
+SIGNAL_SAFE int dsm_chain_sigaction(int signal, const struct sigaction *action, struct sigaction *previous) {
+  if (getpid() != owner) return sigaction(signal, action, previous);
+  sigset_t old;
+  struct chain *chain = lock_chain(signal, &old);
+  struct sigaction before = chain->program;
+  if (action && action->sa_handler == chain->ours.sa_handler) {
+    chain->intruder.sa_handler = SIG_DFL; /* it is restoring its predecessor */
+  } else if (action) {
+    chain->program = *action;
+  }
+  unlock_chain(&old);
+  if (previous) *previous = before;
+  return 0;
+}
+
+static void reinstall(int signal) {
+  sigset_t old;
+  struct sigaction found;
+  struct chain *chain = lock_chain(signal, &old);
+  if (!load_ordered(&dying) && sigaction(signal, NULL, &found) == 0 && found.sa_handler != chain->ours.sa_handler) {
+    sigaction(signal, &chain->ours, &chain->intruder);
+  }
+  unlock_chain(&old);
+}
+
+void dsm_chain_check(void) {
+  reinstall(SIGSEGV);
+  reinstall(SIGSYS);
+}
+
+/* ---- calling them ---- */
+
+/* After a fault, the instruction runs again and raises the signal again.  Any other signal must be sent again. */
 SIGNAL_SAFE static void take_default(int signal, const siginfo_t *info) {
-  store_relaxed(&dying, 1);
+  store_ordered(&dying, 1);
   struct sigaction action = {.sa_handler = SIG_DFL};
   sigaction(signal, &action, NULL);
-  if (info->si_code <= 0) syscall(SYS_tgkill, getpid(), syscall(SYS_gettid), signal);
+  if (signal != SIGSEGV || info->si_code <= 0) syscall(SYS_tgkill, getpid(), syscall(SYS_gettid), signal);
 }
 
-/* Call a handler with the signal mask that the kernel would have set. */
-SIGNAL_SAFE static void call(const struct sigaction *action, int signal, siginfo_t *info, ucontext_t *context) {
-  sigset_t mask, saved;
-  sigemptyset(&mask);
-  memcpy(&mask, &context->uc_sigmask, 8); /* the kernel fills only these bytes */
-  sigorset(&mask, &mask, &action->sa_mask);
-  if (!(action->sa_flags & SA_NODEFER)) sigaddset(&mask, signal);
-  pthread_sigmask(SIG_SETMASK, &mask, &saved);
-  if (action->sa_flags & SA_SIGINFO) {
-    action->sa_sigaction(signal, info, context);
-  } else {
-    action->sa_handler(signal);
-  }
-  pthread_sigmask(SIG_SETMASK, &saved, NULL);
-}
-
-/* A handler may return without having repaired anything, as faulthandler's does after disable().  The thread would then
- * fault forever. */
+/* A handler may return without having repaired anything, as one written in Python does.  The thread would then fault
+ * forever. */
 SIGNAL_SAFE static bool repeats_too_often(const siginfo_t *info) {
-  if (info->si_code <= 0) return false;
   uint64_t now = dsm_now(), address = (uint64_t)info->si_addr;
   if (address != last_address || now - last_ns > REPEAT_NS) {
     last_address = address;
@@ -116,33 +109,40 @@ SIGNAL_SAFE static bool repeats_too_often(const siginfo_t *info) {
   return ++repeats > REPEATS;
 }
 
-/* Return the next handler to call; NULL for the default action. */
-SIGNAL_SAFE static const struct sigaction *pick(struct chain *chain) {
-  if (depth >= chain->length) return NULL;
-  uint32_t index = chain->length - 1 - depth;
-  const struct sigaction *action = &chain->action[index];
-  if ((action->sa_flags & SA_RESETHAND) && atomic_exchange(&chain->spent[index], 1)) return NULL;
-  if (!(action->sa_flags & SA_SIGINFO) && action->sa_handler == SIG_DFL) return NULL;
-  return action;
+/* Call a handler with the signal mask that the kernel would have set. */
+SIGNAL_SAFE static void call(const struct sigaction *action, int signal, siginfo_t *info, ucontext_t *context) {
+  sigset_t mask, saved;
+  sigemptyset(&mask);
+  memcpy(&mask, &context->uc_sigmask, DSM_KERNEL_MASK_BYTES);
+  sigorset(&mask, &mask, &action->sa_mask);
+  if (!(action->sa_flags & SA_NODEFER)) sigaddset(&mask, signal);
+  uint64_t instruction = dsm_instruction(context);
+  pthread_sigmask(SIG_SETMASK, &mask, &saved);
+  if (action->sa_flags & SA_SIGINFO) {
+    action->sa_sigaction(signal, info, context);
+  } else {
+    action->sa_handler(signal);
+  }
+  pthread_sigmask(SIG_SETMASK, &saved, NULL);
+  bool retries = signal == SIGSEGV && info->si_code > 0 && dsm_instruction(context) == instruction;
+  if (retries && repeats_too_often(info)) take_default(signal, info);
 }
 
 SIGNAL_SAFE void dsm_chain_call(int signal, siginfo_t *info, void *context) {
   uintptr_t frame = (uintptr_t)__builtin_frame_address(0);
-  if (depth && frame >= depth_frame) depth = 0; /* the running handler left with longjmp */
-  struct chain *chain = load_acquire(&current);
-  const struct sigaction *action = chain ? pick(chain) : NULL;
-  if (!action || repeats_too_often(info)) {
+  if (frame >= intruder_frame) intruder_frame = 0; /* the intruder left with longjmp */
+  sigset_t old;
+  struct chain *chain = lock_chain(signal, &old);
+  bool to_intruder = chain->intruder.sa_handler != SIG_DFL && !intruder_frame;
+  struct sigaction *next = to_intruder ? &chain->intruder : &chain->program, action = *next;
+  if (action.sa_flags & SA_RESETHAND) next->sa_handler = SIG_DFL;
+  unlock_chain(&old);
+  if (action.sa_handler == SIG_IGN && info->si_code <= 0) return; /* only a signal from a process can be ignored */
+  if (action.sa_handler == SIG_IGN || action.sa_handler == SIG_DFL) {
     take_default(signal, info);
     return;
   }
-  if (!(action->sa_flags & SA_SIGINFO) && action->sa_handler == SIG_IGN) {
-    if (info->si_code > 0) take_default(signal, info); /* a fault cannot be ignored */
-    return;
-  }
-  uintptr_t outer = depth_frame;
-  uint32_t level = depth++;
-  depth_frame = frame;
-  call(action, signal, info, context);
-  depth = level;
-  depth_frame = outer;
+  if (to_intruder) intruder_frame = frame;
+  call(&action, signal, info, context);
+  if (to_intruder) intruder_frame = 0;
 }

@@ -19,7 +19,7 @@
  */
 #include "worker.h"
 
-#include <ucontext.h>
+#include <setjmp.h>
 
 #if defined(__aarch64__)
 #include <asm/sigcontext.h>
@@ -45,10 +45,6 @@ SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
   return code & 16 ? ACCESS_EXECUTE : code & 2 ? ACCESS_WRITE : ACCESS_READ;
 }
 
-SIGNAL_SAFE static uint64_t instruction_of(const ucontext_t *context) {
-  return (uint64_t)context->uc_mcontext.gregs[REG_RIP];
-}
-
 #elif defined(__aarch64__)
 
 /* The syndrome register ESR_EL1 is in one of the records after the registers.  Its classes 0x20 and 0x21 are
@@ -70,8 +66,6 @@ SIGNAL_SAFE static enum access access_of(const ucontext_t *context) {
   return ACCESS_UNKNOWN;
 }
 
-SIGNAL_SAFE static uint64_t instruction_of(const ucontext_t *context) { return context->uc_mcontext.pc; }
-
 #else
 #error "dsm supports x86-64 and aarch64"
 #endif
@@ -82,6 +76,29 @@ SIGNAL_SAFE static bool is_readable(struct dsm_region *region, uint64_t page) {
   bool result = load_ordered(&region->applied[page]) & DSM_READ;
   dsm_region_leave(region);
   return result;
+}
+
+/* ---- copies that may fail ---- */
+
+THREAD_LOCAL sigjmp_buf *volatile escape; /* set while this thread is in dsm_try_copy */
+
+SIGNAL_SAFE bool dsm_try_copy(void *to, const void *from, uint64_t bytes) {
+  sigjmp_buf failure;
+  if (sigsetjmp(failure, 0)) {
+    escape = NULL;
+    return false;
+  }
+  escape = &failure;
+  atomic_signal_fence(memory_order_seq_cst);
+  memcpy(to, from, bytes);
+  atomic_signal_fence(memory_order_seq_cst);
+  escape = NULL;
+  return true;
+}
+
+/* Does not return if dsm_try_copy caused the fault. */
+SIGNAL_SAFE static void abandon_copy(void) {
+  if (escape) siglongjmp(*escape, 1);
 }
 
 /* ---- mapping the page ---- */
@@ -117,12 +134,14 @@ SIGNAL_SAFE static enum outcome map_page(struct dsm_region *region, uint64_t pag
 }
 
 SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t status, uint32_t peer) {
+  abandon_copy();
   dsm_poison(fault->region, fault->address, fault->need, status, peer);
 }
 
 SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) {
   if (outcome == CLOSED) fail(fault, load_relaxed(&fault->region->status), 0);
   if (outcome != NO_MAPS) return;
+  abandon_copy();
   /* The kernel refused to map the page, although its applied byte may claim that it is mapped.  DSM_NONE poisons the
    * page in any case. */
   dsm_poison(fault->region, fault->address, DSM_NONE, load_relaxed(&dsm_worker.status_limit), 0);
@@ -195,7 +214,7 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *c
   struct dsm_region *region = dsm_registry_find(address);
   enum access access = region ? access_of(context) : ACCESS_EXECUTE;
   if (access == ACCESS_EXECUTE) return false;
-  struct fault fault = {.region = region, .address = address, .ip = instruction_of(context)};
+  struct fault fault = {.region = region, .address = address, .ip = dsm_instruction(context)};
   fault.page = (address - region->address) >> region->page_shift;
   if (access == ACCESS_UNKNOWN) access = is_readable(region, fault.page) ? ACCESS_WRITE : ACCESS_READ;
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
@@ -205,6 +224,9 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *c
 
 SIGNAL_SAFE void dsm_handle_fault(int signal, siginfo_t *info, void *context) {
   int saved = errno;
-  if (!serve_if_ours(info, context)) dsm_chain_call(signal, info, context);
+  if (!serve_if_ours(info, context)) {
+    if (info->si_code > 0) abandon_copy();
+    dsm_chain_call(signal, info, context);
+  }
   errno = saved;
 }

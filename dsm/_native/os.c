@@ -48,6 +48,14 @@ SIGNAL_SAFE void dsm_notify(int eventfd) {
   }
 }
 
+SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context) {
+#if defined(__x86_64__)
+  return (uint64_t)context->uc_mcontext.gregs[REG_RIP];
+#else
+  return context->uc_mcontext.pc;
+#endif
+}
+
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old) {
   sigset_t all;
   sigfillset(&all);
@@ -77,6 +85,11 @@ SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace) {
   return -EEXIST;
 }
 
+SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes) {
+  madvise(map, bytes, MADV_DONTFORK);
+  madvise(map, bytes, MADV_DONTDUMP);
+}
+
 void *dsm_map_file(int fd, uint64_t bytes, bool writable) {
   struct stat file;
   if (fstat(fd, &file) != 0) return NULL;
@@ -86,6 +99,6 @@ void *dsm_map_file(int fd, uint64_t bytes, bool writable) {
   }
   void *map = mmap(NULL, bytes, writable ? PROT_READ | PROT_WRITE : PROT_READ, MAP_SHARED, fd, 0);
   if (map == MAP_FAILED) return NULL;
-  madvise(map, bytes, MADV_DONTFORK);
+  dsm_exclude(map, bytes);
   return map;
 }

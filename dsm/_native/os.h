@@ -17,12 +17,16 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
+#include <ucontext.h>
 #include <unistd.h>
 
 /* Marks a function as async-signal-safe: the SIGSEGV handler may call it.  Such a function allocates no memory and
  * takes no lock that a thread can hold while it faults.  It calls only other marked functions, system calls, and
  * functions listed in signal-safety(7); tests/native/test_layers.py checks this. */
 #define SIGNAL_SAFE
+
+/* With this model, the first access to thread-local data allocates nothing, so a signal handler may use it. */
+#define THREAD_LOCAL static __thread __attribute__((tls_model("initial-exec")))
 
 /* Atomic accesses, named after their memory order.  `ordered` is sequentially consistent. */
 #define load_relaxed(p) atomic_load_explicit((p), memory_order_relaxed)
@@ -45,6 +49,9 @@ SIGNAL_SAFE void dsm_futex_wake(_Atomic uint32_t *word);
 /* Make an eventfd readable. */
 SIGNAL_SAFE void dsm_notify(int eventfd);
 
+#define DSM_KERNEL_MASK_BYTES 8 /* the kernel uses only these bytes of a sigset_t */
+/* The address of the instruction at which a signal handler returns. */
+SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context);
 /* Block every signal of this thread, and restore the mask. */
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old);
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old);
@@ -54,7 +61,9 @@ SIGNAL_SAFE void dsm_die(const char *message);
 /* Map inaccessible memory at these addresses, so that nothing else is mapped there.  `replace` removes what is mapped
  * there now; otherwise the result is -EEXIST. */
 SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace);
-/* Map the first `bytes` of a shared file.  A forked child does not inherit the map.  NULL with errno on failure. */
+/* Exclude a map from forked children and from core dumps.  A dump would allocate every page of a memory file. */
+SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes);
+/* Map the first `bytes` of a shared file, with dsm_exclude.  NULL with errno on failure. */
 void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 
 /* For ranges of a file as small as this, a page fault costs less than asking the kernel which parts are holes. */

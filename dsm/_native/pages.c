@@ -120,7 +120,7 @@ SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page) {
   void *target = (void *)(region->address + offset);
   void *source = (void *)(region->shadow + offset);
   if (mremap(source, 0, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, target) == MAP_FAILED) return -errno;
-  madvise(target, bytes, MADV_DONTFORK);
+  dsm_exclude(target, bytes);
   atomic_fetch_sub(&region->poisoned_pages, 1);
   return 0;
 }

@@ -85,7 +85,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   if (!region->applied) return -errno;
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);
   if (shadow == MAP_FAILED) return -errno;
-  madvise(shadow, bytes, MADV_DONTFORK);
+  dsm_exclude(shadow, bytes);
   region->shadow = (uint64_t)shadow;
   return 0;
 }
@@ -99,7 +99,7 @@ static int map_frames(const struct dsm_region *region, int frames_fd) {
     munmap(map, bytes);
     return -EEXIST;
   }
-  madvise(map, bytes, MADV_DONTFORK);
+  dsm_exclude(map, bytes);
   return 0;
 }
 
@@ -213,6 +213,7 @@ int dsm_region_map(uint32_t number, uint64_t address, uint64_t pages, uint32_t p
   if (result == 0 && expiry_guard_ns) dsm_expiry_raise_priority();
   dsm_unlock(&old);
   if (result < 0) free(region);
+  if (result == 0) dsm_filter_cover(address, address + (pages << page_shift));
   return result;
 }
 

@@ -6,8 +6,8 @@
  *   - When the manager revokes access with a command on the board, it reduces the pages to their wanted level.
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
- * not fault would continue to write to them.
- *   - Once a second, it installs our SIGSEGV handler again if another library replaced it, restores poisoned pages for
+ *     not fault would continue to write to them.
+ *   - Once a second, it installs our signal handlers again if they were replaced, restores poisoned pages for
  *     which there were no memory maps before, and refills the reserve of maps.
  */
 #include "worker.h"
@@ -205,7 +205,7 @@ static void *serve(void *unused) {
     }
     uint64_t now = dsm_now();
     if (now - last_upkeep >= SECOND) {
-      dsm_handler_check();
+      dsm_chain_check();
       dsm_poison_retry();
       dsm_maps_reserve();
       last_upkeep = dsm_now();

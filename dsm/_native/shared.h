@@ -16,7 +16,7 @@
  *
  *   worker     struct dsm_worker, its state; struct dsm_region for each region (both in worker.h)
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
- *              SIGSEGV handlers of other libraries (chain.c)
+ *              program's signal handlers (chain.c); spare buffers for system calls (bounce.c)
  *   manager    struct dsm_board and struct dsm_tables, its maps of the files (manager.c); twins of pages (twin.c)
  *
  * To ask for something, a thread posts a question in a slot of its worker's board and increments the doorbell.  The

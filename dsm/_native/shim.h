@@ -182,9 +182,10 @@ int dsm_worker_forked(void);
 /* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no
  * memory map is left. */
 void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit);
-/* If our SIGSEGV handler was replaced, install it again and return 1.  The other handler gets the faults that are not
- * ours. */
-int dsm_handler_check(void);
+/* Choose whether system calls on regions fetch absent pages (filter.c).  Call this before mapping a region. */
+void dsm_syscalls_enable(int enabled);
+/* 1 if they do, 0 if that is disabled, or the negative errno with which the kernel refused the filter. */
+int dsm_syscalls_state(void);
 
 /* ---- the worker: regions (region.c, registry.c, poison.c) ------------------------------------------- */
 

@@ -62,6 +62,7 @@ static void close_in_child(struct dsm_region *region) {
 /* Reset the locks as well: other threads of the parent may have held them. */
 static void in_child(void) {
   pthread_mutex_init(&dsm_worker.mutex, NULL);
+  dsm_chain_reset();
   if (!dsm_worker.board) return;
   store_ordered(&dsm_worker.forked, 1);
   store_ordered(&dsm_worker.ended, 1);
@@ -106,8 +107,8 @@ static int start_locked(const struct dsm_worker_options *options) {
   store_ordered(&dsm_worker.lost, 0);
   store_ordered(&dsm_worker.ended, 0);
   atomic_fetch_add(&dsm_worker.generation, 1);
-  result = dsm_chain_install(dsm_handle_fault);
-  if (result >= 0) result = dsm_service_start();
+  dsm_chain_check();
+  result = dsm_service_start();
   if (result < 0) {
     store_ordered(&dsm_worker.ended, 1);
     empty_boards();
@@ -118,7 +119,20 @@ static int start_locked(const struct dsm_worker_options *options) {
   return 0;
 }
 
+/* These changes last as long as the process, because it can still access closed regions after a stop. */
+static void take_over_signals(void) {
+  struct sigaction fault = {.sa_sigaction = dsm_handle_fault, .sa_flags = SA_SIGINFO | SA_ONSTACK | SA_RESTART};
+  struct sigaction trap = {.sa_sigaction = dsm_handle_trap, .sa_flags = SA_SIGINFO | SA_NODEFER};
+  sigfillset(&fault.sa_mask);
+  dsm_chain_install(SIGSEGV, &fault);
+  dsm_chain_install(SIGSYS, &trap);
+  dsm_redirect(dsm_libc_replacements);
+  dsm_unblock_threads();
+}
+
 int dsm_worker_start(const struct dsm_worker_options *options) {
+  static pthread_once_t once = PTHREAD_ONCE_INIT;
+  pthread_once(&once, take_over_signals);
   sigset_t old;
   dsm_lock(&old);
   int result = start_locked(options);

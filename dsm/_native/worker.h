@@ -8,9 +8,14 @@
  *   pages.c      page locks, and changing the access to locked pages
  *   maps.c       staying below the kernel's limit of memory maps
  *   poison.c     pages that could not be served, and the errors that Python raises for them
- *   chain.c      the SIGSEGV handlers of other libraries
+ *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
+ *   unblock.c    unblocking these signals in existing threads
  *   slots.c      questions to the manager
  *   handler.c    a page fault, from the signal to the mapped page
+ *   bounce.c     system calls whose buffers are in a region
+ *   filter.c     trapping these calls with seccomp
+ *   libc.c       replacements for functions of libc
+ *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
@@ -27,6 +32,7 @@
 #define DSM_WORKER_H
 
 #include <pthread.h>
+#include <sys/uio.h>
 
 #include "os.h"
 #include "shared.h"
@@ -69,7 +75,7 @@ struct dsm_region {
 };
 
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h
- * lists the three tables that are kept outside, each private to its file. */
+ * lists the tables that are kept outside, each private to its file. */
 struct dsm_worker {
   /* worker.c.  The boards keep their addresses as long as the process lives.  After a stop, and in a forked child, they
    * are replaced by empty private memory, so that a thread still in the handler reads zeros instead of faulting. */
@@ -98,6 +104,11 @@ struct dsm_worker {
   _Atomic uint64_t no_merge_until; /* the last search found too little: do not repeat it at every fault */
   uint8_t *reserve;                /* pages that occupy memory maps, to be freed when an error needs them */
   _Atomic int reserve_used;
+
+  /* filter.c */
+  _Atomic int bounces;      /* system calls on regions are intercepted */
+  _Atomic uint32_t filters; /* how many this process has installed */
+  _Atomic int filter_error; /* the negative errno with which the kernel refused one; 0: none */
 
   /* service.c */
   pthread_t service;
@@ -195,9 +206,18 @@ void dsm_poison_reset(void); /* in a forked child */
 
 /* ---- chain.c ---- */
 
-typedef void dsm_handler(int signal, siginfo_t *info, void *context);
+void dsm_chain_install(int signal, const struct sigaction *ours); /* once for each of the two signals */
+void dsm_chain_check(void);                                       /* install our handlers again if they were replaced */
+void dsm_chain_reset(void);                                       /* in a forked child */
+/* Like sigaction, but our handler stays installed. */
+SIGNAL_SAFE int dsm_chain_sigaction(int signal, const struct sigaction *action, struct sigaction *previous);
+/* Pass on a signal that is not ours. */
 SIGNAL_SAFE void dsm_chain_call(int signal, siginfo_t *info, void *context);
-int dsm_chain_install(dsm_handler *handler); /* install our handler; under dsm_lock */
+
+/* ---- unblock.c ---- */
+
+SIGNAL_SAFE void dsm_allow_our_signals(sigset_t *mask); /* remove SIGSEGV and SIGSYS from it */
+void dsm_unblock_threads(void);
 
 /* ---- slots.c ---- */
 
@@ -218,6 +238,31 @@ SIGNAL_SAFE void dsm_check_manager(void);                            /* sets `lo
 /* ---- handler.c ---- */
 
 SIGNAL_SAFE void dsm_handle_fault(int signal, siginfo_t *info, void *context);
+/* Like memcpy, but returns false instead of poisoning a page or crashing.  The caller blocks all signals except ours
+ * before the call, and restores its mask afterwards. */
+SIGNAL_SAFE bool dsm_try_copy(void *to, const void *from, uint64_t bytes);
+
+/* ---- bounce.c ---- */
+
+SIGNAL_SAFE bool dsm_needs_bounce(const struct iovec *buffers, uint64_t count);
+/* Make one of the system calls that bounce.c lists.  Returns its result or a negative errno. */
+SIGNAL_SAFE int64_t dsm_bounce(long number, const uint64_t arguments[6]);
+
+/* ---- filter.c ---- */
+
+/* The filter lets a call pass if the high half of its descriptor argument has this value.  The kernel ignores that
+ * half.  Unlike the address of an instruction, the value is also valid for filters inherited from other workers. */
+#define DSM_FILTER_PASS DSM_MAGIC
+SIGNAL_SAFE void dsm_handle_trap(int signal, siginfo_t *info, void *context);
+void dsm_filter_cover(uint64_t address, uint64_t end); /* trap calls on these addresses; not under dsm_lock */
+
+/* ---- libc.c and redirect.c ---- */
+
+struct dsm_redirection {
+  void *original, *replacement; /* NULL at the end of a table */
+};
+extern const struct dsm_redirection dsm_libc_replacements[];
+void dsm_redirect(const struct dsm_redirection *table);
 
 /* ---- region.c ---- */
 

@@ -12,7 +12,6 @@ import json
 import os
 import re
 import socket
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -24,20 +23,7 @@ from dsm.errors import DSMError, UsageError
 from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
-#: True on every machine, and a surprise on most.
-ADVICE = """\
-System calls and absent pages
-  dsm fetches a page when the program touches it, but not when the kernel does so for a system call.
-  f.readinto(a), sock.recv_into(a), os.write(fd, a), a.tofile(f) and numpy.save(f, a) fail with EFAULT
-  ("Bad address"), or move fewer bytes than requested, if pages of `a` are absent.  Pin the pages:
-      with node.pin(a):              # write=False if the call only reads the memory
-          f.readinto(a)
-  or copy through ordinary memory:  a[:] = numpy.fromfile(f, a.dtype, a.size).reshape(a.shape)
-Threads that block SIGSEGV
-  If a thread that blocks SIGSEGV (ZeroMQ's I/O threads, jemalloc's background threads) touches an absent
-  page, the kernel kills the process.  Pin the pages that such threads use."""
-
-#: Variables that the trial does without: wrong values have a check of their own.
+#: The trial ignores these variables, because other checks report invalid values.
 _SETTINGS = ("DSM_NODE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES")
 
 
@@ -63,7 +49,8 @@ def run(options: argparse.Namespace) -> int:
         print(f"{finding.verdict:>4}  {name:<10} {finding.text}")
         if finding.fix:
             print(f"{'':17}fix: {finding.fix}")
-    print(json.dumps({"usable": usable, "findings": found}) if options.json else f"\n{ADVICE}")
+    if options.json:
+        print(json.dumps({"usable": usable, "findings": found}))
     return 0 if usable else 1
 
 
@@ -247,9 +234,15 @@ def _trial() -> Iterator[Finding]:
 
 
 def _system_call(array: Any) -> Finding:
-    with tempfile.TemporaryFile(buffering=0) as file:
+    from dsm.worker.hooks import obstacle
+
+    with open(os.memfd_create("dsm-doctor"), "wb", buffering=0) as file:
         try:
-            written = file.write(array)
+            file.write(array)
         except OSError as error:
-            return Finding(NOTE, f"a system call on an absent page fails: {error.strerror} (see below)")
-    return Finding(NOTE, f"a system call on an absent page moved {written} of {len(array)} bytes (see below)")
+            reason = obstacle() or error.strerror
+            text = f"system calls cannot fetch absent pages: {reason}. Use node.pin() for file and socket I/O"
+            return Finding(NOTE, text, "" if config.syscalls(os.environ) else "unset DSM_SYSCALLS")
+    return Finding(
+        OK, "system calls fetch absent pages; sudo does not work in a worker's children (DSM_SYSCALLS is on)"
+    )

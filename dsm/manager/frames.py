@@ -52,6 +52,7 @@ class Frames:
             undo.callback(os.close, self.wanted_fd)
             os.ftruncate(self.wanted_fd, _native.wanted_bytes(region.pages, self.live))
             self._map = mmap.mmap(self.frames_fd, region.size)
+            self._map.madvise(mmap.MADV_DONTDUMP)  # a core dump would allocate every page
             undo.pop_all()
         self._view = memoryview(self._map)
         #: Address of the frames in this process; valid until `close`.

@@ -152,6 +152,7 @@ class Twins:
                 f"cannot reserve {size} bytes for the twins of region {self._frames.region.region}: "
                 f"{error.strerror}. Check vm.overcommit_memory and `ulimit -v`."
             ) from None
+        _advise(self._map, mmap.MADV_DONTDUMP)
         _advise(self._map, mmap.MADV_NOHUGEPAGE)  # with huge pages, one twin would take 2 MiB
         address = diffs.address_of(memoryview(self._map))
         frames = self._frames

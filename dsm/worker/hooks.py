@@ -1,75 +1,60 @@
-"""Wrappers around functions of the standard library, installed when a process attaches for the first time.
+"""Turns on the shim's support for system calls on shared memory, and explains calls that fail anyway.
 
-* Python code that installs a handler for SIGSEGV, such as ``faulthandler.enable()``, would replace the
-  shim's.  The wrapper puts the shim's handler back on top; it passes faults outside dsm's regions on to the
-  other one.
-* A system call on an absent page fails with "Bad address".  The exception hooks add a note that explains it.
+The shim intercepts the calls (``dsm/_native/bounce.c``).  If it cannot fetch a page, the program sees only
+"Bad address".  The exception hooks in this module add a note with the likely reason.
 """
 
 from __future__ import annotations
 
 import errno
-import faulthandler
 import functools
+import os
 import re
-import signal
 import sys
 import threading
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
-from dsm import _native
-
-F = TypeVar("F", bound=Callable[..., Any])
-
-NOTE = (
-    "dsm: a system call (read, write, recv, ...) does not fetch absent pages. If the buffer is an array of "
-    "a dsm region, pin it during the call:  with node.pin(array): ..."
-)
+from dsm import _native, config
 
 #: Message of `ndarray.tofile`, and so of `numpy.save`, after a short write.  The exception has no errno.
 _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")
 
-_installed = False
-
 
 def install() -> None:
-    """Install the wrappers, once in a process."""
-    global _installed
-    if _installed:
-        return
-    _installed = True
-    faulthandler.enable = _then_check(faulthandler.enable)
-    faulthandler.disable = _then_check(faulthandler.disable)
-    signal.signal = _then_check(signal.signal, only=signal.SIGSEGV)
+    """Apply DSM_SYSCALLS and install the exception hooks.  Call this once in a process."""
+    _native.syscalls_enable(config.syscalls(os.environ))
     sys.excepthook = _explaining(sys.excepthook)
     threading.excepthook = _explaining_thread(threading.excepthook)
 
 
-def _then_check(function: F, only: int | None = None) -> F:
-    """Wrap `function` so that the shim's handler of SIGSEGV is on top again afterwards.
+def obstacle() -> str | None:
+    """Return why the system calls of this process do not fetch absent pages; None if they do."""
+    state = _native.syscalls_state()
+    if state < 0:
+        return f"the kernel refused dsm's seccomp filter ({os.strerror(-state)})"
+    return None if state else "DSM_SYSCALLS is off"
 
-    `only` limits this to calls with that signal as their first argument.
-    """
 
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return function(*args, **kwargs)
-        finally:
-            if only is None or (args and args[0] == only):
-                _native.handler_check()
-
-    return wrapper  # type: ignore[return-value]
+def _note() -> str:
+    if (reason := obstacle()) is not None:
+        return (
+            f"dsm: system calls cannot fetch absent pages, because {reason}. If the buffer is a shared "
+            "array, pin it during the call:  with node.pin(array): ..."
+        )
+    return (
+        "dsm: if the buffer is a shared array, it may be closed, or one of its pages may be lost or "
+        "unreachable. array.copy() raises an error with the reason"
+    )
 
 
 def explain(error: BaseException | None) -> None:
     """Add a note to an error that a system call on an absent page may have caused."""
-    if not isinstance(error, OSError) or NOTE in getattr(error, "__notes__", ()):
+    if not isinstance(error, OSError) or _note() in getattr(error, "__notes__", ()):
         return
     if error.errno == errno.EFAULT or (error.errno is None and _SHORT_WRITE.match(str(error))):
-        error.add_note(NOTE)
+        error.add_note(_note())
 
 
 def _explaining(previous: Callable[..., Any]) -> Callable[..., Any]:

@@ -27,7 +27,7 @@ import numpy as np
 from dsm import _native
 
 PAGE = 4096
-ADDRESS = 0x5900_0000_0000
+ADDRESS = 0x6900_0000_0000
 LOST, CLOSED, LIMIT = 2, 1, 5
 
 

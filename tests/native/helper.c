@@ -2,6 +2,8 @@
  * replacements for functions of libc. */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
 #include <pthread.h>
 #include <sched.h>
 #include <signal.h>
@@ -11,6 +13,7 @@
 #include <string.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -126,10 +129,35 @@ uint64_t install_repairing(int flags, int block_usr1) {
 int repairs(void) { return called; }
 int repair_mask(void) { return blocked; }
 
+static void counting(int signal) {
+  (void)signal;
+  called++;
+}
+
+static void filter_call(uint32_t number, uint32_t action) {
+  struct sock_filter code[] = {
+      BPF_STMT(BPF_LD | BPF_W | BPF_ABS, 0),
+      BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, number, 0, 1),
+      BPF_STMT(BPF_RET | BPF_K, action),
+      BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+  };
+  struct sock_fprog program = {4, code};
+  if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) || prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &program)) abort();
+}
+
+/* Make getsid raise SIGSYS.  With `handle`, `repairs` counts the signals. */
+void trap_getsid(int handle) {
+  if (handle) signal(SIGSYS, counting);
+  filter_call(SYS_getsid, SECCOMP_RET_TRAP);
+}
+
+void forbid_filters(void) { filter_call(SYS_seccomp, SECCOMP_RET_ERRNO | EPERM); }
+
+/* The SIGSEGV handler that the kernel calls. */
 uint64_t installed(void) {
-  struct sigaction now;
-  sigaction(SIGSEGV, NULL, &now);
-  return (uint64_t)now.sa_sigaction;
+  uint64_t action[4];
+  syscall(SYS_rt_sigaction, SIGSEGV, NULL, action, 8);
+  return action[0];
 }
 
 /* A handler that returns without repairing anything. */

@@ -1,7 +1,8 @@
-"""Faults outside dsm's memory reach the handlers of other libraries, or kill the process."""
+"""The shim coexists with the signal handlers, signal masks and seccomp filters of other libraries."""
 
 from __future__ import annotations
 
+import shutil
 import signal
 
 import pytest
@@ -19,7 +20,6 @@ def test_faulthandler_prints_its_traceback_for_a_real_segfault(run, before):
         with running(node) as manager:
             helper.set_clock(time.monotonic_ns())  # stops the service thread from checking the handler
             {"" if before else enable}
-            assert _native.handler_check() is {not before}
             r.bytes[0] = 1
             {SEGFAULT}
         """,
@@ -43,22 +43,108 @@ def test_a_real_segfault_without_faulthandler_kills_silently(run):
     assert ended.stderr == ""
 
 
-def test_the_service_thread_installs_a_replaced_handler_again(run):
-    run(
+def test_the_service_thread_replaces_a_handler_that_bypassed_libc(run):
+    ended = run(
         """
-        import faulthandler
+        libc = ctypes.CDLL(None)
+        original = libc.signal  # looked up before it is redirected
         node = Node(); r = node.region(pages=4)
         with running(node) as manager:
             ours = helper.installed()
-            helper.set_clock(time.monotonic_ns())
-            faulthandler.enable()
-            assert helper.installed() != ours
-            helper.set_clock(0)
+            original(signal.SIGSEGV, libc._exit)
             until(lambda: helper.installed() == ours)
             r.bytes[0] = 1
-    """,
-        preload=True,
+            print("served", flush=True)
+            ctypes.string_at(8)
+        """,
+        status=signal.SIGSEGV,
     )
+    assert ended.stdout == "served\n"
+
+
+@pytest.mark.parametrize("loaded", ["before", "after"])
+def test_a_library_cannot_replace_our_handler(run, helper, tmp_path, loaded):
+    library = helper if loaded == "before" else shutil.copy(helper, tmp_path)
+    run(f"""
+        node = Node(); r = node.region(pages=4)
+        with running(node) as manager:
+            ours = helper.installed()
+            library = ctypes.CDLL({str(library)!r})
+            library.install_repairing.restype = u64
+            page = library.install_repairing(0, 0)
+            assert helper.installed() == ours
+            r.bytes[0] = 1
+            ctypes.c_int.from_address(page).value = 5
+            assert library.repairs() == 1
+    """)
+
+
+def test_starting_a_program_keeps_the_recorded_handler(run):
+    run("""
+        import subprocess
+        node = Node(); r = node.region(pages=4)
+        with running(node) as manager:
+            page = helper.install_repairing(0, 0)
+            subprocess.run(["true"], check=True)  # its child of vfork resets all handlers
+            ctypes.c_int.from_address(page).value = 5
+    """)
+
+
+@pytest.mark.parametrize("before", [True, False])
+def test_a_thread_that_blocks_all_signals_can_fault_and_make_system_calls(run, before):
+    run(f"""
+        from concurrent.futures import ThreadPoolExecutor
+        thread = ThreadPoolExecutor(1)
+        def block():
+            return thread.submit(signal.pthread_sigmask, signal.SIG_BLOCK, signal.valid_signals()).result()
+        _native.syscalls_enable(True)
+        node = Node(); r = node.region(pages=4)
+        {"block()" if before else ""}
+        with running(node) as manager:
+            {"" if before else "block()"}
+            thread.submit(r.bytes.__setitem__, 0, 1).result()
+            assert thread.submit(os.write, os.pipe()[1], r.bytes).result() == 4 * PAGE
+            assert signal.SIGINT in block()
+            os.setgid(os.getgid())  # glibc still gets its own signal
+    """)
+
+
+@pytest.mark.parametrize("before", [True, False])
+def test_another_filter_and_its_handler_keep_working(run, before):
+    run(f"""
+        _native.syscalls_enable(True)
+        node = Node(); r = node.region(pages=4)
+        {"helper.trap_getsid(1)" if before else ""}
+        with running(node) as manager:
+            {"" if before else "helper.trap_getsid(1)"}
+            for _ in range(100):
+                os.getsid(0)
+                assert os.write(os.memfd_create("x"), r.bytes) == 4 * PAGE
+            assert helper.repairs() == 100
+    """)
+
+
+def test_a_trap_of_another_filter_kills_if_it_has_no_handler(run):
+    run(
+        """
+        node = Node(); r = node.region(pages=4)
+        with running(node) as manager:
+            helper.trap_getsid(0)
+            os.getsid(0)
+        """,
+        status=-signal.SIGSYS,
+    )
+
+
+def test_faults_work_if_the_kernel_refuses_our_filter(run):
+    run("""
+        helper.forbid_filters()
+        _native.syscalls_enable(True)
+        node = Node(); r = node.region(pages=4)
+        with running(node) as manager:
+            assert _native.syscalls_state() == -errno.EPERM
+            r.bytes[0] = 1
+    """)
 
 
 def test_a_segfault_kills_after_faulthandler_was_disabled(run):
@@ -68,9 +154,7 @@ def test_a_segfault_kills_after_faulthandler_was_disabled(run):
         node = Node(); r = node.region(pages=4)
         with running(node) as manager:
             faulthandler.enable()
-            assert _native.handler_check()
             faulthandler.disable()
-            _native.handler_check()
             r.bytes[0] = 1
             {SEGFAULT}
         """,
@@ -99,7 +183,6 @@ def test_faulthandler_can_be_enabled_before_and_after_the_worker_starts(run):
         with running(node) as manager:
             faulthandler.disable()
             faulthandler.enable()
-            _native.handler_check()
             r.bytes[0] = 1
             {SEGFAULT}
         """,

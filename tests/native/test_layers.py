@@ -16,12 +16,13 @@ INLINE = {function.name for path in HEADERS for function in functions(path)}
 #: Signal-safe functions may call each other, functions listed in signal-safety(7), ...
 LISTED = {
     "clock_gettime", "getpid", "memcpy", "memmove", "memset", "poll", "pthread_self", "pthread_sigmask",
-    "sigaction", "sigaddset", "sigemptyset", "sigfillset", "strlen", "write",
+    "sigaction", "sigaddset", "sigemptyset", "sigfillset", "strlen", "write", "fcntl", "fstat", "getsockopt",
+    "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask",
 }  # fmt: skip
 #: ... functions of libc that only make a system call or compute something, ...
 SYSTEM_CALLS = {
     "madvise", "mmap", "mprotect", "mremap", "munmap", "nanosleep", "sched_getscheduler", "sched_yield",
-    "sigorset", "syscall",
+    "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall",
 }  # fmt: skip
 #: ... and these function pointers (poison.c explains why).
 POINTERS = {"holds_lock", "make"}
