@@ -2,7 +2,7 @@
 
 `EngineBase` contains the clock, the effects, the hold times and the numbering of requests.  `RegionBase`
 contains a region's page table, placement, pins and read-ahead.  `Engine` and the regions of the consistency
-models extend these classes, so the modules of the roles need not import them.
+models extend these classes, so a role can import this module without creating an import cycle.
 """
 
 from __future__ import annotations
@@ -78,11 +78,11 @@ class EngineBase(abc.ABC):
 
     @abc.abstractmethod
     def recheck_soon(self) -> None:
-        """Check soon again whether held-back revocations can start: a thread has just got its page."""
+        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
 
     @abc.abstractmethod
     def history(self, region: int, page: int) -> str:
-        """Return what this node knows about a page and its latest messages, for an error report."""
+        """Return the state of a page and the latest messages about it, for an error report."""
 
 
 class RegionBase(abc.ABC):
@@ -91,7 +91,7 @@ class RegionBase(abc.ABC):
     Parameters
     ----------
     engine
-        The engine that keeps the region.
+        The engine that manages the region.
     info
         The region's description from the metadata store.
     placement
@@ -142,9 +142,9 @@ class RegionBase(abc.ABC):
             max(1, READ_AHEAD_MAX_BYTES // size),
             max(1, write_ahead_bytes // size),
         )
-        #: First pages of read-ahead windows.  A worker's first use of one opens the next window.
+        #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
-        #: Number of pages that a prefetch or pin requests beyond those that are present.
+        #: Maximum number of pages that a prefetch or pin has in flight.
         self.bulk_pages = max(1, BULK_WINDOW_BYTES // size)
         #: Pinned ranges as (page, end, write).
         self.pins: list[tuple[int, int, bool]] = []
@@ -157,7 +157,7 @@ class RegionBase(abc.ABC):
         return PageTable(pages)
 
     def raise_all(self) -> None:
-        """Let workers write to every page, because no other node can hold one."""
+        """Let workers write to every page, because this node is the region's only member."""
         self.effects.append(Raise(self.number, 0, self.table.pages, int(Level.WRITE)))
 
     def send(self, node: int, message: Message) -> None:
@@ -168,7 +168,7 @@ class RegionBase(abc.ABC):
             self.effects.append(Send(node, message))
 
     def take_mark(self, page: int, count: int) -> int:
-        """Remove and return the mark in the range, or -1."""
+        """Remove and return a read-ahead mark in the range; return -1 if there is none."""
         if self.marks:
             if count == 1:
                 if page in self.marks:
@@ -191,7 +191,7 @@ class RegionBase(abc.ABC):
         return InternalError(f"{text}\n{self.engine.history(self.number, page)}")
 
     def rows(self, page: int, count: int) -> Rows:
-        """Return what this node knows about these pages, for the page table that users read.
+        """Return what this node knows about these pages, for the page table that users see.
 
         Each consistency model adds the owner and copyset of the pages whose directory node or home is this
         node.
@@ -205,23 +205,23 @@ class RegionBase(abc.ABC):
     @property
     @abc.abstractmethod
     def deadline(self) -> int | None:
-        """When to call `resume` next; None if nothing is waiting for time to pass."""
+        """When to call `resume` next; None if no retry is scheduled."""
 
     @abc.abstractmethod
     def lowered(self, token: int) -> None:
-        """Every worker has acknowledged a `Lower` of this region."""
+        """Continue after every worker has acknowledged a `Lower` of this region."""
 
     @abc.abstractmethod
     def resume(self) -> None:
-        """Retry everything that waited for a pin, a hold time or a timeout."""
+        """Retry the operations that were waiting for a pin, a hold time or a timeout."""
 
     @abc.abstractmethod
     def recheck_soon(self) -> None:
-        """Bring `deadline` forward: a thread has just got its page."""
+        """Bring `deadline` forward, because a thread has just received its page."""
 
     @abc.abstractmethod
     def check(self, message: Message) -> str | None:
-        """Return why a message from another node is invalid; None if it may be handled."""
+        """Return why a message from another node is invalid; None if it is valid."""
 
     @abc.abstractmethod
     def blocked_by(self, page: int) -> int:
@@ -233,4 +233,4 @@ class RegionBase(abc.ABC):
 
     @abc.abstractmethod
     def describe(self, page: int) -> str:
-        """Return one line about a page, for errors and status."""
+        """Describe a page in one line, for error messages and status reports."""

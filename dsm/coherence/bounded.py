@@ -6,11 +6,11 @@ This model differs from sequential consistency as follows:
   messages to do so.  The token moves the way a page does under `sequential`, and the previous owner keeps no
   copy.
 * Other nodes read copies that expire `max_staleness` after the request was *sent*, less a guard time during
-  which the workers revoke their own access (ordering rule 17).  They find the expiry times in shared memory,
-  so they stop reading even if the manager is stopped or a connection is lost (after Gray and Cheriton, 1989).
-  Writers do not notify readers.
-* Readers open no transaction.  The directory passes their requests on to the owner and forgets them, so a
-  stopped reader does not delay any other node.  A request can be lost if the owner dies, so the reader
+  which the workers revoke their own access (ordering rule 18).  Workers find the expiry times in shared
+  memory, so they stop reading even if the manager is stopped or a connection is lost (after Gray and
+  Cheriton, 1989).  Writers do not notify readers.
+* Reads do not start a transaction.  The directory passes their requests on to the owner and forgets them, so
+  a stopped reader does not delay any other node.  A request can be lost if the owner dies, so the reader
   repeats it at increasing intervals.
 """
 
@@ -43,8 +43,8 @@ class ExpiryTable(PageTable):
     """A `PageTable` in which copies expire.
 
     An expired copy becomes INVALID at the next lookup, without a message, because the workers have already
-    revoked the access.  A worker that is late to do so may still read old bytes of an INVALID page, so the
-    page's frame is never returned to the system.
+    revoked the access.  A worker that unmaps its copy late may still read old bytes of an INVALID page, so
+    the page's frame is never returned to the system.
 
     Parameters
     ----------
@@ -59,7 +59,7 @@ class ExpiryTable(PageTable):
     def __init__(self, pages: int, now: Callable[[], int]) -> None:
         super().__init__(pages)
         self._now = now
-        #: The engine's time at which this node's copy of a page expires; 0 if no worker can have one.
+        #: When this node's copy of each page expires, by the engine's clock; 0 if no worker can have a copy.
         self.expiries = np.zeros(pages, np.uint64)
         self.expiry = memoryview(self.expiries.data)
 
@@ -88,16 +88,16 @@ class ExpiryTable(PageTable):
         return super().present_end(page, end, write)
 
     def unreachable(self) -> npt.NDArray[np.uint8]:
-        """Return the states, replacing INVALID for pages that a late worker may still read."""
+        """Return the page states, reporting SHARED for pages that a slow worker may still have mapped."""
         return np.where(self.expiries == 0, self.states, np.uint8(_SHARED))
 
 
 class BoundedRequester(Requester):
     """A requester whose copies expire, and that repeats requests for copies.
 
-    A request for a copy carries the time at which it was sent, by this node's clock, and the answer returns
-    that time.  The contents were current then or later, so the copy's lifetime starts at that time, whichever
-    attempt is answered.
+    A request for a copy carries the time at which it was sent, by this node's clock, and the answer echoes
+    that time.  The contents were current then or later, so the copy's lifetime starts at that time, even if
+    the request has since been repeated.
     """
 
     __slots__ = ("deadline", "retry_ns")
@@ -122,7 +122,7 @@ class BoundedRequester(Requester):
         super().ask_ahead(start, count, write)
 
     def ask(self, page: int, count: int, write: bool) -> None:
-        """Request pages.  For writing, always request their contents, because the copy here may be old."""
+        """Request pages.  For writing, always request their contents, as the local copy may be stale."""
         if write:
             self.post(_GET, "ask-write", page, count, _WRITE)
         else:
@@ -166,7 +166,7 @@ class BoundedRequester(Requester):
         return self.region.table.state[page] in _READS
 
     def _repeat(self, number: int, request: Request, page: int, count: int) -> None:
-        """Send a request again under the same number.  Only the first answer that is in time is installed."""
+        """Resend a request under the same number.  Only the first unexpired copy to arrive is installed."""
         region = self.region
         directory = region.placement.directory(page)
         request.last_sent = now = region.engine.now
@@ -176,7 +176,7 @@ class BoundedRequester(Requester):
     # -- answers -----------------------------------------------------------------------------------------
 
     def install(self, message: Message) -> None:
-        """Let workers use the pages that arrived.  They can use copies only until these expire."""
+        """Let workers use the pages that have arrived, and set the expiry time of read-only copies."""
         request = self.requests.get(message.request)
         if request is None:
             return
@@ -248,7 +248,7 @@ class BoundedDirectory(Directory):
             super()._record(node, page, count, True)
 
     def blocked_by(self, page: int) -> int:
-        """Return a node whose answer `page` is waiting for.  Without a transaction, this is its owner."""
+        """Return a node whose answer `page` is waiting for.  Outside a transaction, return the owner."""
         blocking = super().blocked_by(page)
         owner = self.region.table.owner[page]
         return owner - 1 if blocking < 0 and 0 < owner < LOST else blocking
@@ -263,7 +263,7 @@ class BoundedHolder(Holder):
     __slots__ = ()
 
     requester: BoundedRequester
-    #: A read copy cannot replace the page of a dead owner, because it may be old.
+    #: A read copy cannot replace the page of a dead owner, because the copy may be stale.
     surviving = frozenset({_EXCLUSIVE})
 
     def revoke(self, message: Message) -> None:
@@ -320,23 +320,23 @@ class BoundedRegion(SequentialRegion):
         return ExpiryTable(pages, lambda: engine.now)
 
     def check(self, message: Message) -> str | None:
-        """Return why a message from another node is invalid; None if it may be handled."""
+        """Return why a message from another node is invalid; None if it is valid."""
         if message.kind in _INVALIDATIONS:
             return "pages of a bounded region are never invalidated"
         if message.kind == _DATA and message.value and not message.flags & _WRITE:
             request = self.requester.requests.get(message.request)
             if request is not None and not request.first_sent <= message.value <= request.last_sent:
-                return f"it answers a request sent at {message.value}, but none was sent then"
+                return f"it answers a request sent at {message.value}, but no request was sent then"
         return super().check(message)
 
     @property
     def deadline(self) -> int | None:
-        """When to call `resume` next; None if nothing is waiting for time to pass."""
+        """When to call `resume` next; None if no retry is scheduled."""
         found = [at for at in (self.holder.deadline, self.requester.deadline) if at is not None]
         return min(found, default=None)
 
     def resume(self) -> None:
-        """Retry everything that was waiting for a pin, a hold time or an answer."""
+        """Retry the operations that were waiting for a pin, a hold time or an answer."""
         self.holder.resume()
         self.requester.retry()
 
@@ -358,7 +358,7 @@ class BoundedRegion(SequentialRegion):
         return rows
 
     def describe(self, page: int) -> str:
-        """Return one line about a page, for errors and status."""
+        """Describe a page in one line, for error messages and status reports."""
         left = self.table.expiry[page] - self.engine.now
         expiry = f", expires in {left / 1e6:.1f} ms" if left > 0 else ""
         return super().describe(page) + expiry

@@ -43,9 +43,9 @@ class BulkRequest:
     def holds(self, page: int, end: int, takes_all: bool) -> bool:
         """Return whether this unfinished pin prevents revoking all access (or write access) to a range.
 
-        It does not if the range contains the page that the pin is waiting for.  That page can arrive only
-        after this revocation, because the directory handles the range as a whole.  The pin then fetches the
-        range again.
+        The pin does not block the revocation if the range contains the page that the pin is waiting for.
+        That page can arrive only after this revocation, because the directory handles the range as a whole.
+        The pin then fetches the range again.
         """
         if not self.pin or page <= self.cursor < end:
             return False
@@ -81,13 +81,13 @@ class BulkRequests:
         self._advance(bulk)
 
     def pages_changed(self, page: int, count: int) -> None:
-        """Continue the calls that are waiting for one of these pages."""
+        """Resume the prefetches and pins that are waiting for one of these pages."""
         for bulk in list(self.active):
             if page < bulk.end and page + count > bulk.cursor:
                 self._advance(bulk)
 
     def skip(self, page: int, count: int) -> None:
-        """Count pages as prefetched although they were present only for a moment."""
+        """Count pages as prefetched even though their copies had expired by the time they arrived."""
         for bulk in list(self.active):
             if not bulk.pin and page <= bulk.cursor < page + count:
                 bulk.cursor = min(page + count, bulk.end)
@@ -95,26 +95,26 @@ class BulkRequests:
                 self._advance(bulk)
 
     def rewind(self, page: int, count: int) -> None:
-        """Let unfinished pins fetch these pages again, because this node is losing them."""
+        """Make unfinished pins fetch these pages again, because this node is losing them."""
         for bulk in self.active:
             if bulk.pin and bulk.page < page + count and page < bulk.cursor:
                 bulk.cursor = max(bulk.page, page)
 
     def cancel(self, waiter: int) -> bool:
-        """End a call with `CANCELLED`; return False if `waiter` has none in this region."""
+        """End the call of `waiter` with `CANCELLED`; return False if there is no such call."""
         return self._end([bulk for bulk in self.active if bulk.waiter == waiter], Status.CANCELLED)
 
     def forget(self, owns: Callable[[int], bool]) -> None:
-        """Drop the calls of a worker that has left."""
+        """Drop the prefetches and pins of a worker that has left."""
         self.active = [bulk for bulk in self.active if not owns(bulk.waiter)]
 
     def end_all(self, status: Status) -> None:
-        """End every call with `status`, because the region is being destroyed."""
+        """End every prefetch and pin with `status`, because the region is being destroyed."""
         self._wake(self.active, status)
         self.active = []
 
     def lose(self, page: int, count: int, peer: int) -> None:
-        """End the calls that still need one of these pages, which were lost with node `peer`."""
+        """Fail the prefetches and pins that still need these pages, which were lost with node `peer`."""
 
         def needs(bulk: BulkRequest) -> bool:
             low, high = max(page, bulk.cursor), min(page + count, bulk.end)
@@ -123,7 +123,7 @@ class BulkRequests:
         self._end([bulk for bulk in self.active if needs(bulk)], Status.PAGE_LOST, peer)
 
     def expire(self, age: int) -> None:
-        """End the calls that have made no progress since `age`."""
+        """Time out the prefetches and pins that have made no progress since `age`."""
         for bulk in [bulk for bulk in self.active if bulk.age <= age]:
             self._end([bulk], Status.PAGE_TIMEOUT, self.region.blocked_by(bulk.cursor))
 
@@ -168,13 +168,13 @@ class BulkRequests:
         if bulk.cursor > before:
             bulk.age = region.engine.ages
             if bulk.pin:
-                # The page it is now waiting for may be in a range whose revocation it has held back.
+                # The next page that the pin needs may be in a range whose revocation the pin has delayed.
                 region.engine.resume_later(region)
         self._request_window(bulk)
         if bulk not in self.active:  # the pages that it requested are lost
             return
         state = table.state[bulk.cursor]
         if state == _INVALID or (bulk.write and state == _SHARED):
-            # The page was revoked again before its turn came.
+            # The page was revoked again before the cursor reached it.
             for page, count in table.missing_runs(bulk.cursor, bulk.requested, bulk.write):
                 self._ask(page, count, bulk.write)

@@ -1,7 +1,8 @@
 """Counters for the pages of a region, such as the number of faults or versions.
 
 A counter takes one byte per page, which uses no memory until this page or one near it is counted.  A
-dictionary counts the overflows of each byte.  Once it is full, the counters of further pages stop at 255.
+dictionary counts the overflows of each byte.  Once the dictionary is full, the counters of all other pages
+stop at 255.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 _FULL: Final = 255
-#: Each byte plus 1, for `bytes.translate`.
+#: A `bytes.translate` table that adds 1 to each byte.
 _NEXT: Final = bytes((byte + 1) % 256 for byte in range(256))
 #: Number of pages of a region whose counters can go beyond 255.
 MAX_HOT: Final = 1 << 13
-#: Maximum count that is returned, so that it fits into 32 bits.
+#: Counts are capped at this value so that they fit in 32 bits.
 MAX_COUNT: Final = (1 << 32) - 1
 
 

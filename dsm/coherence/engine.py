@@ -1,9 +1,10 @@
 """The coherence engine of a node.  Every change of protocol state starts in one of its methods.
 
 The driver (the manager or the simulator) reports what happened: a fault, a message, an acknowledgement, or
-the passage of time.  The engine responds with effects, which the driver performs strictly in order.  It
-performs `Raise` only after the frames concerned are complete, and `SendPages` and `Discard` only after the
-workers have acknowledged the preceding `Lower`.  The engine has no clock, socket, thread or random numbers.
+the passage of time.  The engine responds with effects, which the driver performs strictly in order.  The
+driver performs `Raise` only after the affected frames are complete, and `SendPages` and `Discard` only after
+the workers have acknowledged the preceding `Lower`.  The engine has no clock, socket, thread or random
+numbers.
 
 A read fault takes this path: `Engine.fault` → `requester` → (`GET` to the directory node) `Engine.message` →
 `serving` → (`DATA` to this node) `Engine.received` → `requester`.
@@ -27,8 +28,7 @@ from dsm.coherence.sequential import SequentialRegion
 from dsm.errors import InternalError, Status
 from dsm.types import RegionInfo
 
-#: Number of messages to keep for the history of a page.  More of them would not fit into the processor's
-#: cache.
+#: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
 _HISTORY_LENGTH = 64
 
 #: A region of any consistency model; `BoundedRegion` is a `SequentialRegion`.
@@ -43,7 +43,7 @@ class Engine(EngineBase):
     node
         This node's number, 0 to 63.
     patience
-        Number of calls to `age` after which a wait for a page times out; 0 for never.
+        Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
     """
 
     def __init__(self, node: int, patience: int = 0) -> None:
@@ -106,7 +106,7 @@ class Engine(EngineBase):
     # -- this node's workers -----------------------------------------------------------------------------
 
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
-        """Fetch a page, or raise the access to it, for a thread in a page fault.  Ends with `Wake`."""
+        """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
         self.now = now
         self.regions[region].requester.fault(page, write, waiter, worker, ip)
         if self.inbox or self._to_resume:
@@ -131,7 +131,10 @@ class Engine(EngineBase):
         self._drain()
 
     def rehome(self, region: int, page: int, count: int, waiter: int, now: int) -> bool:
-        """Move the homes of pages to this node.  Ends with `Wake`.  Return False if they have none."""
+        """Move the homes of pages to this node.
+
+        Ends with `Wake`.  Returns False if the region does not use `release` consistency.
+        """
         self.now = now
         found = self.regions[region]
         if not isinstance(found, ReleaseRegion):
@@ -148,7 +151,10 @@ class Engine(EngineBase):
         return found
 
     def worker_gone(self, owns: Callable[[int], bool], worker: int, now: int) -> None:
-        """Forget a worker that died or left; `owns` recognizes its waiters."""
+        """Forget a worker that died or left.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
         self.now = now
         self.hold.forget(owns, now)
         for region in self.regions.values():
@@ -238,7 +244,7 @@ class Engine(EngineBase):
             self._drain()
 
     def recheck_soon(self) -> None:
-        """Check soon again whether held-back revocations can start: a thread has just got its page."""
+        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
         for number in self.held_back:
             self.regions[number].recheck_soon()
 
@@ -251,7 +257,7 @@ class Engine(EngineBase):
 
     @property
     def deadline(self) -> int | None:
-        """When to call `tick` next, by the driver's clock; None if nothing is waiting for time to pass."""
+        """When to call `tick` next, by the driver's clock; None if no retry is scheduled."""
         if not self.held_back:
             return None
         regions = [self.regions[number] for number in self.held_back]
@@ -275,12 +281,12 @@ class Engine(EngineBase):
         return self.regions[region].table.state[page]
 
     def rows(self, region: int, page: int, count: int, now: int) -> Rows:
-        """Return what this node knows about these pages, for the page table that users read."""
+        """Return what this node knows about these pages, for the page table that users see."""
         self.now = now
         return self.regions[region].rows(page, count)
 
     def history(self, region: int, page: int) -> str:
-        """Return what this node knows about a page and its latest messages, for an error report."""
+        """Return the state of a page and the latest messages about it, for an error report."""
         lines = []
         if region in self.regions:
             lines.append(f"node {self.node}, region {region}: {self.regions[region].describe(page)}")

@@ -2,11 +2,11 @@
 
 * A page is held until Δ (`HOLD_NS`) after the thread that was waiting for it has mapped it, so that the
   thread's instruction can complete (Mirage: Fleisch and Popek, 1989, section 3.2).
-* One instruction may need several pages at the same time (a copy across a page border, `rep movs`).  If it
-  loses one of them while it is waiting for another, it faults on them in turn.  The node then holds the
-  instruction's lower pages while it is waiting for the highest.  As with locks that are acquired in ascending
-  order, instructions cannot deadlock, and the holder of a higher page releases it after Δ.  So there is
-  always an instruction that completes.
+* One instruction may need several pages at the same time (a copy across a page boundary, `rep movs`).  If it
+  loses one of them while it is waiting for another, it keeps faulting on each in turn.  The node then holds
+  the instruction's lower pages while it is waiting for the highest.  As with locks that are acquired in
+  ascending order, instructions cannot deadlock, and the holder of a higher page releases it after Δ.  So
+  there is always an instruction that completes.
 
 The pages of all regions are ordered by region, then by page.
 """
@@ -25,7 +25,7 @@ _REGION_SHIFT = 44
 
 
 def key_of(region: int, page: int) -> int:
-    """Return the place of a page in the order of all pages."""
+    """Return the position of a page in the order of all pages."""
     return region << _REGION_SHIFT | page
 
 
@@ -86,7 +86,10 @@ class HoldTimes:
         self._release(waiter, now)
 
     def forget(self, owns: Callable[[int], bool], now: int) -> None:
-        """Release the pages held for threads of a worker that has left; `owns` recognizes its waiters."""
+        """Release the pages held for threads of a worker that has left.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
         for waiter in [w for w in {*self.unapplied, *self._kept} if owns(w)]:
             page = self.unapplied.get(waiter)
             if page is not None:
@@ -111,6 +114,6 @@ class HoldTimes:
                 self._hold_until(page, time)
 
     def _hold_until(self, page: int, time: int) -> None:
-        """Hold a page until `time`, unless another waiting instruction keeps it."""
+        """Hold a page until `time`, unless it is being held for another waiting instruction."""
         if not self._kept or not any(page in pages for pages in self._kept.values()):
             self._until[page] = time

@@ -28,7 +28,7 @@ class Kind(IntEnum):
 
     #: R to D: send me these pages.  Each page is answered by `DATA` or `GRANT`.
     GET = 1
-    #: R to D: send me those of these pages that are idle, ahead of their use.  Never confirmed.
+    #: R to D: read-ahead; send me whichever of these pages are idle.  R does not confirm their arrival.
     AHEAD = 2
     #: D to O: send these pages to `node`.
     FETCH = 3
@@ -67,7 +67,7 @@ class Kind(IntEnum):
 
 
 class Flag(IntFlag):
-    """Qualifies a message."""
+    """Flags that modify the meaning of a message."""
 
     #: For writing.  The node that gets the pages becomes their only holder.
     WRITE = 1
@@ -125,8 +125,8 @@ class SendPages(msgspec.Struct, frozen=True, gc=False):
 
     node: int
     message: Message
-    #: True if workers keep writing to the frames.  The driver then sends a copy, made at once, in which no
-    #: aligned 8-byte word is torn.
+    #: True if workers keep writing to the frames.  The driver then sends a copy, taken immediately, in which
+    #: no aligned 8-byte word is torn.
     live: bool = False
 
 
@@ -208,7 +208,7 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
-    If `node` is this node, nothing is sent, because its frames are those of the home.
+    If `node` is this node, nothing is sent, because the frames are already the master copies.
 
     The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
     With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
@@ -231,7 +231,7 @@ class Apply(msgspec.Struct, frozen=True, gc=False):
 
 
 class Forward(msgspec.Struct, frozen=True, gc=False):
-    """Forward these pages' part of a `DIFF` payload to `node`, with `message` as its header."""
+    """Forward the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
 
     node: int
     message: Message

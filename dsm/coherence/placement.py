@@ -22,7 +22,7 @@ class Placement:
     __slots__ = ("_members", "_pages", "_rule", "chunk_pages", "run_pages")
 
     def __init__(self, region: RegionInfo) -> None:
-        #: Maximum length of a request in pages.  Requests do not cross multiples of it either.
+        #: Maximum length of a request in pages.  A request also never crosses a multiple of this number.
         self.chunk_pages = max(1, DIRECTORY_BLOCK_BYTES // region.options.page_size)
         #: Number of consecutive pages with the same directory node.
         self.run_pages = self.chunk_pages
@@ -51,14 +51,14 @@ class Placement:
         members = np.array(self._members, np.int64)
         rule = self._rule
         if len(members) == 1 or isinstance(rule, int):
-            return np.full(len(pages), Placement.directory(self, 0), np.int64)  # not the subclass's answer
+            return np.full(len(pages), Placement.directory(self, 0), np.int64)  # bypass any override
         run = pages // self.run_pages
         if rule == "first-touch":
             run = (run * 0x9E3779B1) >> 7
         return members[run % len(members)]
 
     def request_end(self, page: int) -> int:
-        """Return the first page after `page` that needs another request."""
+        """Return the first page after `page` that cannot be part of the same request."""
         chunk, run = self.chunk_pages, self.run_pages
         end = (page // chunk + 1) * chunk
         if run != chunk:

@@ -1,6 +1,6 @@
 """Read-ahead: recognizes sequential access and proposes how far to read.
 
-This module follows a few streams for each worker and region.  A stream starts with two neighbouring faults.
+This module tracks a few streams for each worker and region.  A stream starts with two neighbouring faults.
 Its window doubles each time the program reaches the most recently requested window (as in Linux's on-demand
 readahead: Wu et al., OLS 2007), so the number of pages fetched unnecessarily stays in proportion to the
 number of pages used.  The requester decides which pages to request.
@@ -8,7 +8,7 @@ number of pages used.  The requester decides which pages to request.
 
 from __future__ import annotations
 
-#: Maximum number of streams to follow at the same time for one worker in one region.
+#: Maximum number of streams to track at the same time for one worker in one region.
 _STREAMS = 4
 
 
@@ -60,7 +60,7 @@ class ReadAhead:
         return page, 0
 
     def declined(self, page: int) -> None:
-        """Start again with a small window, because other nodes are using the pages at `page`."""
+        """Start again with a small window, because other nodes are using `page`."""
         for streams in self._streams.values():
             for stream in streams:
                 if stream.mark <= page < stream.end:

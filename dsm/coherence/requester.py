@@ -42,7 +42,7 @@ class Request:
     def __init__(self, page: int, count: int, speculative: bool, now: int) -> None:
         self.page = page
         self.count = count
-        #: True if the request reads ahead, so that no thread is waiting for it.
+        #: True for a read-ahead request, which no thread is waiting for.
         self.speculative = speculative
         self.first_sent = self.last_sent = now
         #: Pages that are neither answered nor void; None for all pages.  Data for other pages must not be
@@ -116,7 +116,7 @@ class Requester:
     # -- from a fault to a request -----------------------------------------------------------------------
 
     def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
-        """Fetch a page, or raise the access to it, for a thread in a page fault."""
+        """Fetch a page or make it writable for a faulting thread."""
         region = self.region
         table = region.table
         (table.faults_write if write else table.faults_read).one(page)
@@ -261,7 +261,7 @@ class Requester:
     # -- declined and void read-ahead -------------------------------------------------------------------
 
     def decline(self, message: Message) -> None:
-        """Reset the pages that the directory declined to send ahead to INVALID."""
+        """Reset pages to INVALID after the directory has declined a read-ahead request for them."""
         request = self.requests.get(message.request)
         if request is None:
             return
@@ -298,14 +298,17 @@ class Requester:
         return self.bulks.cancel(waiter)
 
     def worker_left(self, owns: Callable[[int], bool], worker: int) -> None:
-        """Forget the threads of a worker; `owns` recognizes its waiters."""
+        """Forget the threads of a worker.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
         for page in list(self.waiting):
             self._keep(page, [wait for wait in self.waiting[page] if not owns(wait.waiter)])
         self.bulks.forget(owns)
         self.region.read_ahead.forget(worker)
 
     def expire_waits(self, age: int) -> None:
-        """End the waits that began at `age` or before.  Pages that arrive late are still installed."""
+        """Time out the waits that began at or before `age`.  Pages that arrive late are still installed."""
         for page, waits in list(self.waiting.items()):
             late = [wait for wait in waits if wait.age <= age]
             if late:
@@ -335,7 +338,7 @@ class Requester:
     # -- pages that were lost with a node ----------------------------------------------------------------
 
     def directory_lost(self, node: int) -> None:
-        """Abandon the requests to a dead directory node.  Present pages stay usable."""
+        """Abandon the requests to a dead directory node.  Pages that are already here stay usable."""
         region = self.region
         directory, state = region.placement.directory, region.table.state
         for number, request in list(self.requests.items()):
@@ -350,7 +353,7 @@ class Requester:
             self._end(page, self.waiting[page], Status.PAGE_LOST, node)
 
     def void_request(self, message: Message) -> None:
-        """Abandon a request whose data was to come from a dead node, unless the data has been installed."""
+        """Abandon a request that a dead node should have answered, unless its data is already installed."""
         region = self.region
         page, count = message.page, message.count
         request = self.requests.get(message.request)
@@ -363,7 +366,7 @@ class Requester:
         self.serve_waiters(page, count)
 
     def lost(self, message: Message) -> None:
-        """Abandon pages whose only copy was lost with the node that the directory names."""
+        """Abandon pages whose only copy was lost with the node named in a LOST message."""
         request = self.requests.get(message.request)
         if request is None:
             return

@@ -24,7 +24,7 @@ ROW: Final = np.dtype(
     [
         #: Nanoseconds until this node's copy expires; `UNKNOWN` if it does not expire.
         ("expiry", "<i8"),
-        #: How often this node received the contents or the right to write them, sent a diff or stored one.
+        #: Number of times this node received the page or write access to it, or sent or stored a diff.
         ("version", "<u4"),
         #: Faults of this node's workers that reached its manager.
         ("faults_read", "<u4"),
@@ -62,7 +62,7 @@ _BOUNDS: Final = {
 
 
 def rows_of(table: PageTable, page: int, count: int) -> Rows:
-    """Return the rows of a range with everything but home, owner, copyset and expiry."""
+    """Return the rows of a range of pages, leaving home, owner, copyset and expiry `UNKNOWN`."""
     rows = np.zeros(count, ROW)
     states = table.states[page : page + count]
     rows["state"] = states

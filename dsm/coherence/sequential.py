@@ -1,5 +1,4 @@
-"""Sequential consistency of one region on one node: either one node writes to a page, or several nodes read
-it.
+"""Sequential consistency of one region on one node: a page has either one writer or several readers.
 
 A node has three roles for a region: requester, directory and holder (write-invalidate with fixed distributed
 managers: Li and Hudak, 1989).  `SequentialRegion` combines them, checks messages from other nodes, and
@@ -44,7 +43,7 @@ class SequentialRegion(RegionBase):
             self._claim_all()
 
     def _claim_all(self) -> None:
-        """Own every page from the start, which avoids all faults: no other node can request a page."""
+        """Take ownership of every page up front to avoid faults, because the region has no other members."""
         table = self.table
         table.states[:] = State.EXCLUSIVE
         table.owners[:] = self.node + 1
@@ -53,27 +52,27 @@ class SequentialRegion(RegionBase):
 
     @property
     def deadline(self) -> int | None:
-        """When to call `resume` next; None if nothing is waiting for time to pass."""
+        """When to call `resume` next; None if no retry is scheduled."""
         return self.holder.deadline
 
     def lowered(self, token: int) -> None:
-        """Every worker has acknowledged a `Lower` of this region."""
+        """Continue after every worker has acknowledged a `Lower` of this region."""
         self.holder.lowered(token)
 
     def resume(self) -> None:
-        """Retry everything that waited for a pin, a hold time or a timeout."""
+        """Retry the operations that were waiting for a pin, a hold time or a timeout."""
         self.holder.resume()
 
     def recheck_soon(self) -> None:
-        """Bring `deadline` forward: a thread has just got its page."""
+        """Bring `deadline` forward, because a thread has just received its page."""
         self.holder.recheck_soon()
 
     def check(self, message: Message) -> str | None:
-        """Return why a message from another node is invalid; None if it may be handled."""
+        """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:
-            return f"pages {message.page}+{message.count} of {self.table.pages}"
+            return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
         if message.count > self.placement.chunk_pages:
-            return f"{message.count} pages in one message, at most {self.placement.chunk_pages}"
+            return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
         if message.flags & _UNKNOWN_FLAGS:
             return f"unknown flags {message.flags:#x}"
         return None
@@ -100,7 +99,7 @@ class SequentialRegion(RegionBase):
         return rows
 
     def describe(self, page: int) -> str:
-        """Return one line about a page, for errors and status."""
+        """Describe a page in one line, for error messages and status reports."""
         table = self.table
         state = State(table.state[page])
         parts = [f"page {page} is {state.name} here"]

@@ -1,5 +1,4 @@
-"""The serving side of sequential consistency: the directory decides which node gets a page, and the holder
-sends it.
+"""The serving side of sequential consistency: the directory assigns pages, and the holder sends them.
 
 For a read fault, the directory node of the page receives the `GET` (`Directory.get`) and asks the owner to
 send the page (`FETCH`).  On the owner, `Holder.revoke` revokes the workers' write access and sends the page
@@ -7,8 +6,8 @@ to the requester as `DATA`.  For a write fault, the directory first invalidates 
 
 * A page is in one transaction at a time (ordering rule 10); requests for it queue in order of arrival.  The
   transaction ends once any later message from the directory to the requester is sure to arrive after the
-  pages.  This is the case immediately if this node sent the pages itself, because a connection preserves
-  order.  Otherwise, it is the case when the requester confirms that it has them.
+  pages.  If the directory node sent the pages itself, the transaction ends immediately, because a connection
+  preserves order.  Otherwise, it ends when the requester confirms that the pages have arrived.
 * Read-ahead requests are not part of transactions.  They are served immediately or declined, so they never
   make a writer wait.
 * A revocation waits for hold times and pins.  Then the workers lose access, and once all of them have
@@ -50,7 +49,7 @@ assert _POLL_NS < UNAPPLIED_MAX_NS
 
 
 class Directory:
-    """Manages owner, copyset and transactions of the pages whose directory node is this node."""
+    """Manages the owner, copyset and transactions of the pages whose directory node is this node."""
 
     __slots__ = ("busy", "region")
 
@@ -77,7 +76,7 @@ class Directory:
         self.serve(message, message.page, message.count)
 
     def serve(self, message: Message, page: int, count: int) -> None:
-        """Start transactions for these pages of a GET, and queue it for pages that are already in one."""
+        """Start transactions for these pages of a GET, and queue the GET for pages that are busy."""
         busy = self.busy
         if count == 1:
             transaction = busy.get(page)
@@ -94,7 +93,7 @@ class Directory:
                 _enqueue(transaction, message, run, pages)
 
     def _runs(self, page: int, count: int) -> list[tuple[int, int]]:
-        """Split a range where owner, copyset or transaction change."""
+        """Split a range wherever the owner, copyset or transaction changes."""
         runs = self.region.table.directory_runs(page, count)
         busy = self.busy
         if not busy:
@@ -136,7 +135,10 @@ class Directory:
     # -- a transaction -----------------------------------------------------------------------------------
 
     def _start(self, message: Message, page: int, count: int) -> None:
-        """Serve a GET for idle pages with equal entries.  For writing, first invalidate all other copies."""
+        """Serve a GET for idle pages that have the same owner and copyset.
+
+        For a write, first invalidate all other copies.
+        """
         region = self.region
         table = region.table
         node = message.node
@@ -183,7 +185,7 @@ class Directory:
             holder += 1
 
     def invalidated(self, message: Message) -> None:
-        """Record that a holder has dropped its copies.  After the last one, the requester may write."""
+        """Record that a holder has dropped its copies.  Grant write access once all holders have."""
         transaction = self._find(message.page, message.count, "INVALIDATED")
         transaction.awaiting &= ~(1 << message.node)
         if not transaction.awaiting:
@@ -244,10 +246,9 @@ class Directory:
             table.copysets[page : page + count] |= 1 << node
 
     def _end(self, ended: Transaction | CopySearch, dead: int = -1) -> None:
-        """Release the pages from their transaction or search, and serve the requests that were waiting for
-        them.
+        """End a transaction or search, and serve the requests that were waiting for its pages.
 
-        If the owner has died in the meantime, or a living owner may have sent the pages to the node `dead`,
+        If the owner has died in the meantime, or a live owner may have sent the pages to the node `dead`,
         search for copies first.
         """
         page, count = ended.page, ended.count
@@ -320,7 +321,7 @@ class Directory:
             self._search_idle(page, count, node)
 
     def _abandon(self, transaction: Transaction) -> None:
-        """End a transaction whose requester is dead, perhaps with the only copy of the pages."""
+        """End a transaction whose requester has died.  The only copy of the pages may have been lost."""
         asked = transaction.message
         page, count, source = transaction.page, transaction.count, transaction.source
         region = self.region
@@ -349,7 +350,7 @@ class Directory:
             page = stop + 1
 
     def _search(self, page: int, count: int, dead: int) -> None:
-        """Ask the nodes in the copyset of idle pages for copies, because their owner `dead` died."""
+        """Ask the nodes in the copyset which of these idle pages they have, after node `dead` has died."""
         region = self.region
         table = region.table
         copyset = table.copyset[page]
@@ -507,7 +508,7 @@ class Holder:
         region.effects.append(Lower(region.number, page, count, level, token))
 
     def _start_parts(self, message: Message) -> bool:
-        """Split a speculative FETCH between read-only and other pages; return False if no split is needed.
+        """Split a speculative FETCH into read-only and other runs; return False if no split is needed.
 
         There is no transaction for these pages, so some may be UPGRADING, and their grant must not arrive
         during a `Lower`.  (The FETCH of a transaction has a single answer, and no grant can arrive before
@@ -570,7 +571,7 @@ class Holder:
         if not self.pending:
             return
         waiting = [revocation for revocation in self.pending if not revocation.started]
-        # Those that have started stay in front, because later ones for the same pages must wait for them.
+        # Started revocations stay in front, because later ones for the same pages must wait for them.
         self.pending = [revocation for revocation in self.pending if revocation.started]
         for revocation in waiting:
             if any(revocation.overlaps(other) for other in self.pending) or self._must_wait(
@@ -589,7 +590,7 @@ class Holder:
     # -- when a node dies --------------------------------------------------------------------------------
 
     def directory_lost(self, node: int) -> None:
-        """Drop the revocations of a dead directory node that have not started."""
+        """Drop the revocations that a dead directory node requested, unless they have started."""
         directory = self.region.placement.directory
         kept = [each for each in self.pending if each.started or directory(each.page) != node]
         if len(kept) != len(self.pending):
@@ -633,7 +634,7 @@ class Holder:
             page = stop
 
     def _abandon_ahead(self, page: int, end: int) -> None:
-        """Stop waiting for read-ahead pages that were to come from a dead node."""
+        """Stop waiting for read-ahead pages that a dead node should have sent."""
         region = self.region
         for p in range(page, end):
             if region.table.state[p] == _AHEAD:

@@ -1,7 +1,7 @@
 """States of a page on one node, and the table of all transitions between them.
 
-An event that finds a page in a state for which the table has no entry changes nothing and raises
-`InternalError` with the history of the page.  Ranges of pages change with one `bytes.translate`.
+If the table has no entry for an event in a page's current state, the state is left unchanged and
+`InternalError` is raised with the history of the page.  One `bytes.translate` call updates a whole range.
 """
 
 from __future__ import annotations
@@ -71,14 +71,14 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
         S.WRITING: S.WRITING,
         S.AHEAD: S.AHEAD,
     },
-    # `release` only: no other node is asked
+    # `release` only: transitions that need no message
     # A copy becomes writable and gets a twin, or the home writes to its own page.
     "upgrade": {S.SHARED: S.EXCLUSIVE},
     # The home touches a page that no other node has (`claim`), or reads one that other nodes also have
     # (`receive`).
     "claim": {S.INVALID: S.EXCLUSIVE},
     "receive": {S.INVALID: S.SHARED},
-    # `bounded` only: the lifetime of a copy is over
+    # `bounded` only: a copy has expired
     "expire": {S.SHARED: S.INVALID, S.UPGRADING: S.WRITING},
 }
 #: Events that only one consistency model has.

@@ -21,7 +21,7 @@ from dsm.limits import MAX_NODES
 
 #: The owner of a page that was lost with node n is recorded as LOST + n.
 LOST: Final = 128
-#: Event -> state after, by state before.
+#: Event -> array that maps each old state to the new state.
 _ARRAYS: Final = {event: np.frombuffer(table, np.uint8) for event, table in TABLES.items()}
 #: Number of pages to process in one step when searching a whole region.
 _SCAN = 1 << 20
@@ -52,8 +52,8 @@ class PageTable:
         # np.zeros uses calloc, so the memory for untouched pages is never resident.
         #: `State` of each page on this node.
         self.states = np.zeros(pages, np.uint8)
-        #: Directory: 0 for an untouched page, 1 + n if node n has the page exclusively or was the last to
-        #: have it so, `LOST` + n if the page was lost with node n.
+        #: Directory: 0 for an untouched page, 1 + n if node n is the page's owner, `LOST` + n if the page was
+        #: lost with node n.
         self.owners = np.zeros(pages, np.uint8)
         #: Directory: bit n is set if node n may have a copy.  The owner's bit is always set.
         self.copysets = np.zeros(pages, np.uint64)
@@ -112,7 +112,7 @@ class PageTable:
         return [(m.start(), m.end() - m.start()) for m in found]
 
     def present_end(self, page: int, end: int, write: bool) -> int:
-        """Return the first page in [page, end) that does not permit an access; `end` if all of them do."""
+        """Return the first page in [page, end) that does not permit the access, or `end` if all do."""
         match = PRESENT_RUN[write].match(self.state, page, end)
         assert match is not None  # the pattern matches the empty run
         return match.end()
@@ -141,7 +141,7 @@ class PageTable:
     def forget_holder(self, node: int) -> None:
         """Directory: remove a node from all copysets."""
         bit, others = np.uint64(1 << node), np.uint64((1 << MAX_NODES) - 1 - (1 << node))
-        for low in range(0, self.pages, _SCAN):  # in parts, because the masks of a large region are large
+        for low in range(0, self.pages, _SCAN):  # in chunks, to keep the temporary masks small
             copysets = self.copysets[low : low + _SCAN]
             copysets[np.flatnonzero(copysets & bit)] &= others
 

@@ -27,7 +27,7 @@ class Transaction:
         self.message = message
         self.page = page
         self.count = count
-        #: Bits of the nodes that have yet to answer with INVALIDATED.
+        #: Bit mask of the nodes that have yet to answer with INVALIDATED.
         self.awaiting = 0
         #: The node that was asked to send the pages.
         self.source = NO_SOURCE
@@ -37,7 +37,7 @@ class Transaction:
         self.queue: list[Queued] | None = None
 
     def blocked_by(self) -> int:
-        """Return a node whose answer is missing."""
+        """Return a node that has not answered yet."""
         if self.awaiting:
             return (self.awaiting & -self.awaiting).bit_length() - 1
         return self.source if self.source != NO_SOURCE else self.message.node
@@ -56,11 +56,11 @@ class CopySearch:
     def __init__(self, page: int, count: int, copyset: int, dead: int) -> None:
         self.page = page
         self.count = count
-        #: The dead node, which is reported as the cause if no other node has one of the pages.
+        #: The dead node, which is reported as the cause if a page has no surviving copy.
         self.dead = dead
-        #: Node -> number of pages about which it has yet to answer.
+        #: Node -> number of pages that it has not reported on yet.
         self.unanswered = {node: count for node in range(copyset.bit_length()) if copyset >> node & 1}
-        #: For each page, the bits of the nodes that have it.
+        #: For each page, a bit mask of the nodes that have it.
         self.found = [0] * count
         #: Requests that are waiting for these pages; None if there are none.
         self.queue: list[Queued] | None = None
@@ -82,12 +82,12 @@ class CopySearch:
             del self.unanswered[message.node]
 
     def node_lost(self, node: int) -> None:
-        """Ignore the copies on another node that died."""
+        """Stop waiting for a node that died during the search, and ignore its copies."""
         self.unanswered.pop(node, None)
         self.found = [holders & ~(1 << node) for holders in self.found]
 
     def blocked_by(self) -> int:
-        """Return a node whose answer is missing; -1 if none is."""
+        """Return a node that has not answered yet; -1 if all have."""
         return next(iter(self.unanswered), -1)
 
 
@@ -104,5 +104,5 @@ class Revocation:
         self.started = False
 
     def overlaps(self, other: Revocation) -> bool:
-        """Return whether both concern the same page."""
+        """Return whether the two revocations have a page in common."""
         return self.page < other.page + other.count and other.page < self.page + self.count

@@ -114,7 +114,7 @@ class Acquirer:
 
     def _drop(self, pages: Pages) -> None:
         region = self.region
-        # A page whose home has moved here in the meantime stays, because its data arrived with the home.
+        # Keep pages whose home has moved here in the meantime, because its data arrived with the home.
         pages = pages[np.isin(region.table.states[pages], _INVALIDATED)]
         region.table.transition_pages("invalidated", pages)
         for page, count in runs_of(pages[region.table.states[pages] == _INVALID]).tolist():

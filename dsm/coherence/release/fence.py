@@ -64,7 +64,8 @@ class Fence:
     def acquire(self, ticket: int, time: Time, now: int) -> None:
         """Invalidate all copies that are stale at `time`; ends with `Acquired`.
 
-        Before calling this, add the notices up to `time` to the log, as far as the sender still had them.
+        Before calling this, add the notices up to `time` to the log, except those that the sender has already
+        discarded.
         """
         self._engine.now = now
         self._queue.append(Ticket(ticket, time))

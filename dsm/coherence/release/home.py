@@ -1,5 +1,4 @@
-"""The home: keeps the master copies of pages, tracks the nodes that have copies, and stores the diffs that
-writers send.
+"""The home: keeps the master copies of pages, tracks which nodes have copies, and applies diffs.
 
 The home's own bit is never set in a copyset.  At the home of a page, INVALID means that the page is *fresh*:
 no node has touched it, so there is nothing to send.  EXCLUSIVE with an empty copyset means that it is
@@ -66,7 +65,7 @@ class Home:
         self.writer = writer
         #: Page -> requests, or parts of them, that are waiting for it, in order of arrival.
         self.queue: dict[int, list[Message]] = {}
-        #: Token of a `Lower` -> pages (first, count) whose workers are losing write access for a request.
+        #: Token of a `Lower` -> pages (first, count) to which workers are losing write access for a request.
         self.lowering: dict[int, tuple[int, int]] = {}
         #: Number of a forwarded diff -> (the node to which it was sent, the original message, number of
         #: unacknowledged pages).
@@ -79,7 +78,7 @@ class Home:
     # -- requests ------------------------------------------------------------------------------------------
 
     def request(self, message: Message) -> None:
-        """Serve a GET or AHEAD.  Queue or pass on the request for pages that cannot be served."""
+        """Serve a GET or AHEAD.  For pages that cannot be served now, queue or forward the request."""
         if message.node != self.region.node:
             self._request(message)
             return
@@ -108,7 +107,7 @@ class Home:
         self._answer(message, page, count, fresh=True)
 
     def _pass_on(self, message: Message, page: int, count: int) -> None:
-        """Forward a request to the home, and tell the requester about it."""
+        """Forward a request to the home, and tell the requester which node that is."""
         region = self.region
         home = region.placement.directory(page)
         requester = message.node
@@ -201,14 +200,14 @@ class Home:
                     self.request(message)
 
     def unpinned(self) -> None:
-        """Serve the requests for homes that were waiting for a pin to end."""
+        """Serve the rehoming requests that were waiting for a pin to end."""
         if self.queue:
             self.resume(np.array([min(self.queue), max(self.queue)]))
 
     # -- answers -------------------------------------------------------------------------------------------
 
     def _answer(self, message: Message, page: int, count: int, fresh: bool) -> None:
-        """Send pages, or a grant if they are fresh.  Transfer their home as well if that was requested."""
+        """Send pages, or a grant if they are fresh.  Also transfer their home if requested."""
         region = self.region
         requester, flags = message.node, message.flags
         if flags & _HOME and requester != region.node:
@@ -245,7 +244,7 @@ class Home:
             region.effects.append(SendPages(requester, answer))
 
     def drop(self, message: Message) -> None:
-        """Remove a node from copysets.  A former home ignores the message, which does no harm."""
+        """Remove a node from copysets.  A former home can safely ignore the message."""
         table = self.region.table
         pages = np.arange(message.page, message.page + message.count)
         pages = pages[self.region.placement.mine(pages)]
@@ -273,7 +272,7 @@ class Home:
         self._acknowledge(message, count_of(mine))
 
     def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:
-        """Fill the frames of fresh pages before parts of them change, and return these pages."""
+        """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
         region = self.region
         table = region.table
         pending = pages[np.isin(table.states[pages], sorted(_PENDING))]
@@ -303,7 +302,7 @@ class Home:
         self.region.send(writer, done)
 
     def forward_stored(self, message: Message) -> bool:
-        """Acknowledge a forwarded diff once it is stored; return False if the DIFFED is for another one."""
+        """Acknowledge a forwarded diff once it is stored; return False if this diff was not forwarded."""
         forwarded = self._forwarded.get(message.request)
         if forwarded is None:
             return False
@@ -318,7 +317,7 @@ class Home:
     # -- when a node dies ----------------------------------------------------------------------------------
 
     def node_lost(self, node: int) -> None:
-        """Forget the copies and requests of a dead node, and acknowledge what was forwarded to it."""
+        """Forget the copies and requests of a dead node, and acknowledge the diffs forwarded to it."""
         self.region.table.forget_holder(node)
         for page, parts in list(self.queue.items()):
             self.queue[page] = [part for part in parts if part.node != node]

@@ -1,10 +1,11 @@
 """The home of each page, as far as this node knows.
 
-A page's first home follows from the region's placement.  With `first-touch`, that node is only the arbiter.
-It makes the first node that requests a page the home of the page's block (ordering rule 16).
+A page's first home is determined by the region's placement.  With `first-touch`, that node is only the
+arbiter.  The first node to request a page from the arbiter becomes the home of the page's block (ordering
+rule 16).
 
-Homes move.  The old home of a page remembers the new one.  Each such pointer leads to a node that became the
-home later, so following the pointers always leads to the current home.
+A home can move to another node.  The old home of a page remembers the new one.  Each such pointer leads to a
+node that became the home later, so following the pointers always leads to the current home.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Homes(Placement):
         self.home = memoryview(self._homes.data)
 
     def directory(self, page: int) -> int:
-        """Return the node to ask about a page: its home, or a node that knows more about its home."""
+        """Return the node to ask about a page: its home, or a node that can forward the request."""
         home = self.home[page]
         return home - 1 if home else super().directory(page)
 
@@ -57,7 +58,7 @@ class Homes(Placement):
         return self.is_mine(page)
 
     def request_end(self, page: int) -> int:
-        """Return the first page after `page` that needs another request."""
+        """Return the first page after `page` that cannot be part of the same request."""
         end = super().request_end(page)
         differs = np.flatnonzero(self._homes[page:end] != self._homes[page])
         return page + int(differs[0]) if len(differs) else end

@@ -39,7 +39,7 @@ class Interval(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Number of runs.  The log limits their total."""
+        """Number of runs.  The log limits the total over all intervals."""
         return sum(len(runs) for runs in self.pages.values())
 
 
@@ -144,13 +144,13 @@ def decode(data: memoryview) -> list[Interval]:
     Raises
     ------
     WireError
-        A length or value is impossible.
+        A length or value is invalid.
     """
     intervals: list[Interval] = []
     position = 0
     while position < len(data):
         if len(data) - position < _HEAD.size:
-            raise WireError(f"malformed write notices: an interval's header breaks off at byte {position}")
+            raise WireError(f"malformed write notices: an interval's header is truncated at byte {position}")
         node, regions, number = _HEAD.unpack_from(data, position)
         position += _HEAD.size
         if node >= MAX_NODES or not number:
@@ -165,11 +165,11 @@ def decode(data: memoryview) -> list[Interval]:
 
 def _decode_part(data: memoryview, position: int) -> tuple[int, int, Runs]:
     if len(data) - position < _PART.size:
-        raise WireError(f"malformed write notices: a region's header breaks off at byte {position}")
+        raise WireError(f"malformed write notices: a region's header is truncated at byte {position}")
     region, count = _PART.unpack_from(data, position)
     position += _PART.size
     if count * _ROW_BYTES > len(data) - position:
-        raise WireError(f"malformed write notices: region {region} has fewer than the announced {count} runs")
+        raise WireError(f"malformed write notices: region {region} has fewer than the declared {count} runs")
     rows = np.frombuffer(data, "<u4", 2 * count, position).reshape(count, 2).astype(np.int64)
     ends = rows[:, 0] + rows[:, 1]
     if not (rows[:, 1] > 0).all() or not (rows[1:, 0] > ends[:-1]).all():

@@ -35,7 +35,7 @@ class AccessPatterns:
         self.region = region
         #: True for pages that were requested again and have not been used since.
         self.unused = np.zeros(region.table.pages, np.bool_)
-        #: True for the first page of each piece of such pages.
+        #: True for the first page of each piece in which the refetched pages are mapped.
         self._first = np.zeros(region.table.pages, np.bool_)
         #: True for pages that changed in the last interval in which they were writable.
         self.written = np.zeros(region.table.pages, np.bool_)
@@ -58,7 +58,7 @@ class AccessPatterns:
         self.unused[first:end] = False
 
     def refetch(self, pages: Pages) -> Iterator[tuple[int, int]]:
-        """Yield the runs (page, count) to request again among `pages` (ascending), just invalidated."""
+        """Yield the runs (page, count) to refetch among the newly invalidated `pages` (ascending)."""
         region = self.region
         again = pages[(region.table.states[pages] == _INVALID) & ~self.unused[pages]][: self._max_refetch]
         self.unused[pages] = False

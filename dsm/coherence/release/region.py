@@ -38,7 +38,7 @@ class ReleaseRegion(ReleaseBase):
     Parameters
     ----------
     engine
-        The engine that keeps the region.
+        The engine that manages the region.
     info
         The region's description from the metadata store.
     advance_fence
@@ -61,7 +61,7 @@ class ReleaseRegion(ReleaseBase):
             self.table.states[:] = State.EXCLUSIVE  # private from the start
             self.raise_all()
 
-    # -- what one role causes in others --------------------------------------------------------------------
+    # -- interactions between roles --- --------------------------------------------------------------------
 
     def begin_round(self) -> None:
         """Start closing the open interval (see `Writer.begin_round`)."""
@@ -73,7 +73,7 @@ class ReleaseRegion(ReleaseBase):
         return self.writer.is_busy or self.acquirer.is_busy
 
     def lowered(self, token: int) -> None:
-        """Every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
+        """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
         if token in self.writer.lowering:
             pages = self.writer.lowered(token)
             self.home.resume(pages)
@@ -94,14 +94,14 @@ class ReleaseRegion(ReleaseBase):
         self._advance_fence()
 
     def resume(self) -> None:
-        """Retry everything that was waiting for a pin."""
+        """Retry the operations that were waiting for a pin."""
         self.acquirer.unpinned()
         self.home.unpinned()
         self._advance_fence()
 
     @property
     def deadline(self) -> int | None:
-        """None, because nothing in a `release` region waits for time to pass."""
+        """None, because a `release` region has no timers."""
         return None
 
     def recheck_soon(self) -> None:
@@ -116,11 +116,11 @@ class ReleaseRegion(ReleaseBase):
     # -- checks and reports --------------------------------------------------------------------------------
 
     def check(self, message: Message) -> str | None:
-        """Return why a message from another node is invalid; None if it may be handled."""
+        """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:
-            return f"pages {message.page}+{message.count} of {self.table.pages}"
+            return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
         if message.kind not in (_DIFF, _DIFFED, _MOVED) and message.count > self.placement.chunk_pages:
-            return f"{message.count} pages in one message, at most {self.placement.chunk_pages}"
+            return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
         if message.flags & ~_KNOWN_FLAGS:
             return f"unknown flags {message.flags:#x}"
         return None
@@ -131,7 +131,7 @@ class ReleaseRegion(ReleaseBase):
         return directory if directory != self.node else -1
 
     def rows(self, page: int, count: int) -> Rows:
-        """Return what this node knows about these pages.  Their owner is their home."""
+        """Return what this node knows about these pages.  A page's home is reported as its owner."""
         rows = super().rows(page, count)
         mine = self.placement.mine(np.arange(page, page + count))
         touched = rows["state"] != State.INVALID
@@ -143,7 +143,7 @@ class ReleaseRegion(ReleaseBase):
         return rows
 
     def describe(self, page: int) -> str:
-        """Return one line about a page, for errors and status."""
+        """Describe a page in one line, for error messages and status reports."""
         table = self.table
         state = State(table.state[page])
         parts = [f"page {page} is {state.name} here"]

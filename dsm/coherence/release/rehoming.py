@@ -21,7 +21,7 @@ _MISSING = (int(State.INVALID), int(State.SHARED))
 
 
 class RehomeRequest:
-    """One call to move the homes of a range."""
+    """A worker's request to move the homes of a range of pages to this node."""
 
     __slots__ = ("age", "count", "page", "requests", "waiter")
 
@@ -35,7 +35,7 @@ class RehomeRequest:
 
 
 class RehomeRequests:
-    """The calls from one node's workers for one region.
+    """The rehoming requests of one node's workers in one region.
 
     Parameters
     ----------
@@ -61,12 +61,15 @@ class RehomeRequests:
         self.active: list[RehomeRequest] = []
 
     def begin(self, page: int, count: int, waiter: int) -> None:
-        """Move the homes of a range here.  Ends with a `Wake` whose result is the number of homes here."""
+        """Move the homes of a range of pages to this node.
+
+        Ends with a `Wake` whose result is the number of pages in the range whose home is now this node.
+        """
         self.active.append(RehomeRequest(page, count, waiter, self.region.engine.ages))
         self.advance()
 
     def advance(self) -> None:
-        """Continue the calls that were waiting for an answer, or for a diff to be acknowledged."""
+        """Resume the rehoming requests that are waiting for a reply or for a diff to be acknowledged."""
         for each in list(self.active):
             if each.requests is None:
                 if self._writer.flushes:
@@ -94,19 +97,19 @@ class RehomeRequests:
         return self._pulls - before
 
     def cancel(self, waiter: int) -> bool:
-        """End a call with `CANCELLED`; return False if `waiter` has none in this region."""
+        """End the call of `waiter` with `CANCELLED`; return False if there is no such call."""
         return self._end([each for each in self.active if each.waiter == waiter], Status.CANCELLED)
 
     def forget(self, owns: Callable[[int], bool]) -> None:
-        """Drop the calls of a worker that has left."""
+        """Drop the rehoming requests of a worker that has left."""
         self.active = [each for each in self.active if not owns(each.waiter)]
 
     def expire(self, age: int) -> None:
-        """End the calls that began at `age` or before.  Homes that arrive later stay here."""
+        """Time out the requests that began at or before `age`.  A late reply still moves the homes here."""
         self._end([each for each in self.active if each.age <= age], Status.PAGE_TIMEOUT)
 
     def end_all(self, status: Status) -> None:
-        """End every call with `status`."""
+        """End every rehoming request with `status`."""
         self._end(list(self.active), status)
 
     def _end(self, ended: list[RehomeRequest], status: Status) -> bool:

@@ -3,8 +3,9 @@
 It differs from `dsm.coherence.requester` as follows:
 
 * A present page becomes writable without a message, and pages whose home is this node need no request.
-* An acquire voids the data in flight for a page that a write notice names (ordering rule 5): it may have left
-  the home before the write arrived there.  Only a page that arrives together with its home is never stale.
+* An acquire voids the data in flight for a page that a write notice names (ordering rule 5): the data may
+  have left the home before the write arrived there.  The exception is a page that arrives together with its
+  home, which cannot be stale.
 * A request may be passed on from an old home to the current one.
 """
 
@@ -44,7 +45,7 @@ class ReleaseRequester(Requester):
         super().__init__(region)
         self._writer = writer
         self._patterns = patterns
-        #: True for pages whose home is another node that may have this node in the page's copyset.
+        #: True for each page whose remote home may list this node in the copyset.
         self.in_copyset = np.zeros(region.table.pages, np.bool_)
         #: Numbers of the unanswered requests for homes.
         self.pulls: set[int] = set()
@@ -59,7 +60,7 @@ class ReleaseRequester(Requester):
     # -- from a fault to a request -------------------------------------------------------------------------
 
     def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
-        """Fetch a page, or raise the access to it, for a thread in a page fault."""
+        """Fetch a page or make it writable for a faulting thread."""
         self._patterns.used(page)
         super().fault(page, write, waiter, worker, instruction)
 
@@ -71,7 +72,7 @@ class ReleaseRequester(Requester):
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.
 
-        Serving one of these pages may wake threads that then request others of them.
+        Serving one of these pages may wake threads that then request other pages in the range.
         """
         region = self.region
         table = region.table
@@ -101,7 +102,10 @@ class ReleaseRequester(Requester):
                 page += missing
 
     def ask_ahead(self, start: int, count: int, write: bool) -> None:
-        """Fetch pages, or make them writable, ahead of a stream.  Pages of this home stay untracked."""
+        """Fetch the next window of a sequential stream, or make it writable.
+
+        A write stream skips pages whose home is this node, so they stay untracked.
+        """
         if write:
             region = self.region
             table = region.table
@@ -128,7 +132,10 @@ class ReleaseRequester(Requester):
         self.serve_waiters(page, count)
 
     def _open_fresh(self, page: int, end: int, write: bool) -> int:
-        """Open an untouched page of this home and its untouched neighbours; return the page after them."""
+        """Give workers access to an untouched page whose home is this node, and to untouched neighbours.
+
+        Returns the first page after that range.
+        """
         region = self.region
         table = region.table
         if table.copyset[page]:  # other nodes have the page and need notices of further writes
@@ -161,7 +168,7 @@ class ReleaseRequester(Requester):
     # -- answers -------------------------------------------------------------------------------------------
 
     def install(self, message: Message) -> None:
-        """Let workers use pages: their `DATA` is complete in the frames, or their `GRANT` arrived."""
+        """Let workers use pages whose `DATA` is complete in the frames, or whose `GRANT` has arrived."""
         request = self.requests.get(message.request)
         if request is None:
             return
@@ -212,13 +219,13 @@ class ReleaseRequester(Requester):
             self.serve_waiters(low, int(pages[-1]) - low + 1)
 
     def rewind_pins(self, runs: Runs) -> None:
-        """Let unfinished pins fetch these pages again, because this node is losing them."""
+        """Make unfinished pins fetch these pages again, because this node is losing them."""
         if self.bulks.active:
             for page, count in runs.tolist():
                 self.bulks.rewind(page, count)
 
     def moved(self, message: Message) -> None:
-        """Record the home to which a request was passed on.  If it is this node, the pages moved here."""
+        """Record the home that a MOVED message names, which may be this node."""
         region = self.region
         home = message.value
         page, count = message.page, message.count
@@ -227,7 +234,7 @@ class ReleaseRequester(Requester):
         elif message.request in self.requests:
             passed_by = self._forwarded_by.setdefault(message.request, set())
             passed_by.add(home)
-            for low, number in self.live_runs(message):  # others may have their home here
+            for low, number in self.live_runs(message):  # this node may be the home of the other pages
                 passed_by.add(region.placement.directory(low))
                 region.placement.set(low, number, home)
             if home in region.engine.dead:
@@ -259,16 +266,19 @@ class ReleaseRequester(Requester):
     # -- waits that end without a page ---------------------------------------------------------------------
 
     def cancel(self, waiter: int) -> bool:
-        """End a wait with `CANCELLED`; return False if `waiter` does not wait in this region."""
+        """End a wait with `CANCELLED`; return False if `waiter` is not waiting in this region."""
         return super().cancel(waiter) or self.rehomings.cancel(waiter)
 
     def worker_left(self, owns: Callable[[int], bool], worker: int) -> None:
-        """Forget the threads of a worker, whose waiters `owns` recognizes."""
+        """Forget the threads of a worker.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
         super().worker_left(owns, worker)
         self.rehomings.forget(owns)
 
     def expire_waits(self, age: int) -> None:
-        """End the waits that began at `age` or before.  Their requests stay open."""
+        """Time out the waits that began at or before `age`.  Their requests stay open."""
         super().expire_waits(age)
         self.rehomings.expire(age)
 
@@ -280,7 +290,7 @@ class ReleaseRequester(Requester):
     # -- when a node dies ----------------------------------------------------------------------------------
 
     def lost(self, message: Message) -> None:
-        """Abandon pages whose home is dead, as reported by a node that knew the home."""
+        """Abandon pages after another node has reported that their home is dead."""
         super().lost(message)
         self.rehomings.advance()
 
@@ -301,7 +311,7 @@ class ReleaseRequester(Requester):
         self.rehomings.advance()
 
     def _repeat(self, number: int, request: Request) -> None:
-        """Send the open part of a request to the current homes; only the first answer counts."""
+        """Resend the unanswered part of a request to the current homes; only the first answer counts."""
         region = self.region
         kind = _AHEAD if request.speculative else _GET
         for first, together in region.placement.requests(request.page, request.count):
@@ -312,7 +322,10 @@ class ReleaseRequester(Requester):
                 region.send(region.placement.directory(page), message)
 
     def _open_claimed(self) -> None:
-        """Open untouched pages whose home an arbiter moved here.  It may have died before granting them."""
+        """Give workers access to untouched pages that an arbiter has assigned to this node.
+
+        The arbiter may have died before it sent the GRANT.
+        """
         region = self.region
         for number, request in list(self.requests.items()):
             for page in range(request.page, request.page + request.count):

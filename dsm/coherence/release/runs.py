@@ -1,5 +1,4 @@
-"""Functions for sets of pages in three forms: runs, ascending page numbers, and lists of (page, count) in any
-order.
+"""Functions for sets of pages, given as runs, ascending page numbers, or unordered (page, count) pairs.
 
 All functions work on whole arrays, never page by page.  `dsm.coherence.messages.Runs` describes runs.
 """

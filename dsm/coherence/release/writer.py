@@ -1,8 +1,8 @@
 """The writer: manages twins, diffs, and the list of pages that have changed in the open interval.
 
 It tracks the writable pages that other nodes can see.  A page whose home is another node has a twin from
-before the first write.  A page whose home is this node needs no twin, unless it was made writable together
-with others and may be unchanged.
+before the first write.  A page whose home is this node needs a twin only if it became writable as part of a
+batch.  The twin shows whether a worker changed it.
 
 A release of the node is a *round*.  The writer revokes write access to the tracked pages.  Then, while the
 frames cannot change, it sends the bytes that differ from the twins to the pages' homes (ordering rule 1).
@@ -29,19 +29,22 @@ from dsm.limits import SOLE_WRITER_RELEASES
 
 _EXCLUSIVE, _DOWNGRADING = int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
-#: Number of runs of written pages to collect before joining them.
+#: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
 
 
 class Flush:
-    """Diffs of some pages on their way to one home.  If this node is the home, they are only compared."""
+    """The diffs of a set of pages, in flight to one home.
+
+    If this node is the home, it compares the pages with their twins but sends nothing.
+    """
 
     __slots__ = ("home", "in_round", "left", "pages")
 
     def __init__(self, home: int, pages: Pages, in_round: bool) -> None:
         self.home = home
         self.pages = pages
-        #: True if it belongs to the interval that is closing, False if it belongs to the open one.
+        #: True if the flush belongs to the interval that is closing, False if it belongs to the open one.
         self.in_round = in_round
         #: Number of pages that the home has not acknowledged yet.
         self.left = len(pages)
@@ -84,10 +87,10 @@ class Writer:
         #: Pages known to have changed in the open interval, and in the one that is closing.
         self._changed: list[Runs] = []
         self._closing: list[Runs] = []
-        #: True for pages whose home is this node but that have a twin, because they became writable before a
-        #: write to them.
+        #: True for pages whose home is this node but that have a twin, because they became writable as part
+        #: of a batch.
         self._twinned = np.zeros(region.table.pages, np.bool_)
-        #: Token of a `LowerRuns` -> pages whose workers are losing write access for a round.
+        #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
         #: Diffs in flight, by number.
         self.flushes: dict[int, Flush] = {}
@@ -105,7 +108,7 @@ class Writer:
         """Return whether to request a page's home before writing, because only this node writes to it."""
         return (
             self.streaks[page] >= SOLE_WRITER_RELEASES
-            and not self.flushes  # the home must not overtake a diff in flight to the old one
+            and not self.flushes  # the home must not move while a diff is in flight to it
             and not self.region.placement.is_mine(page)
             and self.region.placement.directory(page) not in self.region.engine.dead
         )
@@ -123,7 +126,7 @@ class Writer:
         pages = np.arange(page, page + count)
         mine = region.placement.mine(pages)
         tracked = ~mine | (region.table.copysets[pages] != 0)
-        # Workers may not write to all of them, so even the pages whose home is this node are compared.
+        # Some of these pages might stay unchanged, so even those whose home is this node get a twin.
         self._twinned[pages[tracked & mine]] = True
         for low, number in runs_of(pages[tracked]).tolist():
             region.effects.append(Twin(region.number, low, number))
@@ -195,7 +198,7 @@ class Writer:
         return pages
 
     def twinned(self, pages: Pages) -> Pages:
-        """Return the pages among these writable ones that have a twin."""
+        """Return the subset of the writable `pages` that have a twin."""
         return pages[~self.region.placement.mine(pages) | self._twinned[pages]]
 
     def send_diffs(self, pages: Pages, *, in_round: bool, keep: bool = False) -> list[tuple[int, Pages]]:
