@@ -6,15 +6,15 @@ they are already waiting or arrive later.  BARRIER_ABORT breaks the barrier on p
 it usable again; threads that are waiting at that moment get BROKEN.
 
 *Members.* A worker becomes a member of a barrier when it first arrives.  The death of a member breaks the
-barrier even between rounds, because the others would otherwise wait for it.  A member that leaves normally
-breaks the barrier only if it is waiting there.  When the last member has departed, the barrier is reset.
+barrier even between rounds, because the other parties would otherwise wait for it.  A member that leaves
+normally breaks the barrier only if it is waiting there.  When the last member has departed, the barrier is
+reset.
 
 *Recovery.* Unlike `threading.Barrier`, a broken barrier resets itself once all parties know about the break.
-This is the case when as many *different* threads as the barrier has parties have received BROKEN or
-CANCELLED, or have caused the break.  They can then start a new round, because no party is still expecting the
-old one to complete.  Dead threads do not count.  So if a party is gone for good, the barrier stays broken
-instead of letting the others wait forever, until a replacement has arrived once or a thread resets the
-barrier.
+A thread knows once it has caused the break or received BROKEN or CANCELLED, and each thread is counted only
+once.  The parties can then start a new round, because no party is still expecting the old one to complete.
+Dead threads do not count.  So if a party is gone for good, the barrier stays broken and the remaining parties
+do not wait forever.  It recovers when a replacement arrives or a thread resets it.
 
 *Ranks.*  If the parties are the ranks of the job (an operand of BARRIER_WAIT), the home knows which parties
 to expect.  While a rank has no process, every thread that is waiting or arrives gets BROKEN, even after a
@@ -57,12 +57,12 @@ class BarrierState(SyncState):
             self._waiting,
         )
         self._parties = info.value
-        #: Living workers (node, worker) that have ever arrived.
+        #: Live workers (node, worker) that have arrived at least once.
         self._members: set[tuple[int, int]] = set()
         self._is_broken = False
         #: Why the barrier last broke.
         self._cause = 0
-        #: Living threads (node, owner) that know about the break; empty unless the barrier is broken.
+        #: Live threads (node, owner) that know about the break; empty unless the barrier is broken.
         self._informed: set[tuple[int, Owner]] = set()
         self._is_of_ranks = False
         self._missing = missing

@@ -4,7 +4,8 @@ The manager passes in calls from its own workers and from other nodes, in the or
 them, and sends the replies.  Times are recorded for `dsm status` only.
 
 A call is identified by its node and `ticket`, which the node chooses and does not reuse while the call is
-waiting.  A thread is identified by its node and `owner`: the number of its worker and its token there.
+waiting.  A thread is identified by its node and `owner`: the number of its worker and the thread's token
+within that worker.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class SyncHome:
         state = self._states.get(number)
         if state is not None:
             if state.info != info:
-                raise InternalError(f"number {number} belongs to {state.info}, not to {info}")
+                raise InternalError(f"cannot create {info}: number {number} belongs to {state.info}")
             return
         if info.kind not in self._kinds:
             raise InternalError(f"cannot create {info.name!r}: unknown kind of object {info.kind!r}")
@@ -149,7 +150,7 @@ class SyncHome:
         died
             False if the worker left normally.  It then breaks only the barriers at which it is waiting.
         rank
-            Its rank in the job, for error messages.
+            The worker's rank in the job, for error messages.
         """
         cause = cause_word(Cause.DIED if died else Cause.LEFT, node, rank)
         return self._depart(Departure(node, worker, died, cause, now))

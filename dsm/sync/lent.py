@@ -1,8 +1,8 @@
 """Locks that are lent to this node, whose threads pass them on among themselves without messages.
 
 This module keeps the holder of each lent lock, and the threads of this node that are waiting for it.  The
-home lends a lock together with a grant (`dsm.sync.lock`).  From then on, the home knows only which node has
-the lock.
+home lends a lock together with a grant (`dsm.sync.lock`).  While the lock is lent, the home knows only which
+node has the lock.
 
 *Deferred releases.*  Before a thread releases a lock at its home, its node performs a memory release: it
 sends its writes to their homes and waits for the acknowledgements.  A thread that releases a lent lock skips
@@ -10,7 +10,7 @@ this step, because the next holder on this node sees the same frames.  Instead, 
 release just before it returns the lock.
 
 *Return.* The home recalls the lock when a thread on another node wants it.  The node returns the lock
-immediately, even if a thread holds it.  It tells the home which thread that is, and everything continues as
+immediately, even if a thread holds it.  It tells the home which thread that is, and both nodes continue as
 if the lock had never been lent.  (That thread's memory release covers the deferred ones.)  The node also
 returns a lock without a recall if the home must know the holder (for a condition) or if a worker departs.
 Threads of this node that are still waiting then request the lock from the home, where they queue behind the
@@ -25,14 +25,13 @@ thread on the other node.
   then, the node has ended the call itself, and it ignores the reply.
 * A recall that arrives after the node has returned the lock, or while it is returning it, is ignored.  It
   cannot be mistaken for a recall of the next loan, because the next grant follows it on the link.
-* If a thread releases the lock before the recall arrives, the lock is free when it is returned.  If it does
-  so
-  after the recall, the release follows the lock home.
+* If a thread releases the lock before the recall arrives, the lock is free when it is returned.  If the
+  thread releases it after the recall, the node sends the release to the home after returning the lock.
 * If the lock arrives with a grant for a withdrawn call, the node returns it immediately.
 
 *Death.* As at the home, the next holder gets OWNER_DIED when the owner dies.  If no thread of this node is
-waiting, that information travels home with the lock.  If this node dies, its deferred releases are lost, so
-the home treats this as the death of the owner.
+waiting, the node reports the death to the home when it returns the lock.  If this node dies, its deferred
+releases are lost, so the home treats this as the death of the owner.
 """
 
 from __future__ import annotations
@@ -105,7 +104,7 @@ class LentLocks:
     def add(self, number: int, owner: Owner | None, waiting: Iterable[Waiter], now: int) -> None:
         """Add a lock that was lent with the grant to `owner`, which is None if that call was withdrawn.
 
-        `waiting` are the other calls of this node for the lock, which the home has dropped.
+        `waiting` lists this node's other calls for the lock.  The home has dropped them from its queue.
         """
         if number in self._locks:
             raise InternalError(f"lock {number} was lent twice")
@@ -161,10 +160,9 @@ class LentLocks:
         return replies
 
     def recall(self, number: int) -> bool:
-        """Prepare to return a lock; return False if it is not lent to this node, or is already being
-        returned.
+        """Prepare to hand a lock back; return False if it is not lent here or is already on its way back.
 
-        If `needs_release` is then true for the lock, call `remove` after the memory release, otherwise
+        The caller must then call `remove`: after a memory release if `needs_release` is true, and otherwise
         immediately.
         """
         lock = self._locks.get(number)
@@ -176,7 +174,7 @@ class LentLocks:
         return True
 
     def remove(self, number: int) -> ReturnedLock | None:
-        """Remove a lock and return what its home must know; None if the home has died in the meantime."""
+        """Remove a lock and return the state to send to its home; None if the home has died."""
         lock = self._locks.pop(number, None)
         if lock is None:
             return None

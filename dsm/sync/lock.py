@@ -71,14 +71,14 @@ class LockState(SyncState):
             },
             self._waiting,
         )
-        #: Its conditions by number.
+        #: The lock's conditions, by number.
         self.conditions: dict[int, ConditionState] = {}
         self._may_lend = may_lend
         #: The thread that holds the lock; None when the lock is free or lent.
         self._node: int | None = None
         self._owner: Owner | None = None
         self._since = 0
-        #: True if the next owner must get OWNER_DIED with `_cause`.  The cause stays until another owner
+        #: True if the next owner must get OWNER_DIED with `_cause`.  The cause is kept until another owner
         #: dies.
         self._died = False
         self._cause = 0
@@ -117,7 +117,7 @@ class LockState(SyncState):
         return self._pass_on(caller.node, caller.since)
 
     def _notify(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Notify threads waiting for a condition, and reply with their number; `b` is a `notify_word`."""
+        """Notify a condition's waiters, and reply with how many were notified; `b` is a `notify_word`."""
         condition = self._condition(b)
         if condition is None or not self._is_owner(caller):
             return [self.reply(caller, _USAGE if condition is None else _NOT_OWNER)]
@@ -208,7 +208,8 @@ class LockState(SyncState):
     def _recall_for(self, caller: Waiter) -> list[Reply]:
         """Queue a thread that wants the lock while it is lent, and recall the lock."""
         if caller.node == self._lent_to:
-            # This call crossed the grant.  The node queues it when the lock arrives.
+            # The node sent this call before it received the grant, and will queue the call itself when the
+            # lock arrives.
             return []
         self._waiting.add(caller)
         if self._is_recalled:
@@ -256,7 +257,7 @@ class ConditionState(SyncState):
         lock.conditions[info.object] = self
 
     def add(self, caller: Waiter) -> None:
-        """Queue a thread that is releasing the lock until it is notified."""
+        """Queue a thread that is releasing the lock in order to wait for a notification."""
         self._arrivals += 1
         self.waiting.add(self._waiter(caller, caller.since, self._arrivals))
 

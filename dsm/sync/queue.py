@@ -8,7 +8,7 @@ A *fair* queue (locks, and the writers of a readers-writer lock) has one line fo
 which the nodes began to wait.  A released lock goes to the next waiter on the *same* node, because the pages
 that it protects are there, but at most `LOCAL_HANDOVERS` times in a row while other nodes are waiting.  Then
 the line of that node moves to the end, and the first line is served.  In a cluster of n nodes, the first
-thread of a line is overtaken by at most ``(n - 1) * (LOCAL_HANDOVERS + 1)`` others.
+thread of a line is overtaken by at most ``(n - 1) * (LOCAL_HANDOVERS + 1)`` other threads.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Party(msgspec.Struct, frozen=True):
     node: int
     worker: int
     token: int
-    #: The time since which it has been waiting or holding, as the driver passed it in.
+    #: When the thread began to wait or acquired the object, by the driver's clock.
     since_ns: int
 
 

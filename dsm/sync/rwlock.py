@@ -6,10 +6,10 @@ enter together.  After such a batch, one writer enters.  A reader that arrives w
 also wait.  So a reader waits for at most one writer, however many are queued.  A writer waits for the writers
 ahead of it, and for one batch of readers before each.
 
-*Death.*  A reader that dies has changed nothing, so its hold simply ends.  When the thread that holds the
-lock exclusively dies or leaves, the next thread in turn gets OWNER_DIED and holds the lock *exclusively*,
-even if it asked to read: it can repair the data before any other thread sees it.  Later threads get OK,
-unless that thread also dies or releases the lock as *inconsistent*.
+*Death.*  A reader that dies has changed nothing, so its read lock is simply released.  When the thread that
+holds the lock exclusively dies or leaves, the next thread in turn gets OWNER_DIED and holds the lock
+*exclusively*, even if it asked to read: it can repair the data before any other thread sees it.  Later
+threads get OK, unless that thread also dies or releases the lock as *inconsistent*.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ class RWLockState(SyncState):
         )
         #: The thread that holds the lock exclusively; None if there is none.
         self._writer: Waiter | None = None
-        #: Threads that hold the lock for reading, by node and owner, with the time since which each has held
-        #: it.  Empty while there is a writer.
+        #: Threads that hold the lock for reading, by node and owner, with the time at which each acquired it.
+        #: Empty while there is a writer.
         self._readers: dict[tuple[int, Owner], int] = {}
         #: True if the current phase (or the last one, if the lock is free) belongs to a writer.
         self._is_write_phase = False
-        #: Node of the last writer.  Other writers on that node go first.  NO_NODE once the lock has been
-        #: free.
+        #: Node of the last writer.  Other writers on that node go first.  Reset to NO_NODE when the lock
+        #: becomes free.
         self._last_node = NO_NODE
-        #: True if the next holder must get OWNER_DIED with `_cause`.  The cause stays until another writer
+        #: True if the next holder must get OWNER_DIED with `_cause`.  The cause is kept until another writer
         #: dies.
         self._died = False
         self._cause = 0
@@ -60,7 +60,7 @@ class RWLockState(SyncState):
         return self._acquire(caller, self._waiting_writers)
 
     def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter]) -> list[Reply]:
-        """Reply OK, or OWNER_DIED with an exclusive hold, or USAGE if the thread already holds the lock."""
+        """Reply OK, or OWNER_DIED with exclusive access, or USAGE if the thread already holds the lock."""
         if self._is_writer(caller) or (caller.node, caller.owner) in self._readers:
             return [self.reply(caller, _USAGE)]
         queue.add(caller)
@@ -82,7 +82,7 @@ class RWLockState(SyncState):
         return self._serve(now)
 
     def depart(self, departure: Departure) -> list[Reply]:
-        """Remove workers, end their holds, and record the death of a writer."""
+        """Remove workers, release the lock on their behalf, and record the death of a writer."""
         super().depart(departure)
         for node, owner in [key for key in self._readers if departure.includes(key[0], key[1][0])]:
             del self._readers[node, owner]
@@ -101,7 +101,7 @@ class RWLockState(SyncState):
         )
 
     def _serve(self, now: int) -> list[Reply]:
-        """Grant the lock to the threads whose turn it is, if its holders allow that."""
+        """Grant the lock to the threads whose turn it is, unless they conflict with its holders."""
         if self._writer is not None or (self._readers and self._waiting_writers):
             return []
         if self._waiting_readers and (self._is_write_phase or not self._waiting_writers):

@@ -47,7 +47,7 @@ class SemaphoreState(SyncState):
             {Op.SEMAPHORE_ACQUIRE: self._acquire, Op.SEMAPHORE_RELEASE: self._release},
             self._waiting,
         )
-        #: Number of free units.  If a thread is waiting, it wants more than this.
+        #: Number of free units.  The first waiter, if there is one, needs more than this.
         self._free = info.value
         self._bounded = info.bounded
         #: Units of a bounded semaphore by (node, worker); these and the free units add up to the total.
@@ -61,7 +61,7 @@ class SemaphoreState(SyncState):
         return self._serve(caller.since)
 
     def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Return `b` units.  If the worker holds fewer, reply NOT_OWNER with the number that it holds."""
+        """Release `b` units.  If the worker holds fewer, reply NOT_OWNER with the number that it holds."""
         if b < 1 or (not self._bounded and self._free + b > MAX_UNITS):
             return [self.reply(caller, _USAGE)]
         if self._bounded:

@@ -1,8 +1,8 @@
 """The base class for the states of all synchronization objects.
 
 An object's state consists of a table of operations with their handlers, and the queues of the threads that
-are waiting for it.  This module handles cancelled calls, departed workers and the end of an object for all
-kinds of object.  Each kind adds the consequences, such as passing a lock on.
+are waiting for it.  This module handles cancelled calls, departed workers and closing, which work the same
+way for every kind of object.  Subclasses add their own steps, such as passing a lock on.
 
 A state has no clock and sends nothing.  Every method returns the replies that are due, in the order in which
 they must be sent to each node.  If a call has to wait, its reply is returned by a later invocation of any
@@ -27,7 +27,7 @@ _CLOSED = int(Status.CLOSED)
 
 
 class Reply(msgspec.Struct, frozen=True, gc=False):
-    """The end of call `ticket` from `node`, with a `dsm.errors.Status` and a 64-bit result."""
+    """The reply to call `ticket` from `node`, with a `dsm.errors.Status` and a 64-bit result."""
 
     node: int
     ticket: int
@@ -56,7 +56,7 @@ class Description(msgspec.Struct, frozen=True):
     value: int = 0
     #: True for a barrier that is broken, or a lock whose next holder will get OWNER_DIED.
     damaged: bool = False
-    #: Ranks of the job without which a barrier cannot complete.
+    #: Ranks of the job that have no process and so prevent a barrier from completing.
     missing: tuple[int, ...] = ()
     #: Readers of a readers-writer lock, or workers that hold units of a bounded semaphore (with token 0).
     holders: tuple[Party, ...] = ()
@@ -107,7 +107,7 @@ class SyncState:
         return []
 
     def depart(self, departure: Departure) -> list[Reply]:
-        """Remove the waiting calls, and the holds, of workers that departed."""
+        """Remove the waiting calls of departed workers.  Subclasses also release what these workers held."""
         for queue in self._queues:
             queue.remove_departed(departure)
         return []
