@@ -1,6 +1,6 @@
 """Allocates addresses to regions from the cluster's range.
 
-Regions follow one another, each starting at a multiple of `ADDRESS_ALIGNMENT`.  One such unit stays free
+Regions follow one another, each starting at a multiple of `ADDRESS_ALIGNMENT`.  A gap of that size stays free
 before the first region, between any two regions, and after the last one, so an access past the end of an
 array traps instead of reaching the next array.  Addresses are never reused: a worker that still holds an
 array of a destroyed region must get an error there, not another region's data.

@@ -4,8 +4,8 @@ The allocator keeps track of which parts of several *extents* are allocated.  It
 never touches the memory.  Its tables grow with the number of blocks, not with the size of the extents.
 
 A *run* is a maximal piece of free memory within an extent.  Runs are sorted by length into *bins*, eight for
-each power of two.  An allocation takes the longest run of the first bin that contains one long enough, so it
-fails only if no run is long enough.
+each power of two.  An allocation takes the longest run from the first bin that has a sufficiently long run,
+so it fails only if no run is long enough.
 
 An aligned block can begin only at a multiple of its alignment.  So each alignment in use has its own set of
 bins, which sorts the runs by their usable length, counted from the first such multiple.
@@ -46,7 +46,7 @@ class _Bins:
     Parameters
     ----------
     free
-        End of each run by its start.  The allocator keeps this table up to date.
+        Maps the start of each run to its end.  The allocator keeps this table up to date.
     align
         A power of two.
     """
@@ -83,7 +83,7 @@ class _Bins:
         length = end - start - (-start & self._mask)
         if length <= 0:
             return
-        order = length.bit_length() - 4  # as `_bin_of`
+        order = length.bit_length() - 4  # `_bin_of`, inlined
         number = (order << 3) + (length >> order)
         entries = self._bins.get(number)
         if entries is None:
@@ -130,7 +130,7 @@ class _Bins:
     def check(self) -> None:
         """Raise `InternalError` if a run is missing, or a bin with entries is marked as empty."""
         if self._entries != sum(map(len, self._bins.values())):
-            raise InternalError(f"allocator: the bins do not contain {self._entries} entries, as counted")
+            raise InternalError(f"allocator: the bins do not contain the expected {self._entries} entries")
         for number, entries in self._bins.items():
             if bool(entries) != bool(self._filled >> number & 1):
                 raise InternalError(f"allocator: bin {number} is wrongly marked as empty or filled")
@@ -146,19 +146,19 @@ class Allocator:
     __slots__ = ("_bins", "_empty", "_ends", "_extents", "_free", "_starts", "_used", "free_bytes")
 
     def __init__(self) -> None:
-        #: End of each extent by its start, and the starts in order.
+        #: Start of each extent -> its end, and a sorted list of the starts.
         self._extents: dict[int, int] = {}
         self._starts: list[int] = []
         #: Extents without blocks, each of which is a single free run.
         self._empty: dict[int, None] = {}
-        #: End of each free run by its start, and the reverse.
+        #: Start of each free run -> its end, and the reverse mapping.
         self._free: dict[int, int] = {}
         self._ends: dict[int, int] = {}
-        #: End of each block by its start.
+        #: Start of each block -> its end.
         self._used: dict[int, int] = {}
-        #: By alignment.
+        #: Alignment -> its set of bins.
         self._bins = {MIN_BLOCK_BYTES: _Bins(self._free, MIN_BLOCK_BYTES)}
-        #: Bytes of all free runs.
+        #: Total size of the free runs in bytes.
         self.free_bytes = 0
 
     def __len__(self) -> int:
@@ -230,7 +230,7 @@ class Allocator:
         Parameters
         ----------
         nbytes
-            0 counts as 1.
+            Size in bytes; 0 is treated as 1.
         align
             A power of two; the address is a multiple of it.
         """
@@ -273,7 +273,7 @@ class Allocator:
         return size
 
     def grow(self, address: int, nbytes: int) -> bool:
-        """Make a block at least `nbytes` long without moving it; False if the memory behind it is not free.
+        """Make a block at least `nbytes` long without moving it; False if the memory after it is not free.
 
         Raises
         ------

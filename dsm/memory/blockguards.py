@@ -6,7 +6,7 @@ block.  Instead, it returns the bytes to store, and finds damage in bytes that t
 =======  ====================================================================================================
 front    `front_bytes`: filler; the last 32 bytes are a mark, the size, the alignment, and their checksum
 payload  the requested bytes, on a multiple of `align`; filled with `NEW` at first, and with `FREED` later
-back     16 bytes directly behind the payload, so that writing one byte too many damages them
+back     16 bytes directly after the payload, so that writing one byte too many damages them
 =======  ====================================================================================================
 
 The mark distinguishes live from freed blocks.
@@ -24,7 +24,7 @@ from dsm.errors import UsageError
 #: Bytes read from memory.
 Loaded: TypeAlias = bytes | bytearray | memoryview
 
-#: Every byte of a new block (unless it was requested as zeros), and of a freed one.
+#: Fill bytes for new blocks (unless zeroed memory was requested) and for freed blocks.
 NEW: Final = 0xCD
 FREED: Final = 0xDD
 _FILLER: Final = 0xFA
@@ -91,7 +91,7 @@ def front(nbytes: int, align: int, *, freed: bool = False) -> bytes:
 
 
 def back() -> bytes:
-    """Return the guard to store behind the payload."""
+    """Return the guard to store after the payload."""
     return _BACK
 
 
@@ -132,8 +132,8 @@ def damage(block: Loaded, nbytes: int, align: int, *, freed: bool = False) -> li
     view = memoryview(block).cast("B")
     if len(view) != guarded_bytes(nbytes, align):
         raise UsageError(
-            f"a guarded block of {nbytes} bytes (align={align}) takes {guarded_bytes(nbytes, align)} bytes, "
-            f"not {len(view)}"
+            f"cannot check a guarded block of {nbytes} bytes (align={align}): "
+            f"it must be {guarded_bytes(nbytes, align)} bytes long with its guards, not {len(view)}"
         )
     start = front_bytes(align)
     parts = [_compare(Harm.UNDERRUN, view[:start], front(nbytes, align, freed=freed), -start)]

@@ -19,11 +19,11 @@ class LeaseHandle:
     Parameters
     ----------
     identity
-        Its id.
+        The lease's id.
     key, read_key
         The write key and the read key, at least one of which is not None.
     nbytes
-        Its size.
+        The lease's size in bytes.
     """
 
     def __init__(self, identity: bytes, key: bytes | None, read_key: bytes | None, nbytes: int) -> None:
@@ -87,7 +87,7 @@ class LeaseHandle:
             )
 
     def _range(self, offset: Any, n: Any) -> tuple[int, int]:
-        """Check a range of bytes and return its start and length.  If `n` is None, it extends to the end."""
+        """Check a byte range and return its start and length.  If `n` is None, use the rest of the lease."""
         try:
             if isinstance(offset, bool) or isinstance(n, bool):
                 raise TypeError
@@ -97,13 +97,14 @@ class LeaseHandle:
             first = count = -1
         if first < 0 or count < 0 or first + count > self._nbytes:
             raise UsageError(
-                f"{'all' if n is None else _shown(n)} bytes at offset {_shown(offset)} are not in {self!r}"
+                f"cannot access {'the' if n is None else _shown(n)} bytes at offset {_shown(offset)}: "
+                f"they are not in {self!r}"
             )
         return first, count
 
 
 def _shown(value: Any) -> str:
-    """Return an argument as text for a message, or only its type unless it is a number of reasonable size."""
+    """Format an argument for an error message: the value of an ordinary integer, otherwise just its type."""
     if isinstance(value, int) and abs(value) < 1 << 70:
         return repr(value)
     return f"<{type(value).__name__}>"

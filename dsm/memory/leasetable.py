@@ -40,9 +40,9 @@ class LeaseRecord:
     nbytes
         The requested size.
     place
-        Location of its memory.
+        Location of the lease's memory.
     created_ms, deadline_ms
-        When it began, and when it expires.
+        When the lease began, and when it expires.
     write_digest, read_digest
         SHA-256 of the keys.
     """
@@ -101,7 +101,7 @@ class LeaseTable:
         now_ms: int,
         duration_ms: int,
     ) -> LeaseRecord:
-        """Begin a lease.
+        """Create a lease.
 
         Parameters
         ----------
@@ -110,7 +110,7 @@ class LeaseTable:
         nbytes
             The requested size, at least 1.
         place
-            Location of its memory.
+            Location of the lease's memory.
         now_ms, duration_ms
             The lease begins at `now_ms` and expires after `duration_ms`, which is from 1 to
             `MAX_DURATION_MS`.
@@ -135,12 +135,12 @@ class LeaseTable:
         now_ms: int,
         duration_ms: int,
     ) -> LeaseRecord:
-        """Begin a lease with the digests of its keys, because the caller does not know the keys themselves.
+        """Create a lease from the digests of its keys, for a caller that does not know the keys.
 
         Raises
         ------
         UsageError
-            As `add`.
+            Under the same conditions as `add`.
         """
         self.check_new(identity, write_digest, read_digest, nbytes, duration_ms)
         record = LeaseRecord(identity, nbytes, place, now_ms, now_ms + duration_ms, write_digest, read_digest)
@@ -162,7 +162,9 @@ class LeaseTable:
             raise UsageError(f"cannot lease {nbytes} bytes: the minimum is 1")
         _check_duration(duration_ms)
         if identity in self._live or identity in self._ended:
-            raise UsageError(f"a lease with id {show_id(identity)} exists already; use a new random id")
+            raise UsageError(
+                f"cannot create lease {show_id(identity)}: it already exists. Use a new random id"
+            )
 
     # -- use ---------------------------------------------------------------------------------------------
 
@@ -174,7 +176,7 @@ class LeaseTable:
         identity, key
             The id, and one of the two keys.
         now_ms
-            The time.
+            The current time.
         write
             Require the write key.
 
@@ -208,15 +210,14 @@ class LeaseTable:
     def renew(
         self, identity: bytes, key: bytes, now_ms: int, duration_ms: int, begin_ms: int | None = None
     ) -> LeaseRecord:
-        """Renew a lease so that it expires `duration_ms` after `begin_ms` (default: now), even if that is
-        earlier.
+        """Set a lease to expire `duration_ms` after `begin_ms` (default: now), even if this shortens it.
 
         Raises
         ------
         UnknownLeaseError, LeaseExpiredError, NotPermittedError
             Under the same conditions as `find(…, write=True)`.  An expired lease cannot be renewed.
         UsageError
-            The duration is not from 1 to `MAX_DURATION_MS`.
+            The duration is not between 1 and `MAX_DURATION_MS`.
         """
         _check_duration(duration_ms)
         deadline_ms = (now_ms if begin_ms is None else begin_ms) + duration_ms
@@ -260,7 +261,7 @@ class LeaseTable:
         return found
 
     def move(self, identity: bytes) -> LeaseRecord:
-        """Remove a lease that another table has taken over, without remembering it.
+        """Remove a lease that another table has taken over, without recording it as ended.
 
         Raises
         ------
@@ -299,7 +300,7 @@ class LeaseTable:
         self._ended.pop(identity, None)
 
     def has_ended(self, identity: bytes) -> bool:
-        """Whether the lease is remembered as ended.  True for an expired one once `due` removed it."""
+        """Whether the lease is recorded as ended.  An expired lease counts once `due` has removed it."""
         return identity in self._ended
 
     def check(self) -> None:

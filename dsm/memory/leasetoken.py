@@ -23,7 +23,7 @@ def show_id(identity: bytes) -> str:
     """Return an id as text for messages: a UUID or, if it is not 16 bytes long, hexadecimal digits."""
     text = identity.hex()
     if len(identity) != ID_BYTES:
-        return text or "of no bytes"
+        return text or "(empty)"
     return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
@@ -47,6 +47,8 @@ def parse_token(token: str) -> tuple[bytes, bytes]:
         found = b"", b""
     if not dot or len(found[0]) != ID_BYTES or len(found[1]) != KEY_BYTES:
         # A mistyped token contains most of a key, so the message must not show it.
-        shown = f"text of {len(token)} characters" if isinstance(token, str) else f"a {type(token).__name__}"
+        shown = (
+            f"a string of {len(token)} characters" if isinstance(token, str) else f"a {type(token).__name__}"
+        )
         raise UsageError(f"{shown} is not a lease token; pass the output of `dsm lease`, or Lease.token")
     return found

@@ -34,7 +34,7 @@ class PoolUsage:
     Attributes
     ----------
     extents, managed
-        Number of extents, and their bytes.
+        Number of extents, and their total size in bytes.
     live, used
         Number of allocated blocks and objects, and the number of bytes that they take.
     spare
@@ -66,10 +66,9 @@ class Pool:
         #: Spans with free objects, by class.
         self._partial: list[dict[Span, None]] = [{} for _ in range(CLASSES)]
         self._span_count = 0
-        #: Bytes of extents, of allocated blocks and objects, and of free objects, and the highest `_used` so
-        #: far.
+        #: Sizes in bytes; see the fields of `PoolUsage` with the same names.
         self._managed = self._used = self._spare = self._peak = 0
-        #: Allocated objects.
+        #: Number of allocated objects.
         self._objects = 0
 
     # -- extents -----------------------------------------------------------------------------------------
@@ -111,14 +110,14 @@ class Pool:
         Parameters
         ----------
         nbytes
-            0 counts as 1.
+            Size in bytes; 0 is treated as 1.
         align
             A power of two; the address is a multiple of it.
 
         Raises
         ------
         UsageError
-            The size is negative, or the alignment not a power of two.
+            The size is negative, or the alignment is not a power of two.
         """
         _verify(nbytes, align)
         address = self._allocator.allocate(nbytes, align)
@@ -143,7 +142,7 @@ class Pool:
         return size
 
     def grow(self, address: int, nbytes: int) -> bool:
-        """Make a block at least `nbytes` long without moving it; False if the memory behind it is not free.
+        """Make a block at least `nbytes` long without moving it; False if the memory after it is not free.
 
         An object can grow up to the size of its class, but not beyond.
 
@@ -210,7 +209,7 @@ class Pool:
         return taken
 
     def free_batch(self, addresses: Iterable[int]) -> list[int]:
-        """Free objects and blocks; return the addresses at which none starts (see `explain`)."""
+        """Free objects and blocks; return the addresses that could not be freed (see `explain`)."""
         refused: list[int] = []
         objects = nbytes = 0
         span: Span | None = None
@@ -298,7 +297,7 @@ class Pool:
     # -- spans -------------------------------------------------------------------------------------------
 
     def _cut_span(self, cls: int) -> Span | None:
-        """Return a new span, which is smaller if there is no room for a whole one."""
+        """Allocate a span, shrinking it if a full-size one does not fit; return None if there is no room."""
         size, count = SIZES[cls], SPAN_OBJECTS[cls]
         while count and count * size >= GRANULE_BYTES:
             address = self._allocator.allocate(count * size, GRANULE_BYTES)
@@ -342,7 +341,7 @@ class Span:
         self.end = start + count * self.size
         #: For each object, 1 if it is allocated.
         self.allocated = bytearray(count)
-        #: Allocated objects.
+        #: Number of allocated objects.
         self.live = 0
         #: Addresses of objects that were allocated and then freed.
         self.spare: list[int] = []
@@ -417,7 +416,7 @@ def extent_for(nbytes: int, align: int = STEP_BYTES) -> int:
     Raises
     ------
     UsageError
-        The size is negative, or the alignment not a power of two.
+        The size is negative, or the alignment is not a power of two.
     """
     _verify(nbytes, align)
     return block_bytes(nbytes) + (align if align > ADDRESS_ALIGNMENT else 0)

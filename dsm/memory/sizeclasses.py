@@ -20,8 +20,8 @@ STEP_BYTES: Final = 16
 #: Up to this size, classes are one step apart.  Above it, each power of two has `_PARTS` classes.
 _LINEAR_BYTES: Final = 128
 _PARTS: Final = 8
-#: Target size in bytes of a batch between a worker and its manager.  Batches of very small or very large
-#: objects deviate from it.
+#: Target size in bytes of a batch that moves between a worker and its manager.  Batches of very small or very
+#: large objects deviate from it.
 BATCH_BYTES: Final = 64 * 1024
 MAX_BATCH: Final = 32
 _MIN_BATCH: Final = 2
@@ -84,13 +84,13 @@ def class_of(nbytes: int, align: int = STEP_BYTES) -> int:
         No class has such objects.
     """
     if not 0 <= nbytes <= MAX_SMALL_BYTES:
-        raise UsageError(f"{nbytes} bytes have no size class: classes hold 0 to {MAX_SMALL_BYTES} bytes")
+        raise UsageError(f"no size class for {nbytes} bytes: classes hold 0 to {MAX_SMALL_BYTES} bytes")
     cls = BY_STEP[(nbytes + 15) >> 4]
     if align <= STEP_BYTES:
         return cls
     if align & (align - 1) or align > MAX_SMALL_BYTES:
         raise UsageError(
-            f"align={align} has no size class: it must be a power of two up to {MAX_SMALL_BYTES}"
+            f"no size class for align={align}: it must be a power of two up to {MAX_SMALL_BYTES}"
         )
     while SIZES[cls] % align:
         cls += 1
@@ -98,7 +98,7 @@ def class_of(nbytes: int, align: int = STEP_BYTES) -> int:
 
 
 def span_bytes(cls: int) -> int:
-    """Return the size of a span in bytes, which an extent must have free before it can hold one."""
+    """Return the size of a span of class `cls` in bytes."""
     return SIZES[cls] * SPAN_OBJECTS[cls]
 
 

@@ -259,7 +259,7 @@ def test_invalid_ids_and_keys_are_refused(world):
     with pytest.raises(UsageError):
         world.ask(mappedleases.CreateLease(_bytes(1), 1, 1, b"a", digest(b"b")))
     world.create(1)
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         world.create(1)
     with pytest.raises(UnknownLeaseError):
         world.ask(mappedleases.GetLeaseTime(b"", b""))

@@ -277,7 +277,7 @@ def _use_only(allocator, start, end):
         (lambda allocator: allocator._ends.clear(), "the two tables of free runs differ"),
         (lambda allocator: setattr(allocator, "free_bytes", 3073), "3072 bytes are free, but 3073 are"),
         (lambda allocator: setattr(allocator._bins[32], "_filled", 0), "bin .* is wrongly marked"),
-        (lambda allocator: setattr(allocator._bins[32], "_entries", 7), "7 entries, as counted"),
+        (lambda allocator: setattr(allocator._bins[32], "_entries", 7), "expected 7 entries"),
         (lambda allocator: _empty_bins(allocator._bins[32]), "run at 0x100000000400 is not in its bin"),
     ],
 )

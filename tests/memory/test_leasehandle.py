@@ -37,8 +37,8 @@ def test_bytes_of_the_lease(offset, n, found):
 @pytest.mark.parametrize(
     ("offset", "n", "words"),
     [
-        (11, None, "all bytes at offset 11"),
-        (-1, None, "all bytes at offset -1"),
+        (11, None, "the bytes at offset 11"),
+        (-1, None, "the bytes at offset -1"),
         (0, 11, "11 bytes at offset 0"),
         (0, -1, "-1 bytes"),
         pytest.param(0, 10**5000, "<int> bytes", id="huge"),

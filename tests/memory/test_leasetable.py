@@ -169,10 +169,10 @@ def test_bad_ids_and_keys_are_refused(table):
 
 def test_an_id_is_given_once(table):
     _add(table)
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         _add(table)
     table.end(_id(1), _keys(1)[0], 1)
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         _add(table)
 
 
@@ -184,7 +184,7 @@ def test_an_unknown_id(table, identity):
 
 def test_ids_are_shown_as_uuids():
     assert show_id(bytes(range(16))) == "00010203-0405-0607-0809-0a0b0c0d0e0f"
-    assert show_id(b"\1") == "01" and show_id(b"") == "of no bytes"
+    assert show_id(b"\1") == "01" and show_id(b"") == "(empty)"
 
 
 class _Model(RuleBasedStateMachine):

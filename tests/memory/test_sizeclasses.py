@@ -54,11 +54,11 @@ def test_an_aligned_class_is_the_smallest_of_those_that_are_multiples(nbytes, po
 
 @pytest.mark.parametrize("nbytes", [-1, MAX_SMALL_BYTES + 1, 1 << 70])
 def test_a_size_without_a_class(nbytes):
-    with pytest.raises(UsageError, match=f"{nbytes} bytes have no size class"):
+    with pytest.raises(UsageError, match=f"no size class for {nbytes} bytes"):
         class_of(nbytes)
 
 
 @pytest.mark.parametrize("align", [24, 2 * MAX_SMALL_BYTES])
 def test_an_alignment_without_a_class(align):
-    with pytest.raises(UsageError, match=f"align={align} has no size class"):
+    with pytest.raises(UsageError, match=f"no size class for align={align}"):
         class_of(8, align)

@@ -241,6 +241,6 @@ def test_a_duplicate_id_takes_no_memory():
     leases = ServerLeases(BASE, SIZE)
     _lease(leases, 100)
     used = leases.figures()["used"]
-    with pytest.raises(ValueError, match="exists already"):
+    with pytest.raises(ValueError, match="already exists"):
         _lease(leases, 100)
     assert leases.figures()["used"] == used
