@@ -17,12 +17,12 @@ _MASK = (1 << 64) - 1
 
 
 def file_bytes(capacities: Sequence[int], batches: Sequence[int]) -> int:
-    """Return the size of a cache's memory file, given the tables of `BlockCache`."""
+    """Return the size in bytes of the file for a `BlockCache` with these `capacities` and `batches`."""
     return int(lib.dsm_cache_bytes(list(capacities), list(batches), len(batches)))
 
 
 class BlockCache:
-    """A cache in a memory file, which is empty while the file is all zeros.
+    """A block cache that is stored in a memory file.  A file of zeros is an empty cache.
 
     Parameters
     ----------
@@ -51,32 +51,32 @@ class BlockCache:
         )
         if not handle:
             raise MemoryError("cannot open the block cache of a heap: out of memory")
-        #: The C object, freed with this one.
+        #: The C object, which is freed together with this `BlockCache`.
         self.handle = ffi.gc(handle, lib.dsm_cache_free)
 
     # -- the worker ------------------------------------------------------------------------------------------
 
     def fill(self, cls: int, addresses: Sequence[int], number: int) -> bool:
-        """Push a batch from the pool on a stack; return False if it does not fit.
+        """Push a batch from the pool onto the stack of class `cls`; return False if it does not fit.
 
         The pool numbers its batches from 1.  Repeating a call for the same number has no effect.
         """
         return bool(lib.dsm_cache_fill(self.handle, cls, list(addresses), len(addresses), number))
 
     def spill(self, cls: int) -> int:
-        """Move a batch to the outbox and return its size.  0 if the stack is empty or the outbox is not."""
+        """Move a batch to the outbox and return its size; 0 if the stack is empty or the outbox is in use."""
         return int(lib.dsm_cache_spill(self.handle, cls))
 
     def sent(self, number: int) -> None:
-        """Empty the outbox: the manager has acknowledged its batch."""
+        """Empty the outbox, because the manager has acknowledged batch `number`."""
         lib.dsm_cache_sent(self.handle, number)
 
     def count(self, allocations: int, frees: int, bytes_allocated: int, bytes_freed: int) -> None:
-        """Count blocks that were allocated or freed without the stacks."""
+        """Count blocks that were allocated or freed without going through the cache."""
         lib.dsm_cache_count(self.handle, allocations, frees, bytes_allocated & _MASK, bytes_freed & _MASK)
 
     def return_home(self, node: int, address: int, nbytes: int) -> bool:
-        """Put a freed block of another node into the return ring.  Return False if the ring is full."""
+        """Put a freed block from another node's pool into the return ring; False if the ring is full."""
         return bool(lib.dsm_cache_return(self.handle, node, address, nbytes))
 
     @property
@@ -85,7 +85,7 @@ class BlockCache:
         return int(lib.dsm_cache_returning(self.handle))
 
     def outbox(self) -> tuple[int, tuple[int, ...]]:
-        """Return the number of the last batch in the outbox, and its blocks unless they were sent.
+        """Return the number of the last batch in the outbox, and its blocks (none once acknowledged).
 
         Raises
         ------
@@ -105,7 +105,7 @@ class BlockCache:
 
     @property
     def filled(self) -> int:
-        """Number of the last batch from the pool that was pushed on a stack."""
+        """Number of the last batch from the pool that was pushed onto a stack."""
         return self._counters()[4]
 
     def take_returns(self) -> dict[int, list[tuple[int, int]]]:
@@ -131,7 +131,7 @@ class BlockCache:
         received: int = 0,
         classes: Collection[int] | None = None,
     ) -> list[int]:
-        """Return each block that the worker keeps, once.  After its death, they go back to the pool.
+        """Return the cached blocks without duplicates, so the pool can reclaim them if the worker dies.
 
         Parameters
         ----------

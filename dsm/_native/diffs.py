@@ -1,7 +1,7 @@
-"""Twins and diffs.  A diff has the bytes of some pages that changed, in a form that can be sent and stored.
+"""Twins and diffs.  A diff encodes the changed bytes of a set of pages so that they can be sent.
 
 ``diff.c`` describes the format.  Functions take runs of pages: int64 arrays with rows (page, count), in
-ascending order and with gaps.
+ascending order and with gaps between the runs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from dsm.errors import WireError
 Buffer: TypeAlias = bytes | bytearray | memoryview
 Runs: TypeAlias = npt.NDArray[np.int64]
 
-#: The free bytes that a buffer needs for another entry.
+#: Number of free bytes that a buffer needs to hold one more entry.
 ENTRY_MAX: int = lib.dsm_entry_max()
 #: Size of the smallest entry.
 _ENTRY_MIN = 16
@@ -36,11 +36,11 @@ class TwinTable:
     Parameters
     ----------
     frames, twins : int
-        Addresses of two maps as large as the region.  The caller must keep them mapped.
+        Addresses of two mappings, each as large as the region.  The caller must keep them mapped.
     frames_fd : int
         The frames' file, which the caller keeps open.
     pages, page_size : int
-        Those of the region.
+        The region's number of pages, and its page size in bytes.
     """
 
     __slots__ = ("_arguments", "_pages", "_shift", "_states", "twins")
@@ -53,7 +53,7 @@ class TwinTable:
         self._arguments = (frames, frames_fd, twins, self._states, pages, self._shift)
 
     def make(self, page: int, count: int) -> int:
-        """Copy frames to their twins, and return how many reused the memory of an ended twin.
+        """Copy frames to their twins, and return how many reused the memory of a discarded twin.
 
         Raises
         ------
@@ -69,11 +69,11 @@ class TwinTable:
         return code != -errno.ENOENT and check(code, "check twins") == 0
 
     def end(self, runs: Runs) -> int:
-        """End the twins in the runs and return their number."""
+        """Discard the twins of the pages in `runs`, and return how many were discarded."""
         return check(lib.dsm_twin_end(self._states, self._pages, words(runs), len(runs)), "end twins")
 
     def release(self) -> None:
-        """Return the memory of all ended twins to the system."""
+        """Return the memory of all discarded twins to the system."""
         check(
             lib.dsm_twin_release(self.twins, self._states, self._pages, self._shift),
             "free twins",
@@ -86,13 +86,14 @@ class DiffStream:
     Parameters
     ----------
     frames, twins : int
-        Addresses of maps of the region.
+        Addresses of the mappings of the region's frames and twins.
     pages, page_size : int
-        Those of the region.
+        The region's number of pages, and its page size in bytes.
     runs : numpy.ndarray
         The pages to compare.
     keep : bool
-        Make the compared contents the new twins.  Then workers may write meanwhile; otherwise they must not.
+        Make the compared contents the new twins.  Workers may write during the comparison only if this is
+        true.
     """
 
     __slots__ = ("_arguments", "_changed", "_cursor", "_runs", "_words")
@@ -119,7 +120,7 @@ class DiffStream:
 
     @property
     def changed(self) -> Runs:
-        """The pages compared so far in which a byte changed."""
+        """The changed pages found so far."""
         return self._changed[: self._cursor[2]].copy()
 
 
@@ -139,29 +140,32 @@ def pages_of(pages: int, page_size: int, payload: Buffer) -> Runs:
 
 
 class PatchTarget:
-    """The frames of a region, to store diffs in.
+    """The frames of a region, to which diffs are applied.
 
     Parameters
     ----------
     frames : int
-        Address of a shared map of the frames.  The caller must keep it mapped.
+        Address of a shared mapping of the frames.  The caller must keep it mapped.
     frames_fd : int
         The file of the frames, which the caller keeps open.
     pages, page_size : int
-        Those of the region.
+        The region's number of pages, and its page size in bytes.
     """
 
     __slots__ = ("_arguments", "_page_size", "_prepared")
 
     def __init__(self, frames: int, frames_fd: int, pages: int, page_size: int) -> None:
-        #: For each page, 1 if its frame certainly has memory.
+        #: For each page, 1 if its frame is known to be backed by memory.
         self._prepared = bytearray(pages)
         self._page_size = page_size
         shift = page_size.bit_length() - 1
         self._arguments = (frames, frames_fd, pages, shift, ffi.from_buffer("uint8_t[]", self._prepared))
 
     def patch(self, payload: Buffer, runs: Runs | None = None) -> None:
-        """Store the changed bytes of the pages in `runs` (None: all pages).  Raises like `pages_of`."""
+        """Store the changed bytes of the pages in `runs` (None: all pages).
+
+        Raises the same errors as `pages_of`.
+        """
         chosen, count = (ffi.NULL, 0) if runs is None else (words(runs), len(runs))
         _checked(lib.dsm_patch(*self._arguments, _bytes(payload), len(payload), chosen, count))
 
@@ -172,7 +176,10 @@ class PatchTarget:
 
 
 def select(pages: int, page_size: int, payload: Buffer, runs: Runs) -> bytearray:
-    """Return the part of a diff for the pages in `runs`; it may be empty.  Raises like `pages_of`."""
+    """Return the part of a diff for the pages in `runs`; it may be empty.
+
+    Raises the same errors as `pages_of`.
+    """
     shift = page_size.bit_length() - 1
     out = bytearray(len(payload))
     used = lib.dsm_patch_select(
@@ -194,5 +201,5 @@ def _bytes(payload: Buffer) -> object:
 
 def _checked(code: int) -> int:
     if code == -errno.EBADMSG:
-        raise WireError("malformed diff, or one with pages outside its region")
+        raise WireError("malformed diff: an entry is invalid or refers to a page outside the region")
     return check(code, "read a diff")
