@@ -21,7 +21,7 @@ from dsm.types import RegionInfo, RegionOptions
 OK, PAGE_LOST, PAGE_TIMEOUT = Status.OK, Status.PAGE_LOST, Status.PAGE_TIMEOUT
 
 
-class Cluster:
+class ConnectedEngines:
     """Engines with one region, whose directory node is `home`.  A payload arrives together with its
     message."""
 
@@ -104,7 +104,7 @@ class Cluster:
 
 
 def test_copies_stay_usable_when_their_directory_node_dies():
-    cluster = Cluster(nodes=3, home=2)
+    cluster = ConnectedEngines(nodes=3, home=2)
     cluster.access(0, 0, write=True)
     cluster.access(1, 1, write=True)
     cluster.access(0, 1)
@@ -118,7 +118,7 @@ def test_copies_stay_usable_when_their_directory_node_dies():
 
 
 def test_waits_for_a_dead_directory_node_end_with_page_lost():
-    cluster = Cluster(nodes=2, home=1)
+    cluster = ConnectedEngines(nodes=2, home=1)
     cluster.fault(0, 0, write=True, waiter=7)
     cluster.engines[0].pin(1, 1, 2, False, 8, 0)
     cluster.declare_dead(0, 1)
@@ -131,7 +131,7 @@ def test_waits_for_a_dead_directory_node_end_with_page_lost():
 
 
 def test_only_pages_without_another_copy_die_with_their_owner():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True)
     cluster.access(2, 1, write=True)
     for node in (0, 2, 3):
@@ -143,7 +143,7 @@ def test_only_pages_without_another_copy_die_with_their_owner():
 
 
 def test_a_read_copy_replaces_the_page_of_a_dead_owner():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True)
     cluster.access(2, 0)
     for node in (0, 2, 3):
@@ -156,7 +156,7 @@ def test_a_read_copy_replaces_the_page_of_a_dead_owner():
 
 
 def test_pages_in_flight_from_a_dead_node_are_requested_again():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     for page in range(8):
         cluster.access(1, page, write=True)
     cluster.access(3, 4)  # page 4 has a second copy
@@ -179,7 +179,7 @@ def test_pages_in_flight_from_a_dead_node_are_requested_again():
 
 def source_dies(write, reader=None):
     """Return a cluster in which node 2 waits for a page that node 1 is to send.  Node 1 will die."""
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True)
     if reader is not None:
         cluster.access(reader, 0)
@@ -231,7 +231,7 @@ def test_data_from_a_dead_node_is_not_installed_after_the_void():
 
 
 def test_the_owner_keeps_its_page_if_the_requester_dies_during_invalidations():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(0, 0, write=True)
     cluster.access(2, 0)
     cluster.access(3, 0)
@@ -247,7 +247,7 @@ def test_the_owner_keeps_its_page_if_the_requester_dies_during_invalidations():
 
 
 def test_a_page_is_lost_with_a_requester_that_had_the_last_copy():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(0, 0, write=True)
     cluster.access(1, 0)
     cluster.access(2, 0)
@@ -262,7 +262,7 @@ def test_a_page_is_lost_with_a_requester_that_had_the_last_copy():
 
 @pytest.mark.parametrize("write", [False, True])
 def test_a_page_in_flight_to_a_dead_requester_is_lost_only_if_it_was_to_write(write):
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(2, 0, write=True)
     cluster.fault(1, 0, write, waiter=5)
     cluster.deliver(1, 0)
@@ -275,7 +275,7 @@ def test_a_page_in_flight_to_a_dead_requester_is_lost_only_if_it_was_to_write(wr
 
 
 def test_a_write_does_not_wait_for_the_acknowledgement_of_a_dead_node():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(0, 0, write=True)
     cluster.access(1, 0)
     cluster.access(2, 0)
@@ -289,7 +289,7 @@ def test_a_write_does_not_wait_for_the_acknowledgement_of_a_dead_node():
 
 
 def test_a_revocation_of_a_dead_directory_node_is_dropped():
-    cluster = Cluster(nodes=3, home=2)
+    cluster = ConnectedEngines(nodes=3, home=2)
     cluster.access(0, 0, write=True)
     cluster.engines[0].pin(1, 0, 1, True, 8, 0)
     cluster.collect(0)
@@ -305,14 +305,14 @@ def test_a_revocation_of_a_dead_directory_node_is_dropped():
 
 
 def test_the_search_for_copies_survives_a_second_death():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True)
     cluster.access(2, 0), cluster.access(3, 0)
     cluster.declare_dead(0, 1)
     cluster.deliver(0, 3), cluster.deliver(3, 0)
     cluster.declare_dead(0, 2)
     assert cluster.owner(0) == (3, 0b1000)
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True)
     cluster.access(2, 0)
     cluster.declare_dead(0, 1)
@@ -333,7 +333,7 @@ def test_a_region_added_after_a_death_has_the_dead_node_s_pages_lost():
 
 
 def test_a_fault_on_a_stopped_worker_s_page_times_out_and_the_page_still_comes():
-    cluster = Cluster(patience=3)
+    cluster = ConnectedEngines(patience=3)
     cluster.access(1, 0, write=True)
     cluster.stopped[1] = []
     cluster.fault(2, 0, write=True, waiter=5)
@@ -351,7 +351,7 @@ def test_a_fault_on_a_stopped_worker_s_page_times_out_and_the_page_still_comes()
 
 
 def test_a_timeout_at_the_directory_node_blames_the_late_node():
-    cluster = Cluster(patience=2)
+    cluster = ConnectedEngines(patience=2)
     cluster.access(1, 0, write=True)
     cluster.stopped[1] = []
     cluster.fault(0, 0, waiter=5)
@@ -366,7 +366,7 @@ def test_a_timeout_at_the_directory_node_blames_the_late_node():
 
 @pytest.mark.parametrize("owner", [0, 2])
 def test_the_owner_keeps_a_page_it_has_not_sent_yet_to_a_dead_requester(owner):
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(owner, 0, write=True)
     cluster.engines[owner].pin(1, 0, 1, True, 8, 0)
     cluster.collect(owner)
@@ -385,7 +385,7 @@ def test_the_owner_keeps_a_page_it_has_not_sent_yet_to_a_dead_requester(owner):
 
 
 def test_a_range_partly_shared_with_a_dead_reader_can_be_fetched():
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 0, write=True), cluster.access(1, 1, write=True)
     cluster.access(2, 1)
     for node in (0, 1, 3):
@@ -398,7 +398,7 @@ def test_a_range_partly_shared_with_a_dead_reader_can_be_fetched():
 
 def test_an_unfinished_pin_gives_up_a_range_that_contains_the_page_it_waits_for():
     """The directory takes pages 2 and 3 as one range, but node 1 only shares page 3, whose reader died."""
-    cluster = Cluster()
+    cluster = ConnectedEngines()
     cluster.access(1, 2, write=True), cluster.access(1, 3, write=True)
     cluster.access(2, 3)
     for node in (0, 1, 3):
@@ -419,7 +419,7 @@ def test_an_unfinished_pin_gives_up_a_range_that_contains_the_page_it_waits_for(
 
 def test_a_revocation_resumes_only_after_a_failed_prefetch_is_complete():
     """The page after the lost one is no longer held here, and node 2 waits for it."""
-    cluster = Cluster(nodes=3, home="cyclic", page_size=1 << 20)  # page n: directory n % 3
+    cluster = ConnectedEngines(nodes=3, home="cyclic", page_size=1 << 20)  # page n: directory n % 3
     cluster.access(2, 3, write=True)
     cluster.access(0, 3)
     region = cluster.engines[0].regions[1]
