@@ -4,6 +4,7 @@ Absolute times mean little on shared machines, so every row has a floor that is 
 
 ============  ========================================================================================
 `basic`       single operations: faults, scans, locks, barriers, atomics, local access, metadata
+`files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
 `watched`     a simulation that another node reads
@@ -28,6 +29,7 @@ ROWS = {
     **dict.fromkeys(
         ("hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"), "basic"
     ),
+    **dict.fromkeys(("save", "syscalls"), "files"),
     "jacobi": "jacobi",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "watched": "watched",

@@ -41,7 +41,7 @@ def _fault(write: bool, progress: Progress) -> Iterator[BenchRow]:
                 reader, owner = cluster.workers
                 for number in rounds(f"{name}, {placement}", progress):
                     array = f"pages {number}"
-                    owner.call(_fill, array, _FAULT_BYTES, not mapped)
+                    owner.call(fill, array, _FAULT_BYTES, not mapped)
                     samples = reader.call(_fault_samples, array, _FAULT_BYTES, write, number)
                     values.append(statistics.median(samples) / 1000)
                     bases.append(pair.p50_us() + floors.bare_fault_us())
@@ -55,10 +55,10 @@ def _scan(progress: Progress) -> Iterator[BenchRow]:
         reader, owner = cluster.workers
         for number in rounds("scan", progress):
             name = f"scan {number}"
-            owner.call(_fill, name, _SCAN_BYTES)
-            values.append(reader.call(_scan_seconds, name, _SCAN_BYTES) * 1000)
+            owner.call(fill, name, _SCAN_BYTES)
+            values.append(reader.call(scan_seconds, name, _SCAN_BYTES) * 1000)
             bases.append(stream.seconds() * 1000)
-            reader.call(_destroy, name)
+            reader.call(destroy, name)
     yield combine("scan", "ms", values, bases, target=2.5)
 
 
@@ -137,7 +137,7 @@ ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
 # -- in the workers --------------------------------------------------------------------------------------
 
 
-def _fill(node: Any, name: str, nbytes: int, leave: bool = False) -> None:
+def fill(node: Any, name: str, nbytes: int, leave: bool = False) -> None:
     """Write every page of an array; with `leave`, detach afterwards, so that the worker maps none of them."""
     if node.closed:
         node = dsm.attach()
@@ -147,7 +147,7 @@ def _fill(node: Any, name: str, nbytes: int, leave: bool = False) -> None:
         node.close()
 
 
-def _destroy(node: Any, name: str) -> None:
+def destroy(node: Any, name: str) -> None:
     node.destroy(name)
 
 
@@ -173,7 +173,7 @@ def _fault_samples(node: Any, name: str, nbytes: int, write: bool, seed: int) ->
     return samples
 
 
-def _scan_seconds(node: Any, name: str, nbytes: int) -> float:
+def scan_seconds(node: Any, name: str, nbytes: int) -> float:
     array = node.array(name, nbytes // 8, "f8")
     start = time.perf_counter()
     total = array.sum()
