@@ -26,7 +26,7 @@ from dsm.wire.status import STOPPED, ClusterStatus, SilentNode
 
 #: How many seconds a manager has to answer.  It waits slightly less for the other managers in its cluster.
 ANSWER_S = 3.0
-_CREDENTIALS = struct.Struct("3i")
+_CREDENTIALS = struct.Struct("iII")
 R = TypeVar("R")
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
@@ -222,6 +222,11 @@ class ManagerConnection:
     def close(self) -> None:
         """Close the connection."""
         self._socket.close()
+
+    def call(self, body: control.Request) -> control.Reply:
+        """Send a request whose answer has no descriptor.  Raises the same errors as `ask`."""
+        self._socket.send(control.encode(control.Call(next(self._numbers), body)))
+        return self._parse(self._socket.recv(MAX_CONTROL_BYTES))
 
     def ask(self, body: control.Request, expect: type[R]) -> tuple[R, int]:
         """Send a request; return the answer and the descriptor sent with it, which the caller must close.

@@ -8,6 +8,7 @@ Managers are started by launchers, by workers without a node (`start_private`) a
   ready, or ``{"error", "status"}``.
 * ``--guard-fd`` is the read end of a pipe from the starter, which writes lines ``group N`` with the numbers
   of process groups.  When the pipe closes for any reason, the manager kills these groups and exits.
+* ``--socket-fd`` is the local socket, if the starter has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting (`dsm.parent`).  A manager that is
   ready requests SIGCONT instead, so that it notices the end of the pipe even when it is stopped.
 """
@@ -17,6 +18,8 @@ from __future__ import annotations
 import json
 import os
 import select
+import socket
+import struct
 import subprocess
 import sys
 import sysconfig
@@ -45,6 +48,29 @@ class Ready(NamedTuple):
     socket: str
     #: ``host:port`` where it accepts other nodes; empty if it accepts none.
     listen: str
+
+
+def cluster_address(cluster: str) -> str:
+    """Return the additional address of a cluster's first manager on a host."""
+    return f"@dsm.cluster-{cluster}"
+
+
+def listen_at(address: str) -> socket.socket:
+    """Return a local socket that listens at `address`, an abstract name that leaves no file behind."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        listener.bind("\0" + address.removeprefix("@"))
+        listener.listen()
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def peer_of(connection: socket.socket) -> tuple[int, int]:
+    """Return the process id and the user id at the other end of a local connection."""
+    pid, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return pid, uid
 
 
 def manager_command() -> list[str]:
@@ -133,11 +159,20 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
     return parse_ready(line)
 
 
-def start_private() -> str:
+def start_private(listener: socket.socket | None = None, owner: int | None = None, ranks: int = 0) -> str:
     """Start a manager that ends with its last worker; return the address of its socket.
 
     The manager is not a child of this process, so the program's ``os.wait`` never returns it.  It has its own
     session, so Ctrl-C does not reach it.
+
+    Parameters
+    ----------
+    listener
+        The manager's socket, which this function closes.  By default, the manager picks a random address.
+    owner
+        A process for which the manager waits: it keeps running until that process has attached or exited.
+    ranks
+        Ranks of the job; 0 without a launcher.
 
     Raises
     ------
@@ -146,15 +181,22 @@ def start_private() -> str:
     DSMError
         The error that the manager reported.  Both messages quote its error output.
     """
+    command = [*manager_command(), "--private", "--ranks", str(ranks)]
+    passed = []
+    if owner is not None:
+        command += ["--owner", str(owner)]
+    if listener is not None:
+        command += ["--socket-fd", str(listener.fileno())]
+        passed.append(listener.fileno())
     ready, ready_write = os.pipe()
     errors = os.memfd_create("dsm-manager-errors", os.MFD_CLOEXEC)
     try:
         try:
-            _start_detached(
-                [*manager_command(), "--private", "--ready-fd", str(ready_write)], ready_write, errors
-            )
+            _start_detached([*command, "--ready-fd", str(ready_write)], [*passed, ready_write], errors)
         finally:
             os.close(ready_write)
+            if listener is not None:
+                listener.close()  # a fork during the wait must not inherit it
         return wait_ready(ready, START_TIMEOUT_S).socket
     except DSMError as error:
         raise type(error)(f"cannot start the manager of a private node: {error}{_quote(errors)}") from None
@@ -163,11 +205,11 @@ def start_private() -> str:
         os.close(errors)
 
 
-def _start_detached(command: list[str], ready_fd: int, errors: int) -> None:
+def _start_detached(command: list[str], passed: list[int], errors: int) -> None:
     """Start a command through a shell that exits immediately, so that init becomes its parent."""
     subprocess.run(
         ["/bin/sh", "-c", '"$@" &', "dsm", *command],
-        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=(ready_fd,),
+        stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=passed,
         start_new_session=True, env=manager_environment(), cwd="/", check=True,
     )  # fmt: skip
 

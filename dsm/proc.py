@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
 _TICKS = os.sysconf("SC_CLK_TCK")
+#: PF_FORKNOEXEC among the flags of a process.
+_FORKED = 0x40
+#: The fixed inode of the host's PID namespace.
+_HOST_PID_NAMESPACE = 0xEFFFFFFC
 
 
 class ProcessState(NamedTuple):
@@ -26,6 +32,64 @@ def process_state(pid: int) -> ProcessState:
     if not fields:
         return ProcessState("", 0.0, 0)
     return ProcessState(fields[0].decode(), (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[1]))
+
+
+class Origin(NamedTuple):
+    """How a process was started."""
+
+    pid: int
+    parent: int
+    #: The first 15 bytes of its program's name.
+    name: str
+    #: Clock ticks from boot to its start.
+    started: int
+    #: True if it has not called exec since it was forked.
+    is_fork: bool
+    #: Address of its stack, which fork preserves.
+    stack: int
+
+
+def origin(pid: int | str) -> Origin | None:
+    """Return the origin of a process or of ``self``; None if it has exited or is hidden."""
+    head, _, tail = _read(pid, "stat").decode(errors="replace").rpartition(")")
+    if not head:
+        return None
+    number, _, name = head.partition(" (")
+    parent, flags, started, stack = (int(tail.split()[index]) for index in (1, 6, 19, 25))
+    return Origin(int(number), parent, name, started, bool(flags & _FORKED), stack)
+
+
+def lineage(pid: int | str) -> list[Origin]:
+    """Return a process and its visible ancestors, nearest first."""
+    found = []
+    while process := origin(pid):
+        found.append(process)
+        pid = process.parent
+    return found
+
+
+def executable(pid: int) -> str:
+    """Return the path of a process's program, or "" if it cannot be read."""
+    with contextlib.suppress(OSError):
+        return os.readlink(f"/proc/{pid}/exe")
+    return ""
+
+
+def in_pid_namespace() -> bool:
+    """Return whether this process is in a PID namespace other than the host's."""
+    with contextlib.suppress(OSError):
+        return os.stat("/proc/self/ns/pid").st_ino != _HOST_PID_NAMESPACE
+    return False
+
+
+def outer_user() -> int:
+    """Return the user id that this process has outside its user namespace."""
+    user = os.geteuid()
+    for line in _read("self", "uid_map").splitlines():
+        inside, outside, count = map(int, line.split())
+        if inside <= user < inside + count:
+            return outside + user - inside
+    return user
 
 
 def is_alive(pid: int) -> bool:
@@ -104,10 +168,12 @@ def max_map_count() -> int:
         return int(file.read())
 
 
-def _read(pid: int, name: str) -> bytes:
+def _read(pid: int | str, name: str) -> bytes:
     """Return the contents of ``/proc/<pid>/<name>``, or b"" if the process has exited or may not be read."""
     try:
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()
-    except OSError:
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # says nothing about that process
+            raise
         return b""

@@ -137,6 +137,7 @@ def worker_environment(socket: str, rank: int, size: int) -> dict[str, str]:
     environment = {
         key: value for key, value in os.environ.items() if key not in ("DSM_SECRET", "DSM_SECRET_FILE")
     }
+    environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
     environment.update(DSM_NODE=socket, DSM_RANK=str(rank), DSM_SIZE=str(size))
     if size > 1:
         processors = len(os.sched_getaffinity(0))

@@ -1,7 +1,7 @@
 """Entry point of a manager process: ``python -m dsm.manager``.
 
 The process exits on SIGTERM, when its launcher dies (`Guard`), or, with ``--private``, after its last worker
-has left.
+has left and its ``--owner`` has attached or exited.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import os
 import resource
 import secrets
 import signal
+import socket
 import sys
 
 from dsm import log
@@ -38,6 +39,8 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
     parser.add_argument("--guard-fd", type=int, help="end the job when this pipe of the launcher closes")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
+    parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
+    parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
     return parser.parse_args(argv)
 
 
@@ -77,12 +80,30 @@ class Guard:
                 self._groups.add(int(number))
 
 
-def _end_with_workers(manager: Manager) -> None:
+def _end_with_workers(manager: Manager, owner: int | None) -> None:
+    """Stop the manager once it has no workers and expects none.
+
+    While the owner runs, more ranks or pool workers may arrive and need the arrays of earlier ones.
+    """
+
     def check() -> None:
-        if not manager.sessions.workers:
+        if not manager.sessions.workers and manager.owner is None:
             manager.stop()
 
-    manager.on_empty = manager.stop
+    def owner_exited(_: int) -> None:
+        manager.loop.unwatch(pidfd)
+        os.close(pidfd)
+        manager.owner = None
+        check()
+
+    if owner is not None:
+        with contextlib.suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(owner)
+            manager.owner = owner
+            manager.loop.watch(pidfd, owner_exited)
+        with contextlib.suppress(OSError):  # the rank that started this process may be bound to one core
+            os.sched_setaffinity(0, os.sched_getaffinity(owner))
+    manager.on_empty = check
     manager.loop.call_later(_PRIVATE_WAIT_S, check)
 
 
@@ -109,10 +130,14 @@ def main(argv: list[str]) -> int:
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"
+    listener = None
+    if options.socket_fd is not None:
+        listener = socket.socket(fileno=options.socket_fd)
+        name = "@" + listener.getsockname()[1:].decode()
     _allow_descriptors()
     try:
         secret = load_secret(os.environ) if options.listen or options.join else None
-        manager = Manager(name, secret, options.ranks)
+        manager = Manager(name, secret, options.ranks, listener)
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager.start(options.listen, options.join)
@@ -123,7 +148,7 @@ def main(argv: list[str]) -> int:
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)
     if options.private:
-        _end_with_workers(manager)
+        _end_with_workers(manager, options.owner)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.collect()

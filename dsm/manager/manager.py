@@ -10,9 +10,10 @@ import logging
 import os
 import secrets
 import signal
+import socket
 from collections.abc import Callable
 
-from dsm import log
+from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
 from dsm.config import address_range, lease_bytes, page_timeout
 from dsm.errors import Status
@@ -39,6 +40,7 @@ from dsm.manager.statistics import StatisticsRequests
 from dsm.manager.status import StatusRequests
 from dsm.manager.sync import Sync
 from dsm.manager.tracing import trace
+from dsm.manager_process import cluster_address
 from dsm.memory.addresses import largest_region
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import control
@@ -59,9 +61,14 @@ class Manager:
         The cluster's secret; None for a node that no other node can join.
     ranks
         Ranks of the job; 0 without a launcher.
+    listener
+        The local socket, if it is already bound.
     """
 
-    def __init__(self, name: str, secret: bytes | None, ranks: int) -> None:
+    def __init__(
+        self, name: str, secret: bytes | None, ranks: int, listener: socket.socket | None = None
+    ) -> None:
+        self._pidfd = os.pidfd_open(os.getpid())
         self.node_fd = os.memfd_create("dsm-node", os.MFD_CLOEXEC)
         os.ftruncate(self.node_fd, node_board_bytes())
         self.bell_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -74,13 +81,15 @@ class Manager:
         self.members = Membership(inbox, limited)
         self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
         self._joining = Joining(self.loop, secret, self.members, inbox)
-        self.sessions = Sessions(self.loop, self.board, name, limited)
+        self.sessions = Sessions(self.loop, self.board, name, limited, listener)
         self._client = CoordinatorClient(self.members)
         self.coordinator: Coordinator | None = None
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
         #: Called when the last worker has left or died.
         self.on_empty: Callable[[], None] = lambda: None
+        #: The process for which this node was started, until it attaches or exits.
+        self.owner: int | None = None
 
     def start(self, listen: str | None, join: str | None) -> None:
         """Join the cluster of the coordinator at `join`, or create one, and accept workers and nodes."""
@@ -111,7 +120,7 @@ class Manager:
             self._ranks,
         )
         self._acceptor.start()
-        self.sessions.accept_workers()
+        self.sessions.accept_workers(cluster_address(self.members.cluster.hex()))
         self._check_silence()
         if self._page_timeout:
             self._age()
@@ -165,6 +174,7 @@ class Manager:
 
         self.sessions.on_ended = self._worker_gone
         self.sessions.on(control.Attach, self._attach)
+        self.sessions.on(control.FindAncestor, self._find_ancestor)
         self.sessions.on(control.OpenSync, self._open_object)
         self.sessions.on(control.ListNodes, self._list_nodes)
         self.sessions.on(control.CountWorkers, self._count_workers)
@@ -265,6 +275,12 @@ class Manager:
 
     def _attach(self, session: WorkerSession, number: int, body: control.Attach) -> None:
         self.sessions.admit(session)
+        # A program's main process is rank 0 of 1, even if its pool workers attached first.
+        is_main = session.pid == self.owner and not self._ranks
+        if is_main:
+            self.owner = None
+        elif self.owner is not None and not self._ranks:
+            self._client.ask(session.worker, meta.TakeRank(0, True), lambda reply: None)  # reserves the rank
 
         def taken(reply: meta.Reply) -> None:
             if not isinstance(reply, meta.RankTaken):
@@ -278,15 +294,23 @@ class Manager:
                 node=self.members.node,
                 worker=session.worker,
                 rank=reply.rank,
-                size=reply.size,
+                size=1 if is_main else reply.size,
                 manager_pid=os.getpid(),
                 cluster=self.members.cluster.hex(),
                 launched=self._ranks > 0,
             )
-            fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd)
+            fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
             session.answer(number, attached, fds)
 
-        self._client.ask(session.worker, meta.TakeRank(body.rank, body.forked), taken)
+        self._client.ask(session.worker, meta.TakeRank(0 if is_main else body.rank, body.forked), taken)
+
+    def _find_ancestor(self, session: WorkerSession, number: int, _body: control.FindAncestor) -> None:
+        ranks = {worker.pid: worker.rank for worker in self.sessions.workers.values()}
+        for process in proc.lineage(session.pid):
+            if process.pid in ranks:
+                session.answer(number, control.Ancestor(ranks[process.pid] if self._ranks else None))
+                return
+        session.answer(number, control.Done())
 
     def _open_object(self, session: WorkerSession, number: int, body: control.OpenSync) -> None:
         def opened(reply: meta.Reply) -> None:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import array
 import contextlib
+import errno
 import os
 import socket
-import struct
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -33,11 +33,11 @@ from dsm.limits import (
 from dsm.log import LimitedLog, logger
 from dsm.loop import HANGUP, IN, OUT, Loop
 from dsm.manager.resources import shortage
+from dsm.manager_process import listen_at, peer_of
 from dsm.wire import control
 
-_CREDENTIALS = struct.Struct("3i")
 #: Requests that need no attached worker.  The command-line tools use them.
-_BEFORE_ATTACH = (control.Attach, control.GetStatus, control.GetPages)
+_BEFORE_ATTACH = (control.Attach, control.GetStatus, control.GetPages, control.FindAncestor)
 
 
 #: ``handler(session, number, body)`` answers request `number` once, immediately or later, or raises
@@ -166,6 +166,8 @@ class Sessions:
         Name of the local socket, ``@dsm-…``.
     log
         For warnings about refused processes.
+    listener
+        The local socket, if it is already bound.
     """
 
     def __init__(
@@ -174,6 +176,7 @@ class Sessions:
         board: Board,
         name: str,
         log: LimitedLog,
+        listener: socket.socket | None = None,
     ) -> None:
         self._loop = loop
         self._board = board
@@ -186,21 +189,23 @@ class Sessions:
         #: Connections of processes that have not attached, oldest first.
         self._unattached: dict[WorkerSession, None] = {}
         self.name = name
-        self._listener = socket.socket(
-            socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
-        )
-        # A socket name in the abstract namespace leaves no file behind.  `_begin` checks the user of each
-        # process.
-        self._listener.bind("\0" + name.removeprefix("@"))
-        self._listener.listen(128)
+        self._listeners = [listener or listen_at(name)]
 
     def on(self, request: type, handler: RequestHandler) -> None:
         """Register the handler for a type of request."""
         self._handlers[request] = handler
 
-    def accept_workers(self) -> None:
-        """Start accepting connections."""
-        self._loop.accept(self._listener, self._begin, self._exhausted)
+    def accept_workers(self, alias: str) -> None:
+        """Start accepting connections, also at `alias` unless another manager on this host has it."""
+        try:
+            self._listeners.append(listen_at(alias))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        for listener in self._listeners:
+            listener.setblocking(False)
+            listener.listen()  # peers see the id of the process that called this last
+            self._loop.accept(listener, self._begin, self._exhausted)
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
         """Handle a connection for which the manager has no descriptors left.
@@ -217,8 +222,7 @@ class Sessions:
         )
 
     def _begin(self, sock: socket.socket) -> None:
-        size = _CREDENTIALS.size
-        pid, uid, _gid = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
+        pid, uid = peer_of(sock)
         if uid != os.geteuid():
             self._log.warn(
                 "refused processes",
@@ -362,11 +366,12 @@ class Sessions:
             os.close(session.nudge_fd)
 
     def close(self) -> None:
-        """Close every connection and the listener."""
+        """Close every connection and the listeners."""
         for session in list(self._open):
             session.closed = True
             self._loop.unwatch(session.sock.fileno())
             session.drop_answers()
             session.sock.close()
-        self._loop.unwatch(self._listener.fileno())
-        self._listener.close()
+        for listener in self._listeners:
+            self._loop.unwatch(listener.fileno())
+            listener.close()

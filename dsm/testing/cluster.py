@@ -91,6 +91,7 @@ class Worker:
         self._unanswered = deque([self._attached])
         self.rank = rank
         environment = dict(os.environ, DSM_NODE=address, DSM_RANK=str(rank), DSM_SIZE=str(size))
+        environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
         environment["PYTHONPATH"] = search_path()
         self.process = start(
             [*host, *module_command("dsm.testing.serving", str(theirs.fileno()), str(os.getpid()))],

@@ -20,12 +20,15 @@ from dsm.wire.status import SilentNode
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """First message of a worker.  Answer: `Attached` with [node board, worker board, bell, nudge]."""
+    """First message of a worker.  Answer: `Attached` with [node board, worker board, bell, nudge, pidfd].
+
+    The pidfd refers to the manager, whose process id is meaningless in another PID namespace.
+    """
 
     pid: int
     #: Rank from the launcher, or None to get the lowest free rank.
     rank: int | None = None
-    #: True for a child of fork, which uses the rank of its parent.
+    #: True for a worker that does not hold its rank, such as a child of fork.
     forked: bool = False
 
 
@@ -46,6 +49,17 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     cluster: str
     #: True when `dsm run` (or another launcher) fixed the number of ranks.
     launched: bool
+
+
+class FindAncestor(msgspec.Struct, frozen=True, tag=True):
+    """Find a worker that the sender descends from; allowed before `Attach`.  Answer: `Ancestor` or `Done`."""
+
+
+class Ancestor(msgspec.Struct, frozen=True, tag=True):
+    """The sender descends from a worker of this node."""
+
+    #: That worker's rank; None without a launcher.
+    rank: int | None
 
 
 class CreateRegion(msgspec.Struct, frozen=True, tag=True):
@@ -210,12 +224,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
-    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages
+    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor
     | mappedleases.Request | heaps.WorkerRequest
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Done | Failed | mappedleases.Reply | heaps.WorkerReply
+    | PageTableRows | Ancestor | Done | Failed | mappedleases.Reply | heaps.WorkerReply
 )  # fmt: skip
 
 

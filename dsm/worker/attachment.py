@@ -15,6 +15,7 @@ from dsm.errors import ClosedError, NodeLostError, Status
 from dsm.wire import control
 from dsm.worker import calls, session
 from dsm.worker.faulterrors import PAUSE_NS, Raiser
+from dsm.worker.relatives import Place, publish
 from dsm.worker.threads import Watcher
 
 #: Advice for messages that say that the size of the job is unknown.
@@ -22,57 +23,42 @@ HOW_TO_START = "Start the program with `dsm run -n N`, or set DSM_RANK and DSM_S
 
 
 class Attachment:
-    """Attaches this process to the node at `address` as a worker.
+    """Attaches this process to the node at `place` as a worker.
 
     Parameters
     ----------
-    address
-        The manager's socket, ``@dsm-<hex>``.
+    place
+        The manager's socket, and the rank of this process.
     raiser
         Raises an exception in this process when a page fault fails.
-    rank, size
-        The values of DSM_RANK and DSM_SIZE: the rank of this process, and the number of workers in its job.
-        None if the variable is not set.
-    private
-        True if only one program and its children use the node.
 
     Raises
     ------
     OSError
-        No manager is listening at `address`.
+        No manager is listening there.
     NodeLostError
         The manager exited while this process was attaching.
     """
 
-    def __init__(
-        self,
-        address: str,
-        raiser: Raiser,
-        rank: int | None = None,
-        size: int | None = None,
-        private: bool = False,
-    ) -> None:
-        self.address = address
+    def __init__(self, place: Place, raiser: Raiser) -> None:
+        self.place = place
+        self.address = place.address
         self.raiser = raiser
-        self._rank = rank
-        self._size = size
-        self._private = private
         #: Empty while the attachment is open.  `claim_close` adds an entry with `setdefault`.  Exactly one
         #: call succeeds, even if a signal handler closes the node while it is already being closed.
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
-        self._connect(forked=False)
+        self._connect(forked=place.guest)
 
     def _connect(self, forked: bool) -> None:
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive})
         try:
-            attach = control.Attach(os.getpid(), self._rank, forked)
+            attach = control.Attach(os.getpid(), self.place.rank, forked)
             self.attached, received = self.session.call(attach, control.Attached)
-            node_fd, worker_fd, bell_fd, nudge_fd = received.take(4)
-            self._descriptors = (node_fd, worker_fd, bell_fd, nudge_fd)
-            pidfd = self._open_pidfd(self.attached.manager_pid)
-            self._descriptors += (pidfd,)
+            self._descriptors = received.take(5)
+            node_fd, worker_fd, bell_fd, nudge_fd, pidfd = self._descriptors
+            self._descriptors += (publish(self.place),)
             _native.worker_statuses(Status.NODE_LOST, Status.CLOSED, Status.LIMIT)
             _native.worker_start(
                 node_fd=node_fd,
@@ -88,15 +74,6 @@ class Attachment:
         except BaseException:
             self._release()
             raise
-
-    def _open_pidfd(self, pid: int) -> int:
-        try:
-            return os.pidfd_open(pid)
-        except ProcessLookupError:
-            raise NodeLostError(
-                f"cannot attach: the manager at {self.address} (process {pid}) has just ended. "
-                "Start the job again"
-            ) from None
 
     @property
     def closed(self) -> bool:
@@ -126,15 +103,15 @@ class Attachment:
     @property
     def job_size(self) -> int | None:
         """Number of workers that a launcher or DSM_SIZE specifies for the job; None if neither does."""
-        return self.attached.size if self.attached.launched else self._size
+        return self.attached.size if self.attached.launched else self.place.size
 
     @property
     def size(self) -> int | None:
         """Number of workers in the job; None if it is unknown."""
         if self.job_size is not None:
             return self.job_size
-        alone = self.attached.size == 1 and self._rank is None
-        return self.attached.size if alone or self._private else None
+        alone = self.attached.size == 1 and self.place.rank is None
+        return self.attached.size if alone or self.place.private else None
 
     def count_workers(self) -> int:
         """Return how many workers are attached to the cluster."""

@@ -9,12 +9,15 @@ opened.
 from __future__ import annotations
 
 import importlib
+from contextvars import ContextVar
 from typing import Any
 
 from dsm.errors import UsageError
 
 #: The `Node` of this process, or None; `dsm.worker.attach` sets it.
 node: Any = None
+#: The arguments of `attach_to` while it attaches, for `dsm.worker.discovery`.
+opening: ContextVar[tuple[str, str]] = ContextVar("opening", default=("", ""))
 
 
 def current_node() -> Any:
@@ -29,7 +32,7 @@ def attach() -> Any:
 
 
 def attach_to(cluster: str, what: str) -> Any:
-    """Return this process's node, after checking that it belongs to `cluster`.
+    """Return this process's node in `cluster`.  This attaches if necessary, but never starts a node.
 
     Parameters
     ----------
@@ -41,12 +44,17 @@ def attach_to(cluster: str, what: str) -> Any:
     Raises
     ------
     UsageError
-        This process is attached to another cluster.
+        This process is attached to another cluster, or `cluster` has no node on this host.
     """
-    found = attach()
+    token = opening.set((cluster, what))
+    try:
+        found = attach()
+    finally:
+        opening.reset(token)
     if found.cluster != cluster:
         raise UsageError(
             f"cannot open {what}: it belongs to cluster {cluster}, and this process is attached to "
-            f"{found.cluster}. Start this process with the DSM_NODE of the one that sent it"
+            f"{found.cluster}. Call dsm.attach().close() here first, or start this process with the "
+            "DSM_NODE of the one that sent it"
         )
     return found

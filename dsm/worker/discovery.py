@@ -1,71 +1,211 @@
-"""Finds the node that this process belongs to.
+"""Finds the node that this process belongs to, and starts it if necessary.
 
-===================  ==========================================================================
-DSM_NODE             what `attach` does
-===================  ==========================================================================
-not set              start a private manager, and set ``private:@dsm-…`` for child processes
-``private:@dsm-…``   join that manager, or start another one if it has ended
-``@dsm-…``           join that manager (`dsm run` sets it), or raise `NodeLostError` if it has ended
-===================  ==========================================================================
+The first rule that applies decides:
+
+1. ``DSM_PRIVATE=1``: a new private node.
+2. ``DSM_NODE=@dsm-…``: that node.  ``private:@dsm-…``, which a parent exports, counts only while it runs.
+3. A job of mpirun, mpiexec or srun (`launchers`): the node of the job.
+4. The node of this program or of the nearest ancestor that has one (`relatives`).
+5. A new private node for this program.
+
+All processes of a job or program compute the same address.  The one that binds it starts the manager and
+hands the socket over, while the others wait in the socket's queue.
+
+A process that attaches to open a reference never starts a node.  If the rules find none, it connects to the
+address that is derived from the id of the reference's cluster.
 """
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
+import time
+import warnings
+from collections.abc import Callable, Iterable, Iterator
 
+from dsm import proc
 from dsm.errors import NodeLostError, UsageError
-from dsm.manager_process import start_private
+from dsm.manager_process import START_TIMEOUT_S, cluster_address, listen_at, start_private
+from dsm.worker import current, launchers, relatives
 from dsm.worker.attachment import Attachment
 from dsm.worker.faulterrors import Raiser
+from dsm.worker.relatives import Place
+
+#: Seconds between attempts while another process has bound an address but is not listening on it.
+_BOUND_PAUSE_S = 0.002
 
 
 def join(raiser: Raiser) -> Attachment:
-    place = os.environ.get("DSM_NODE")
-    if place:
-        private, address = _parse(place)
-        try:
-            if private:
-                return Attachment(address, raiser, private=True)
-            return Attachment(address, raiser, *_rank_and_size())
-        except (ConnectionError, FileNotFoundError) as error:  # includes NodeLostError
-            if not private:
-                raise NodeLostError(
-                    f"no manager answers at DSM_NODE={place} ({error}): its job has ended. "
-                    "Start the program with `dsm run`, or unset DSM_NODE for a private node"
-                ) from None
-    address = start_private()
-    os.environ["DSM_NODE"] = f"private:{address}"
-    return Attachment(address, raiser, private=True)
+    """Attach this process to its node."""
+    return _NodeSearch(raiser).run()
 
 
-def _parse(place: str) -> tuple[bool, str]:
-    """Return whether a value of DSM_NODE is a private node, and the address of its manager."""
-    private, address = place.startswith("private:"), place.removeprefix("private:")
-    if not address.startswith("@") or len(address) < 2:
-        raise UsageError(
-            f"cannot attach: DSM_NODE is {place!r}. Set it to '@dsm-…' or 'private:@dsm-…', or unset it"
-        )
-    return private, address
+class _NodeSearch:
+    """One application of the rules above."""
 
+    def __init__(self, raiser: Raiser) -> None:
+        self._raiser = raiser
+        self._lineage = proc.lineage("self")
+        self._program = relatives.program(self._lineage)
+        #: False if /proc shows another PID namespace, whose process ids are useless in system calls.
+        self._has_own_ids = self._lineage[0].pid == os.getpid()
+        self._cluster, self._what = current.opening.get()
 
-def _rank_and_size() -> tuple[int | None, int | None]:
-    """Return DSM_RANK and DSM_SIZE, None for each that is not set; a size without a rank is ignored."""
-    rank = _number("DSM_RANK", 0)
-    size = None if rank is None else _number("DSM_SIZE", 1)
-    if rank is not None and size is not None and rank >= size:
-        raise UsageError(
-            f"cannot attach: DSM_RANK is {rank} and DSM_SIZE is {size}. A job of {size} has ranks 0 to "
-            f"{size - 1}"
-        )
-    return rank, size
+    def run(self) -> Attachment:
+        if _wants_private():
+            return self._by_cluster() if self._cluster else self._isolated()
+        if found := self._named():
+            return found
+        job = launchers.find_job(self._lineage)
+        if self._cluster:
+            places = [self._place_in(job)] if job and job.daemon else self._of_relatives()
+            return self._first(places) or self._by_cluster()
+        return _export(self._of_job(job) if job else self._of_program())
 
-
-def _number(variable: str, lowest: int) -> int | None:
-    text = os.environ.get(variable)
-    if not text:
+    def _first(self, places: Iterable[Place]) -> Attachment | None:
+        """Attach to the first of these nodes that is running."""
+        for place in places:
+            try:
+                found = Attachment(place, self._raiser)
+            except (ConnectionError, FileNotFoundError):  # includes NodeLostError
+                continue
+            if not place.private or self._cluster in ("", found.cluster):
+                return found
+            found.close()
         return None
-    if not text.isdecimal() or int(text) < lowest:
-        raise UsageError(
-            f"cannot attach: {variable} is {text!r}. Set it to a number from {lowest} up, or unset it"
+
+    def _isolated(self) -> Attachment:
+        """Start a private node, unless DSM_PRIVATE is inherited from a pool's parent that has done so."""
+        places = (place for parent in self._program[1:] for place in relatives.published(parent.pid))
+        found = self._first(
+            each for each in places if each.private and not relatives.is_derived(each.address)
         )
-    return int(text)
+        return _export(found or Attachment(Place(start_private(), private=True), self._raiser))
+
+    def _named(self) -> Attachment | None:
+        value = os.environ.get("DSM_NODE")
+        if not value:
+            return None
+        private, address = value.startswith("private:"), value.removeprefix("private:")
+        if not address.startswith("@") or len(address) < 2:
+            raise UsageError(
+                f"cannot attach: DSM_NODE is {value!r}. Set it to '@dsm-…' or 'private:@dsm-…', or unset it"
+            )
+        rank, size = (None, None) if private else launchers.rank_and_size("DSM_RANK", "DSM_SIZE")
+        if rank is None and (job := launchers.find_job(self._lineage)):
+            rank, size = job.rank, job.size
+        place = Place(address, private, rank, size)
+        if private:
+            return self._first([place])
+        try:
+            return Attachment(place, self._raiser)
+        except (ConnectionError, FileNotFoundError) as error:
+            raise NodeLostError(
+                f"no manager answers at DSM_NODE={value} ({error}): its job has ended. "
+                "Start the program with `dsm run`, or unset DSM_NODE for a private node"
+            ) from None
+
+    def _by_cluster(self) -> Attachment:
+        if found := self._first([Place(cluster_address(self._cluster), guest=True)]):
+            return found
+        raise UsageError(
+            f"cannot open {self._what}: it belongs to cluster {self._cluster}, which has no node on this "
+            "host. Keep the sender attached until the reference is opened. If it runs on another host, add "
+            "this host to its cluster with `dsm node`"
+        )
+
+    def _place_in(self, job: launchers.LaunchedJob) -> Place:
+        assert job.daemon is not None
+        address = relatives.address_of(job.daemon, job.identity)
+        return Place(address, rank=job.rank, size=job.size, guest=len(self._program) > 1)
+
+    def _of_job(self, job: launchers.LaunchedJob) -> Attachment:
+        if not job.is_on_one_host:
+            reason = "the job runs on several hosts, and dsm cannot connect them by itself"
+        elif job.daemon is None or not self._has_own_ids:
+            if found := self._first(self._of_relatives()):
+                return found
+            reason = "this process cannot see the launcher, because it is detached or in a PID namespace"
+        else:
+            place = self._place_in(job)
+
+            def start(listener: socket.socket) -> None:
+                start_private(listener, job.daemon, job.size)
+
+            return self._meet(place.address, lambda: [place], start)
+        raise UsageError(
+            f"cannot attach rank {job.rank} of this {job.command} job: {reason}. Start `dsm node` on each "
+            "host and set DSM_NODE, or set DSM_PRIVATE=1 to give each rank a separate cluster"
+        )
+
+    def _of_relatives(self) -> Iterator[Place]:
+        for process in self._lineage:
+            if process is not self._lineage[0]:
+                yield from relatives.published(process.pid)
+            yield Place(relatives.address_of(process.pid), private=True)
+        yield from relatives.beyond_namespace()
+
+    def _of_program(self) -> Attachment:
+        main = self._program[-1]
+        address = relatives.address_of(main.pid)
+
+        def start(listener: socket.socket) -> Attachment | None:
+            # Each side looks again after binding, so a parent and a child cannot both miss the other.
+            if found := self._first(place for place in self._of_relatives() if place.address != address):
+                return found
+            for pid in relatives.descendants_with_nodes(main):
+                warnings.warn(
+                    f"this program shares no arrays with its child process {pid}, which attached first and "
+                    "has its own cluster. Call dsm.attach() before you start the child, or set DSM_PRIVATE=1 "
+                    "for the child to keep them separate",
+                    RuntimeWarning,
+                    stacklevel=1,
+                )
+            start_private(listener, main.pid if len(self._program) > 1 and self._has_own_ids else None)
+            return None
+
+        return self._meet(address, self._of_relatives, start)
+
+    def _meet(
+        self,
+        address: str,
+        places: Callable[[], Iterable[Place]],
+        start: Callable[[socket.socket], Attachment | None],
+    ) -> Attachment:
+        """Attach to one of `places`.  If none is running, the process that binds `address` calls `start`."""
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while not (found := self._first(places())):
+            if time.monotonic() > deadline:
+                raise NodeLostError(
+                    f"cannot attach: no manager answered at {address} within {START_TIMEOUT_S:g} s. "
+                    "Use `ss -xap` to find the process that holds this address, or use `dsm run`"
+                )
+            try:
+                listener = listen_at(address)
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                time.sleep(_BOUND_PAUSE_S)
+                continue
+            with listener:
+                if found := start(listener):
+                    break
+        return found
+
+
+def _wants_private() -> bool:
+    value = os.environ.get("DSM_PRIVATE", "")
+    if value not in ("", "0", "1"):
+        raise UsageError(f"cannot attach: DSM_PRIVATE is {value!r}. Set it to 1 or 0, or unset it")
+    return value == "1"
+
+
+def _export(found: Attachment) -> Attachment:
+    """Name the node in the environment, for tools and for children that outlive this process."""
+    place = found.place
+    if place.private:
+        os.environ["DSM_NODE"] = f"private:{place.address}"
+    elif not place.guest:
+        os.environ.update(DSM_NODE=place.address, DSM_RANK=str(place.rank), DSM_SIZE=str(place.size))
+    return found

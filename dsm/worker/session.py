@@ -28,6 +28,7 @@ import msgspec
 
 from dsm import limits
 from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError, NodeLostError, error_for
+from dsm.manager_process import peer_of
 from dsm.wire import control
 from dsm.worker import oslimits
 from dsm.worker.threads import check_may_wait
@@ -35,7 +36,7 @@ from dsm.worker.threads import check_may_wait
 R = TypeVar("R")
 
 #: Maximum number of descriptors in an answer.
-MAX_DESCRIPTORS = 4
+MAX_DESCRIPTORS = 5
 
 #: Advice for messages that say that the manager has ended.
 _AFTER_LOSS = "Its arrays are lost. Start the program again, or call dsm.attach() for a new node"
@@ -345,7 +346,7 @@ def connect(address: str) -> ManagerSession:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
     try:
         connection.connect("\0" + address.removeprefix("@"))
-        _, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        _, uid = peer_of(connection)
         if uid != os.geteuid():
             raise AuthenticationError(
                 f"cannot attach: the manager at {address} belongs to user {uid}, but this process "

@@ -41,7 +41,7 @@ def address():
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        env={key: value for key, value in os.environ.items() if key != "DSM_NODE"},
+        env=os.environ | {"DSM_PRIVATE": "1"},
     )
     yield keeper.stdout.readline().strip()
     keeper.communicate("\n", 10)

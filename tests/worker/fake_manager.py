@@ -36,6 +36,7 @@ from dsm._native import (
     worker_board_bytes,
 )
 from dsm.errors import Status
+from dsm.manager_process import listen_at
 from dsm.sync.home import SyncHome
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import control
@@ -80,9 +81,12 @@ class Manager:
         self.options = options
         self.node_fd, self.bell_fd = self.memory(node_board_bytes()), os.eventfd(0, os.EFD_NONBLOCK)
         self.board = Board(self.node_fd, self.bell_fd)
-        self.name = f"@dsm-{options.name or secrets.token_hex(8)}"
-        self.listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self.listener.bind("\0" + self.name[1:])
+        self.pidfd = os.pidfd_open(os.getpid())
+        if options.socket_fd is None:
+            self.listener = listen_at(f"@dsm-{options.name or secrets.token_hex(8)}")
+        else:
+            self.listener = socket.socket(fileno=options.socket_fd)
+        self.name = "@" + self.listener.getsockname()[1:].decode()
         self.listener.listen(64)
         self.epoll = select.epoll()
         self.epoll.register(self.listener, select.EPOLLIN)
@@ -164,6 +168,9 @@ class Manager:
         with contextlib.suppress(OSError):
             session.end.sendmsg([data], extra)
 
+    def FindAncestor(self, session, number, body):
+        self.answer(session, number, control.Done())
+
     def Attach(self, session, number, body):
         worker = next(n for n in range(limits.MAX_WORKERS_PER_NODE) if n not in self.workers)
         if not self.workers:
@@ -175,7 +182,7 @@ class Manager:
         self.attached += 1
         ranks = self.options.ranks
         reply = control.Attached(0, worker, rank, ranks or self.attached, os.getpid(), self.name, bool(ranks))
-        self.answer(session, number, reply, (self.node_fd, board, self.bell_fd, nudge))
+        self.answer(session, number, reply, (self.node_fd, board, self.bell_fd, nudge, self.pidfd))
         os.close(board)
         session.nudge = nudge  # the board writes to it
 
@@ -346,6 +353,7 @@ def main():
     parser.add_argument("--name")
     parser.add_argument("--ranks", type=int, default=0)
     parser.add_argument("--private", action="store_true")
+    parser.add_argument("--socket-fd", type=int)
     parser.add_argument("--ready-fd", type=int, required=True)
     manager = Manager(parser.parse_args())
     signal.signal(signal.SIGTERM, lambda *_: setattr(manager, "running", False))

@@ -1,0 +1,107 @@
+"""Recognizes a job that mpirun, mpiexec or srun has started.
+
+A launcher describes its job in environment variables, and starts the ranks of each host from one process, its
+daemon.  Launchers can be nested, as with mpirun in a Slurm step; the nearest daemon then decides.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+from dsm import proc
+from dsm.errors import UsageError
+
+
+class _Convention(NamedTuple):
+    """The names that a launcher uses."""
+
+    command: str
+    #: Prefixes of the daemon's process name.
+    daemons: tuple[str, ...]
+    #: Variables with the rank, the number of ranks, and the number of ranks on this host.
+    rank: str
+    size: str
+    local_size: str
+    #: Variables that distinguish the jobs of one daemon.
+    identity: tuple[str, ...] = ()
+
+
+_CONVENTIONS = (
+    _Convention(
+        "mpirun", ("prte", "orte", "mpirun", "mpiexec"),
+        "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", ("PMIX_NAMESPACE",),
+    ),
+    _Convention("mpiexec", ("hydra_pmi_proxy", "pmi_proxy"), "PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS"),
+    # A batch script has SLURM_PROCID too, but not the variables of a step.
+    _Convention("srun", ("slurmstepd",), "SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_STEP_TASKS_PER_NODE"),
+)  # fmt: skip
+_SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
+
+
+class LaunchedJob(NamedTuple):
+    """The job of this process."""
+
+    command: str
+    rank: int
+    size: int
+    is_on_one_host: bool
+    #: Process id of the launcher's daemon; None if it is not among the visible ancestors.
+    daemon: int | None
+    #: Distinguishes this job from others of the same daemon.
+    identity: str
+
+
+def find_job(lineage: list[proc.Origin]) -> LaunchedJob | None:
+    """Return the job of this process, given the process and its ancestors.
+
+    A single task or an interactive shell is not a job: people use those to run many unrelated programs.
+    """
+    present = [
+        each for each in _CONVENTIONS if all(map(os.environ.get, (each.rank, each.size, each.local_size)))
+    ]
+    if not present:
+        return None
+    for process in lineage:
+        parent = proc.origin(process.parent)
+        for each in present:
+            # The mount option hidepid hides Slurm's daemon, which belongs to root.
+            if parent.name.startswith(each.daemons) if parent else process.parent > 1:
+                return None if _is_interactive(process.pid) else _describe(each, process.parent)
+    return _describe(present[0], None)
+
+
+def _is_interactive(pid: int) -> bool:
+    program, *arguments = proc.command_line(pid) or [""]
+    return os.path.basename(program) in _SHELLS and all(word.startswith("-") for word in arguments)
+
+
+def _describe(names: _Convention, daemon: int | None) -> LaunchedJob | None:
+    rank, size = rank_and_size(names.rank, names.size)
+    if rank is None or size is None or size == 1:
+        return None
+    identity = " ".join([names.command, *(os.environ.get(name, "") for name in names.identity)])
+    return LaunchedJob(names.command, rank, size, os.environ[names.local_size] == str(size), daemon, identity)
+
+
+def rank_and_size(rank_name: str, size_name: str) -> tuple[int | None, int | None]:
+    """Return the values of two variables, None for each that is not set; a size without a rank is ignored."""
+    rank = _number(rank_name, 0)
+    size = None if rank is None else _number(size_name, 1)
+    if rank is not None and size is not None and rank >= size:
+        raise UsageError(
+            f"cannot attach: {rank_name} is {rank} and {size_name} is {size}. A job of {size} has ranks 0 to "
+            f"{size - 1}"
+        )
+    return rank, size
+
+
+def _number(variable: str, lowest: int) -> int | None:
+    text = os.environ.get(variable)
+    if not text:
+        return None
+    if not text.isdecimal() or int(text) < lowest:
+        raise UsageError(
+            f"cannot attach: {variable} is {text!r}. Set it to a number from {lowest} up, or unset it"
+        )
+    return int(text)

@@ -1,0 +1,112 @@
+"""Finds the nodes of related processes, without help from inherited environment variables.
+
+A *program* is a main process with its forks and pool workers.  The address of its node is derived from the
+main process, so all of them compute the same one, whenever they started.  In addition, each attached process
+publishes its `Place` as the name of an empty memory file, which its descendants read from ``/proc``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from dsm import proc
+from dsm.errors import DSMError
+from dsm.wire import control
+
+#: Matches the command lines of the workers and fork servers of multiprocessing, its forks, and loky.
+_POOL_COMMAND = re.compile(
+    r" -c .*from (multiprocess(ing)?|billiard)\.(spawn|forkserver) import | -m \S*loky\.backend\.popen_loky"
+)
+_PUBLISHED = re.compile(r"/memfd:dsm-place(\[.*\])")
+
+
+class Place(NamedTuple):
+    """A node, and the role in which a process attaches to it."""
+
+    #: The manager's socket.
+    address: str
+    #: True if only one program and its children use the node.
+    private: bool = False
+    #: The rank of the process and the number of ranks in its job, if they are known.
+    rank: int | None = None
+    size: int | None = None
+    #: True if the process does not hold its rank, so that its exit does not break the job's barrier.
+    guest: bool = False
+
+
+def publish(place: Place) -> int:
+    """Show `place` to the descendants of this process until the returned descriptor is closed."""
+    return os.memfd_create(f"dsm-place{json.dumps(place)}", os.MFD_CLOEXEC)
+
+
+def published(pid: int) -> Iterator[Place]:
+    """Yield the place for a descendant of a process, if that process is attached."""
+    for target in proc.descriptors(pid):
+        if found := _PUBLISHED.match(target):
+            yield Place(*json.loads(found[1]))._replace(guest=True)
+
+
+def program(lineage: list[proc.Origin]) -> list[proc.Origin]:
+    """Return the part of this process's lineage that belongs to its program; the main process is last."""
+    members = lineage[:1]
+    for child, parent in itertools.pairwise(lineage):
+        # Both tests compare the two processes, because the parent of an orphan is unrelated to it.
+        if child.is_fork:
+            related = child.stack == parent.stack
+        else:
+            # Libraries may overwrite the command line in /proc.
+            words = sys.orig_argv if child.stack == lineage[0].stack else proc.command_line(child.pid)
+            is_worker = _POOL_COMMAND.search(" ".join(words)) is not None
+            related = is_worker and proc.executable(child.pid) == proc.executable(parent.pid)
+        if not related:
+            break
+        members.append(parent)
+    return members
+
+
+def address_of(pid: int, job: str = "") -> str:
+    """Return the address of the node that belongs to a main process, or to one job of a launcher's daemon."""
+    process = proc.origin(pid)
+    # Process ids are reused over time, and by containers that share the host's sockets.
+    unique = repr((process and process.started, os.stat("/proc").st_dev, job))
+    return f"{_prefix()}{pid}-{hashlib.blake2s(unique.encode(), digest_size=4).hexdigest()}"
+
+
+def is_derived(address: str) -> bool:
+    """Return whether an address comes from `address_of`, for this user."""
+    return address.startswith(_prefix())
+
+
+def _prefix() -> str:
+    return f"@dsm-{proc.outer_user()}-"
+
+
+def descendants_with_nodes(ancestor: proc.Origin) -> Iterator[int]:
+    """Yield the main processes of programs below `ancestor` that have nodes of their own."""
+    for address in filter(is_derived, proc.manager_sockets()):
+        pid = address.split("-")[2]
+        if pid.isdecimal() and ancestor in proc.lineage(int(pid))[1:] and address == address_of(int(pid)):
+            yield int(pid)
+
+
+def beyond_namespace() -> Iterator[Place]:
+    """Yield the nodes of ancestors that a PID namespace hides.  Their managers can still see this process."""
+    if not proc.in_pid_namespace():
+        return
+    from dsm.inspection import ManagerConnection  # rarely needed, and slow to import
+
+    for address in filter(is_derived, proc.manager_sockets()):
+        ancestor = None
+        with contextlib.suppress(OSError, DSMError), ManagerConnection(address) as manager:
+            if manager.pid == 0:  # it is outside this namespace
+                ancestor = manager.call(control.FindAncestor())
+        if isinstance(ancestor, control.Ancestor):
+            yield Place(address, private=ancestor.rank is None, rank=ancestor.rank, guest=True)

@@ -1,0 +1,220 @@
+"""Every process finds its cluster, and unrelated processes stay apart.
+
+The tests for mpirun, mpiexec.hydra and srun use the real launchers, and are skipped if those are missing.
+"""
+
+import os
+import pickle
+import shutil
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+import dsm
+from dsm import proc
+from dsm.testing import Cluster
+from dsm.worker import launchers
+
+HEAD = """
+import multiprocessing, os, subprocess, sys
+
+def count(_=None):
+    import dsm
+    node = dsm.attach()
+    with node.lock("count"):
+        node.array("count", 1)[0] += 1
+    return node.cluster
+
+if __name__ == "__main__":
+"""
+CHILD = "import dsm; input(); print(dsm.attach().cluster, flush=True); input()"
+LAUNCHERS = {
+    "mpirun": ["mpirun", "--allow-run-as-root", "--oversubscribe"],
+    "mpiexec": ["mpiexec.hydra"],
+    "srun": ["srun", "--nodes=1", "--immediate=20"],
+}
+STEP = {"SLURM_PROCID": "1", "SLURM_STEP_NUM_TASKS": "2", "SLURM_STEP_TASKS_PER_NODE": "2"}
+
+
+@pytest.fixture(autouse=True)
+def _no_node(monkeypatch):
+    monkeypatch.setenv("DSM_NODE", "")
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Run the main part of a program, after the words of a launcher; return the words that it prints."""
+
+    def run(main, *words, **variables):
+        (tmp_path / "program.py").write_text(HEAD + textwrap.indent(textwrap.dedent(main), "    "))
+        done = subprocess.run(
+            [*words, sys.executable, "program.py"], cwd=tmp_path, env=os.environ | variables,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60,
+        )  # fmt: skip
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    return run
+
+
+@pytest.fixture(params=LAUNCHERS)
+def launcher(request):
+    words = LAUNCHERS[request.param]
+    if not shutil.which(words[0]):
+        pytest.skip(f"{words[0]} is not installed")
+    if request.param == "srun" and "SLURM_CONF" not in os.environ:
+        pytest.skip("SLURM_CONF names no Slurm cluster")
+    return [*words, "-n", "2"]
+
+
+def start_child(*words, **variables):
+    return subprocess.Popen(
+        [*words, sys.executable, "-c", CHILD], env=os.environ | variables, text=True,
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
+    )  # fmt: skip
+
+
+def cluster_of(child):
+    print(file=child.stdin, flush=True)
+    cluster = child.stdout.readline().strip()
+    assert cluster
+    return cluster
+
+
+def unshare(*options):
+    words = ["unshare", *options]
+    if not shutil.which("unshare") or subprocess.run([*words, "true"], capture_output=True).returncode:
+        pytest.skip("cannot create namespaces")
+    return words
+
+
+def set_variables(monkeypatch, variables):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+
+
+@pytest.mark.parametrize("private", ["0", "1"])
+def test_a_pool_that_started_before_the_import_joins_its_parent(run, private):
+    main = """
+        with multiprocessing.get_context("forkserver").Pool(1) as pool:
+            print(count() == pool.apply(count))
+    """
+    assert run(main, DSM_PRIVATE=private) == ["True"]
+
+
+def test_siblings_that_attach_at_once_leave_their_arrays_to_the_parent(run):
+    main = """
+        methods = ["fork", "spawn", "forkserver"]
+        children = [multiprocessing.get_context(method).Process(target=count) for method in methods]
+        for child in children:
+            child.start()
+        for child in children:
+            child.join()
+        import dsm
+        node = dsm.attach()
+        print(node.open("count")[0], node.rank, node.size)
+    """
+    assert run(main) == ["3.0", "0", "1"]
+
+
+def test_separate_programs_get_separate_clusters_and_a_late_parent_is_warned():
+    with start_child() as first, start_child() as second:
+        assert cluster_of(first) != cluster_of(second)
+        with pytest.warns(RuntimeWarning, match="attached first"):
+            dsm.attach().close()
+
+
+def test_an_early_child_joins_its_parent_unless_it_asks_for_a_private_cluster(monkeypatch):
+    with start_child() as child, Cluster(nodes=1) as cluster:
+        monkeypatch.setenv("DSM_NODE", cluster.managers[0].socket)
+        with dsm.attach() as node, start_child(DSM_PRIVATE="1") as private:
+            assert cluster_of(child) == node.cluster != cluster_of(private)
+
+
+def test_children_in_other_pid_namespaces_join_their_parent():
+    words = unshare("--map-root-user", "--pid", "--fork", "--mount-proc")
+    with start_child(*words) as early, dsm.attach() as node, start_child(*words) as late:
+        assert cluster_of(early) == cluster_of(late) == node.cluster
+
+
+def test_a_user_with_a_large_id_can_attach_and_inspect(run):
+    main = """
+        from dsm.inspection import ask_status, socket_name
+        print(count() == ask_status(socket_name(os.environ["DSM_NODE"])).cluster)
+    """
+    assert run(main, *unshare("--map-user=3000000000")) == ["True"]
+
+
+def _send(node):
+    return pickle.dumps(dsm.ref(node.array("sent", 3, fill=7)))
+
+
+def test_a_reference_finds_its_cluster_and_never_starts_a_node():
+    with Cluster(nodes=1) as cluster:
+        (sent,) = cluster.all(_send)
+        array = pickle.loads(sent).array()
+        with dsm.attach():
+            assert array.sum() == 21
+    with pytest.raises(dsm.UsageError, match="no node on this host"):
+        pickle.loads(sent).array()
+
+
+def test_a_job_is_one_cluster_with_the_ranks_of_its_launcher(run, launcher):
+    main = """
+        import dsm
+        node = dsm.attach()
+        ranks = map(os.environ.get, ["OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"])
+        assert (node.rank, node.size) == (int(next(filter(None, ranks))), 2)
+        count()
+        node.barrier()
+        os.write(1, b"%d " % node.open("count")[0])
+    """
+    assert run(main, *launcher) == ["2", "2"]
+
+
+def test_a_rank_finds_the_arrays_of_one_that_has_exited(run, launcher):
+    main = """
+        import dsm
+        count()
+        print(dsm.attach().open("count")[0])
+    """
+    assert sorted(run(main, *launcher, "flock", "turn")) == ["1.0", "2.0"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "message"),
+    [
+        (STEP | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}, "several hosts"),
+        ({"PMI_RANK": "0", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2"}, "several hosts"),
+        (STEP, "cannot see the launcher"),
+        (STEP | {"SLURM_PROCID": "2"}, "SLURM_PROCID is 2"),
+        ({"DSM_PRIVATE": "please"}, "DSM_PRIVATE is 'please'"),
+    ],
+)
+def test_a_process_that_cannot_join_its_job_does_not_continue_alone(monkeypatch, variables, message):
+    set_variables(monkeypatch, variables)
+    with pytest.raises(dsm.UsageError, match=message):
+        dsm.attach()
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"SLURM_PROCID": "0", "SLURM_NTASKS": "4"}, dict.fromkeys(STEP, "1") | {"SLURM_PROCID": "0"}],
+)
+def test_a_batch_script_or_single_task_is_not_a_job(monkeypatch, variables):
+    set_variables(monkeypatch, variables)
+    assert launchers.find_job(proc.lineage("self")) is None
+
+
+def test_dsm_run_inside_a_step_has_its_own_ranks(run):
+    main = """
+        if "DSM_RANK" not in os.environ:
+            os.execv(sys.executable, [sys.executable, "-m", "dsm", "run", "-n", "1", "program.py"])
+        import dsm
+        address = os.environ["DSM_NODE"]
+        node = dsm.attach()
+        print(node.rank, node.size, os.environ["DSM_NODE"] == address)
+    """
+    assert run(main, DSM_PRIVATE="1", **STEP)[-3:] == ["0", "1", "True"]
