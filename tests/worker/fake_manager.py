@@ -82,6 +82,7 @@ class Manager:
         self.node_fd, self.bell_fd = self.memory(node_board_bytes()), os.eventfd(0, os.EFD_NONBLOCK)
         self.board = Board(self.node_fd, self.bell_fd)
         self.pidfd = os.pidfd_open(os.getpid())
+        self.cluster = secrets.token_hex(16)
         if options.socket_fd is None:
             self.listener = listen_at(f"@dsm-{options.name or secrets.token_hex(8)}")
         else:
@@ -181,7 +182,9 @@ class Manager:
         rank = session.rank = self.attached if body.rank is None else body.rank
         self.attached += 1
         ranks = self.options.ranks
-        reply = control.Attached(0, worker, rank, ranks or self.attached, os.getpid(), self.name, bool(ranks))
+        reply = control.Attached(
+            0, worker, rank, ranks or self.attached, os.getpid(), self.cluster, bool(ranks)
+        )
         self.answer(session, number, reply, (self.node_fd, board, self.bell_fd, nudge, self.pidfd))
         os.close(board)
         session.nudge = nudge  # the board writes to it
