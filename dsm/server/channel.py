@@ -33,8 +33,8 @@ if TYPE_CHECKING:
 
 #: Maximum number of bytes to receive in one call.
 _BUFFER_BYTES: Final = 512 * 1024
-#: Minimum number of bytes that a client must transfer within `LEASE_LINGER_S` while others are waiting for
-#: its transfer to finish.
+#: Minimum number of bytes that a client must transfer within `LEASE_LINGER_S` while other clients are waiting
+#: for its transfer to finish.
 _LEAST_BYTES: Final = 256 * 1024
 
 
@@ -94,7 +94,7 @@ class Upload:
     lease
         For a lease of the cluster: the lease, and the offset within it.
     failure
-        The error with which to reply if the bytes are discarded.
+        The error to reply with if the bytes are discarded.
     """
 
     __slots__ = ("allocation", "count", "destination", "failure", "lease", "number", "remaining", "target")
@@ -130,7 +130,7 @@ class Upload:
         return taken
 
     def receive(self, sock: socket.socket, buffer: memoryview) -> int:
-        """Receive the bytes of one turn; return their number, or 0 at the end of the stream."""
+        """Receive up to `LEASE_TURN_BYTES`; return the byte count, or 0 at the end of the stream."""
         most = min(self.remaining, LEASE_TURN_BYTES)
         if self.target is None:
             received = sock.recv_into(buffer, min(most, len(buffer)))
@@ -202,7 +202,8 @@ class Channel:
     def turn(self, events: int = 0) -> None:
         """Send or receive as the socket permits.  Without events, handle requests that have already arrived.
 
-        An exception closes only this connection.  It is raised only if the server's memory is gone.
+        An exception closes only this connection.  The exception propagates only if the server's memory is
+        gone.
         """
         self._turn_ends = self._context.bytes_out + LEASE_TURN_BYTES
         try:
@@ -288,10 +289,10 @@ class Channel:
     # -- transfers that others wait for ------------------------------------------------------------------
 
     def expect_progress(self) -> None:
-        """Close this connection if its client stalls during a transfer that others are waiting for.
+        """Close this connection if its client stalls during a transfer that blocks other clients.
 
-        Others may be waiting for the memory of an ended lease that is still being sent, or for buffers from
-        the quota.
+        Other clients may be waiting for the memory of an ended lease that is still being sent, or for buffers
+        from the quota.
         """
         if not self._must_progress:
             self._must_progress = True
@@ -305,7 +306,7 @@ class Channel:
         sends_ended = any(allocation is not None and not allocation.alive for _, allocation in self._queue)
         if self.closed or not (sends_ended or (quota.waiting and self in quota.held)):
             self._must_progress = False
-        elif self._waiting:  # it is waiting for the cluster, which is not the client's fault
+        elif self._waiting:  # the request is waiting for the cluster, which is not the client's fault
             self._schedule_progress_check(self.moved - _LEAST_BYTES)
         elif self.moved - moved >= _LEAST_BYTES:
             self._schedule_progress_check(self.moved)
@@ -321,14 +322,14 @@ class Channel:
         return self._upload is not None and self._upload.allocation is allocation
 
     def drop_upload(self, allocation: Allocation) -> None:
-        """Discard the rest of an incoming SET into a lease that has ended."""
+        """Discard the rest of an incoming SET, because its lease has ended."""
         assert self._upload is not None
         self._upload.drop(allocation)
 
     # -- receiving ---------------------------------------------------------------------------------------
 
     def _handle(self, buffer: memoryview, end: int) -> None:
-        """Handle the requests in the buffer; keep what is incomplete or must wait in `_rest`."""
+        """Handle the requests in the buffer; save incomplete and waiting requests in `_rest`."""
         raise NotImplementedError
 
     def _complete(self, upload: Upload) -> None:
@@ -345,7 +346,7 @@ class Channel:
         rest = self._rest
         kept = len(rest)
         if kept >= REQUEST_BYTES and self._handshake is None:
-            self._handle_rest()  # before any requests that arrive after them
+            self._handle_rest()  # handle saved requests before reading new ones
             return
         if kept:
             buffer[:kept] = rest

@@ -5,7 +5,8 @@ never in the server's loop.  The thread first pins the lease's pages, because a 
 thread of the interpreter.
 
 When a process of the cluster opens a lease of the server, the lease moves into the cluster.  Its bytes are
-copied into a new region, which the server then uses like any other process (see `dsm.worker.leaseservers`).
+copied into a new region, which the server then accesses as any other process would (see
+`dsm.worker.leaseservers`).
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ T = TypeVar("T")
 _THREADS: Final = 4
 #: Number of bytes to copy before other threads get a turn.
 _PIECE_BYTES: Final = 4 * 1024 * 1024
-#: Maximum number of clients for which to keep a list of leases until they have read all of it.
+#: Maximum number of partly read lease lists to keep.  Each client has at most one.
 _MAX_LISTS: Final = 8
 
 
@@ -90,12 +91,12 @@ class ClusterLeases:
         self._threads = 0
         #: Open leases of the cluster by id and key, oldest first.
         self._open: dict[bytes, Lease] = {}
-        #: Leases to which neither `_open`, nor a connection, nor a job refers.
+        #: Leases that are no longer referenced by `_open`, a connection or a job.
         self._unused: deque[HeldLease] = deque()
         self._mutex = threading.Lock()
         #: Held while a lease of this server is starting to move, and notified when a move has ended.
         self._moves = threading.Condition()
-        #: Lists for clients that have not read all of theirs yet, oldest first.
+        #: The lease list that each client is still reading, oldest first.
         self._lists: OrderedDict[object, bytes] = OrderedDict()
         self._stop_serving = node._served.serve(self._map_lease)
 
@@ -150,13 +151,13 @@ class ClusterLeases:
     def _work(self) -> None:
         while (job := self._take()) is not None:
             job()
-            del job  # it refers to a lease
+            del job  # drop the job's reference to its lease
             self._close_unused()
 
     # -- requests of clients, in a thread ----------------------------------------------------------------
 
     def open(self, token: bytes) -> Lease:
-        """Return the lease of the cluster that has an id and key.
+        """Return the cluster's lease that matches the id and key in `token`.
 
         Raises
         ------
@@ -167,7 +168,7 @@ class ClusterLeases:
             lease = self._open.get(token)
         if lease is not None and lease.expires_in > 0:
             return lease
-        other_servers = len(self._node._served) > 1  # in this process; one of them may have the lease
+        other_servers = len(self._node._served) > 1  # another server in this process might have the lease
         try:
             lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
         except (NotPermittedError, UnknownLeaseError):
@@ -238,7 +239,7 @@ class ClusterLeases:
         """Return the rows of all leases, in order of expiry."""
         leases = self._leases
         records, now = self._calls.ask(lambda: (leases.table.live(), now_ms()))
-        # Key them by id, because a lease that is currently moving is in both lists.
+        # Index the rows by id, because a lease that is currently moving is in both lists.
         rows = {record.id: leases.row(record, now) for record in records if record.deadline_ms > now}
         for each in self._node.leases():
             remaining, age = round(each.expires_in * 1000), round(each.age * 1000)
@@ -283,7 +284,7 @@ class ClusterLeases:
         return True
 
     def _begin_move(self, request: MapLease) -> LeaseRecord | None:
-        """Begin moving a lease; return None if this server does not have it or has ended.
+        """Begin moving a lease; return None if this server does not have the lease or has shut down.
 
         If the lease is already moving, because a process opened it with the other key, wait until that move
         has ended.
@@ -308,7 +309,7 @@ class ClusterLeases:
         return None
 
     def _wait_for_writers(self, allocation: Allocation) -> None:
-        """Wait until no client is writing to a lease.  Disconnect remaining ones after `LEASE_LINGER_S`."""
+        """Wait for clients to finish writing to a lease; disconnect them after `LEASE_LINGER_S`."""
         deadline = time.monotonic() + LEASE_LINGER_S
         while self._calls.ask(lambda: self._receives_into(allocation, time.monotonic() > deadline)):
             time.sleep(0.002)

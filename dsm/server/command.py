@@ -45,7 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 _EPILOG = """\
 Without a secret, only clients on this host can connect.  With a secret and no host in --listen, clients
 on other hosts can also connect.  Set DSM_NODE to let the server join that node's cluster.  Workers of the
-cluster can then map its leases, and its clients can use leases of the cluster.
+cluster can then map the server's leases, and the server's clients can use the cluster's leases.
 
 example:
   $ dsm serve --size 64M &
@@ -56,7 +56,7 @@ example:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Serve until a signal arrives.  Returns 1 if the server failed."""
+    """Serve until a signal arrives; return 1 if the server failed."""
     stopped = threading.Event()
 
     def stop(number: int, frame: FrameType | None) -> None:

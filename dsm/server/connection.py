@@ -1,8 +1,8 @@
 """Carries out the requests of one client of a lease server.
 
 Requests are handled in order, one at a time.  If a request must wait for memory, for a move or for the
-cluster, the connection waits with it.  `dsm.server.channel` handles the socket, and `dsm.server.leases` keeps
-the state of the leases.
+cluster, later requests on that connection wait too.  `dsm.server.channel` handles the socket, and
+`dsm.server.leases` keeps the state of the leases.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _pack = REPLY.pack
 
 @dataclass(slots=True)
 class RequestHeader:
-    """The header of a request, in the order of `REQUEST`."""
+    """The header of a request, with its fields in the same order as in `REQUEST`."""
 
     op: int
     flags: int
@@ -62,12 +62,12 @@ class ClientConnection(Channel):
         self, context: ServerContext, sock: socket.socket, name: str, handshake: LeaseHandshake
     ) -> None:
         super().__init__(context, sock, name, handshake)
-        #: For the request that is waiting: its id and key, and the lease that was found in the cluster, or
-        #: the error.
+        #: The token of the waiting request, and the result of looking it up in the cluster: a lease or an
+        #: error.
         self._found: tuple[bytes, Lease | DSMError] | None = None
 
     def _handle(self, buffer: memoryview, end: int) -> None:
-        """Handle the requests in the buffer; keep what is incomplete or must wait in `_rest`.
+        """Handle the requests in the buffer; save incomplete and waiting requests in `_rest`.
 
         Most requests are short GETs and SETs of leases that this server knows.  They are handled in this
         loop, and their replies are sent together; `_request` handles all others.
@@ -148,7 +148,7 @@ class ClientConnection(Channel):
             self._watch()
 
     def _request(self, buffer: memoryview, position: int, end: int, now: int) -> int:
-        """Handle any request; return the number of bytes used, or 0 if it must wait or the client is gone."""
+        """Handle one request; return the bytes consumed, or 0 if the request must wait or was refused."""
         request = RequestHeader(*_unpack(buffer, position))
         payload = buffer[position + REQUEST_BYTES : end]
         context = self._context
@@ -208,7 +208,7 @@ class ClientConnection(Channel):
         return wire.reply(op, number, b"", wire.VERSION)
 
     def _get(self, request: RequestHeader, now: int) -> None:
-        """Send bytes of a lease.  Large ranges are sent without copying."""
+        """Reply to a GET with the requested range of the lease.  Large ranges are sent without copying."""
         context = self._context
         offset, count = request.offset, request.count
         allocation = context.leases.find(request.token, now)
@@ -250,8 +250,7 @@ class ClientConnection(Channel):
     # -- leases of the cluster ---------------------------------------------------------------------------
 
     def _try_cluster(self, request: RequestHeader, payload: memoryview, unknown: UnknownLeaseError) -> int:
-        """Look for a lease in the cluster, because this server does not have it; return the number of bytes
-        used.
+        """Look in the cluster for a lease that this server lacks; return the number of bytes used.
 
         The request waits until the lease is found, and then again until there is a buffer for its bytes.
         """
@@ -288,12 +287,12 @@ class ClientConnection(Channel):
         return REQUEST_BYTES
 
     def found(self, token: bytes, lease: Lease | DSMError) -> None:
-        """Retry the waiting request, after the cluster was searched for its lease."""
+        """Retry the waiting request, now that the cluster has been searched for its lease."""
         self._found = token, lease
         self.resume()
 
     def _run_in_cluster(self, op: int, number: int, act: Any) -> None:
-        """Let a thread carry out a request.  The connection waits for the reply."""
+        """Carry out a request in a background thread.  The connection waits for the reply."""
         cluster = self._context.cluster
         assert cluster is not None
         self._waiting = True

@@ -1,4 +1,4 @@
-"""The leases of a server and their memory.  There is no clock, socket or thread here.
+"""The leases of a server and their memory.  This module uses no clock, socket or thread.
 
 Memory is free, leased, or being cleaned.  The memory of an ended lease is zeroed before it can be leased
 again: the caller zeroes the memory that `next_to_clean` returns, then reports it with `cleaned`.  While a
@@ -44,7 +44,7 @@ class Allocation:
         self.low = nbytes
         self.high = 0
         self.transfers = 0
-        #: True while the bytes are being copied into the cluster, during which they must not change.
+        #: True while the bytes are being copied into the cluster.  They must not change meanwhile.
         self.moving = False
         #: Keys in `ServerLeases.readable` and `ServerLeases.writable` that refer to this lease.
         self.tokens: list[bytes] = []
@@ -55,7 +55,7 @@ class Allocation:
         return self.deadline_ms > 0
 
     def written(self, offset: int, nbytes: int) -> None:
-        """Record that bytes are being written."""
+        """Extend the written range (`low` to `high`) to include these bytes."""
         self.low = min(self.low, offset)
         self.high = max(self.high, offset + nbytes)
 
@@ -88,7 +88,7 @@ class ServerLeases:
     Parameters
     ----------
     address, nbytes
-        Address and size of its memory, which must be zeroed.
+        Address and size of the server's memory, which must be zeroed.
     """
 
     def __init__(self, address: int, nbytes: int) -> None:
@@ -133,7 +133,7 @@ class ServerLeases:
         """
         if nbytes > self.largest:
             raise TooLargeError(
-                f"cannot lease {nbytes} bytes: its largest possible lease is {self.largest} bytes. Lease "
+                f"cannot lease {nbytes} bytes: the largest possible lease is {self.largest} bytes. Lease "
                 f"less, or start the server with a larger --size than {show_bytes(self.size)}"
             )
         if len(self.table) >= MAX_SERVER_LEASES:
@@ -141,8 +141,8 @@ class ServerLeases:
                 f"cannot lease {nbytes} bytes: this server has {len(self.table)} leases, which is its "
                 "maximum. Wait until some end, or combine small data in one lease"
             )
-        # Align whole pages, because copying them is faster.  For other sizes, this would leave a gap after
-        # each lease.
+        # Page-align a lease that consists of whole pages, because aligned copies are faster.  Aligning other
+        # sizes would leave a gap after each lease.
         address = None if nbytes % OS_PAGE_BYTES else self.pool.allocate(nbytes, OS_PAGE_BYTES)
         if address is None:
             address = self.pool.allocate(nbytes)
@@ -163,7 +163,7 @@ class ServerLeases:
         return allocation
 
     def find(self, token: bytes, now_ms: int, write: bool = False) -> Allocation:
-        """Return the memory of the lease that has an id and key.
+        """Return the memory of the lease that matches the id and key in `token`.
 
         Raises
         ------
@@ -190,7 +190,7 @@ class ServerLeases:
         return allocation
 
     def has(self, identity: bytes) -> bool:
-        """Whether the id belongs to a lease of this server, or did recently."""
+        """Whether the id belongs to a live or recently ended lease of this server."""
         return identity in self.table or self.table.has_ended(identity)
 
     def renew(self, token: bytes, now_ms: int, duration_ms: int) -> Allocation:
@@ -299,7 +299,7 @@ class ServerLeases:
         self.ended_bytes -= allocation.nbytes
         self.pool.free(allocation.address)
 
-    # -- questions ---------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------
 
     def row(self, record: LeaseRecord, now_ms: int, writable: bool = False) -> LeaseEntry:
         """Return a lease as a row for LIST or INFO."""
@@ -308,7 +308,7 @@ class ServerLeases:
         )
 
     def figures(self) -> dict[str, int]:
-        """Return the state of the memory in bytes, and the counters."""
+        """Return the memory usage in bytes and the lease counters."""
         pool = self.pool.usage()
         return {
             "size": self.size,

@@ -40,7 +40,7 @@ class LoopCalls:
         loop.watch(self._wake, self._run)
 
     def call(self, function: Callable[[], None]) -> None:
-        """Schedule a function to run in the loop's thread.  It must not raise an exception."""
+        """Schedule a function to run in the loop's thread.  The function must not raise an exception."""
         self._calls.append(function)
         with self._mutex:
             if self._wake >= 0:

@@ -65,7 +65,7 @@ class ServerMemory:
         return self._node.lost or self._node.closed
 
     def zero(self, offset: int, nbytes: int, return_pages: bool) -> None:
-        """Zero some bytes; with `return_pages`, return whole pages to the system instead of writing them."""
+        """Zero a range; with `return_pages`, return whole pages to the system instead of writing them."""
         address = self.address + offset
         first = -(-address // OS_PAGE_BYTES) * OS_PAGE_BYTES
         last = (address + nbytes) // OS_PAGE_BYTES * OS_PAGE_BYTES
@@ -87,7 +87,7 @@ class ServerMemory:
 
 
 class Cleaner:
-    """Zeroes the memory of ended leases, one part in each round of the loop."""
+    """Zeroes the memory of ended leases, a limited amount in each round of the loop."""
 
     def __init__(self, leases: ServerLeases, memory: ServerMemory) -> None:
         self._leases = leases
@@ -96,7 +96,7 @@ class Cleaner:
         self._position = 0
 
     def clean(self) -> bool:
-        """Zero the part for one round; return whether any memory has become free."""
+        """Zero up to `LEASE_CLEAN_BYTES`; return whether any memory has become free."""
         budget = LEASE_CLEAN_BYTES
         leases, memory = self._leases, self._memory
         freed = False

@@ -33,7 +33,7 @@ class BufferQuota(Generic[H]):
         self.waiting: dict[H, int] = {}
 
     def reserve(self, holder: H, nbytes: int) -> bool:
-        """Reserve bytes; return False if the holder must wait until `release` returns it."""
+        """Reserve bytes; return False if the holder must wait for a later `release` to grant them."""
         self.waiting[holder] = nbytes
         return holder in self._grant()
 

@@ -35,7 +35,7 @@ _NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class Server:
-    """Leases memory over TCP, to `dsm.connect`, to ``dsm lease`` in a shell, and to programs in any language.
+    """Leases memory over TCP.  Clients can use `dsm.connect`, ``dsm lease`` or any other language.
 
     Parameters
     ----------
@@ -93,7 +93,7 @@ class Server:
         #: Set when the service has ended, after `close` or an error.
         self.ended = threading.Event()
 
-    # -- life --------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------
 
     def start(self) -> Server:
         """Start serving in a thread.  A closed server can be started again, without its old leases."""

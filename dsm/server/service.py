@@ -1,7 +1,7 @@
 """The loop of a lease server: accepts clients, expires leases, and cleans their memory.
 
-It runs in one thread.  After an event, it polls for a short time before it sleeps, because waking up takes
-longer than answering a request.
+The loop runs in one thread.  After an event, it polls for a short time before it sleeps, because waking up
+takes longer than answering a request.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 #: Maximum time to spend on ending leases in one round.
 _EXPIRE_NS: Final = 2_000_000
-#: Interval at which to check that the node, which provides the memory, is alive.
+#: How often to check that the node that provides the memory is still alive.
 _NODE_CHECK_S: Final = 1.0
 #: With these options, the system closes the connection to a host that has not answered for about two minutes.
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
@@ -86,7 +86,7 @@ class Service:
             self.calls.ended.set()
 
     def stop(self) -> None:
-        """End `run`.  Any thread may call this."""
+        """Make `run` return.  Any thread may call this."""
         self.calls.call(self._loop.stop)
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class Service:
         if len(self._half_open) >= MAX_HALF_OPEN:
             self._half_open = [each for each in self._half_open if each.half_open]
         if len(self._half_open) >= MAX_HALF_OPEN:
-            self._half_open.pop(0).close("closed for a newer connection, because its handshake was not done")
+            self._half_open.pop(0).close("closed during the handshake to make room for a newer connection")
         handshake = LeaseHandshake(self._secret, os.urandom(NONCE_BYTES))
         connection = ClientConnection(self.context, sock, name, handshake)
         self._half_open.append(connection)
@@ -165,7 +165,7 @@ class Service:
         return now_ns  # there may be more to do
 
     def _expire(self, now: int) -> None:
-        """End expired leases, as many as fit into one round."""
+        """End expired leases, stopping after `_EXPIRE_NS` so that clients are not kept waiting."""
         end = time.monotonic_ns() + _EXPIRE_NS
         while (deadline := self.leases.table.next_deadline) is not None and deadline <= now:
             self.leases.expire(deadline)
