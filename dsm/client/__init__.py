@@ -4,13 +4,13 @@ They do not depend on nodes, the shim or numpy.  Requests and replies are proces
 front ends only transfer the bytes.
 
 ==================  =================================================================================
-`blocking`          `connect`, `LeaseClient`, `RemoteLease`: each call returns with its answer
+`blocking`          `connect`, `LeaseClient`, `RemoteLease`: each call waits for its reply
 `asynchronous`      `connect_async`, `AsyncLeaseClient`, `AsyncRemoteLease`: the same for asyncio
 `pipeline`          `Pipeline`: many requests in one round trip
 `connection`        the blocking socket
-`lease`             requests about leases and what their replies mean; the base of the handles
-`expiry`            when to call back because a lease has ended
-`protocol`          requests to bytes, bytes to replies; what a broken connection means
+`lease`             building requests and decoding replies; the base class of lease handles
+`expiry`            scheduling expiry callbacks
+`protocol`          encoding requests, parsing replies, and handling broken connections
 `options`           address, secret and timeout, from arguments and the environment
 ==================  =================================================================================
 """

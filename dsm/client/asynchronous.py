@@ -67,7 +67,7 @@ class Transport(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         #: The future of each request that has no reply yet.
         self._waiting: deque[asyncio.Future[Reply]] = deque()
-        #: Set while the transport's buffer is full; done once it has room again.
+        #: While the transport's buffer is full, a future that completes when there is room again.
         self.room: asyncio.Future[None] | None = None
         #: Done when the handshake is complete.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -160,7 +160,7 @@ class Transport(asyncio.Protocol):
         if self.broken:
             raise _copy_of(self.lost or ConnectionResetError("the connection was closed"))
         # Copy the data first, because copying may raise an error, and half a request must not be sent.
-        # Besides, the transport may still need the bytes after the caller was cancelled and has changed them.
+        # Also, a cancelled caller could change the data while the transport is still sending it.
         data = fixed(data)
         header = self._protocol.request(op, token, offset, count, len(data), limit)
         future: asyncio.Future[Reply] = self._loop.create_future()
@@ -173,7 +173,7 @@ class Transport(asyncio.Protocol):
         return future
 
     def close(self, error: Exception) -> None:
-        """End the connection.  Tasks that are waiting for it get `error`."""
+        """End the connection.  Tasks that are waiting on the connection get `error`."""
         if self.lost is None:
             self.lost = error
         owner = self._transport is not None and os.getpid() == self._pid
@@ -196,7 +196,7 @@ class Transport(asyncio.Protocol):
 
 
 def _copy_of(error: Exception) -> Exception:
-    """Return an equal error with its own traceback."""
+    """Return a copy of `error` that gets its own traceback."""
     return type(error)(*error.args)
 
 
@@ -219,9 +219,9 @@ class AsyncLeaseClient:
         self._failure: DSMError | None = None
         self._closed = False
         self._expiries: ExpirySchedule[AsyncRemoteLease] = ExpirySchedule()
-        #: Set when a lease's expiry has changed, or another lease is being watched.
+        #: Set when a lease's expiry has changed, or a lease has been added to `_expiries`.
         self._expiries_changed = asyncio.Event()
-        #: The task that watches `_expiries` while there are any, and the tasks that run callbacks.
+        #: The task that watches `_expiries` until it is empty, and the tasks that run callbacks.
         self._watcher: asyncio.Task[None] | None = None
         self._callbacks: set[asyncio.Task[None]] = set()
 
@@ -264,7 +264,7 @@ class AsyncLeaseClient:
         await self._ask(*leases.PING)
         return time.perf_counter() - start
 
-    # -- life --------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------
 
     async def clone(self) -> AsyncLeaseClient:
         """Return a client of the same server with its own connection."""
@@ -332,7 +332,7 @@ class AsyncLeaseClient:
                 repeated = True
 
     async def _wait(self, transport: Transport, future: asyncio.Future[Any]) -> None:
-        """Wait until a future is done.  Close the connection if the server stays silent for the timeout."""
+        """Wait until a future is done.  Close the connection if the server does not respond in time."""
         asked = time.monotonic()
         while not future.done():
             left = None
@@ -346,7 +346,7 @@ class AsyncLeaseClient:
             await asyncio.wait((future,), timeout=left)
 
     async def _connected(self) -> Transport:
-        """Return the connection.  Connect again if it is broken."""
+        """Return the connection, reconnecting if it is broken."""
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             if self._loop is not None:
@@ -358,7 +358,7 @@ class AsyncLeaseClient:
             transport = self._transport
             if transport is not None and not transport.broken:
                 return transport
-            if self._failure is not None and self._attempts > attempts:  # while this task waited for its turn
+            if self._failure is not None and self._attempts > attempts:  # another task just failed
                 raise _copy_of(self._failure)
             self._attempts += 1
             self._failure = None
@@ -395,7 +395,7 @@ class AsyncLeaseClient:
     # -- the end of leases -------------------------------------------------------------------------------
 
     def _watch(self, lease: AsyncRemoteLease, callback: Callback) -> None:
-        """Call back when a lease has ended."""
+        """Call ``callback(lease)`` when `lease` has ended."""
         check_callback(callback)
         self._check_open()
         self._expiries.add(lease, callback)
@@ -404,7 +404,7 @@ class AsyncLeaseClient:
             self._watcher = asyncio.get_running_loop().create_task(self._watch_expiries())
 
     def _set_deadline(self, lease: AsyncRemoteLease, deadline: float) -> None:
-        """Record that a lease's handle has renewed or released it."""
+        """Update the deadline of a lease that was renewed or released through its handle."""
         lease._deadline = deadline
         self._expiries.reschedule(lease)
         self._expiries_changed.set()
@@ -461,15 +461,15 @@ class AsyncRemoteLease(ClientLease):
         self._client = client
 
     async def get(self, offset: int = 0, n: int | None = None) -> bytes:
-        """Return bytes of the lease; see `dsm.RemoteLease.get`."""
+        """Read bytes from the lease; see `dsm.RemoteLease.get`."""
         return (await self._client._ask(*self._get_request(offset, n)))[0]
 
     async def set(self, data: Buffer, offset: int = 0) -> None:
-        """Write bytes, which must not change before this returns; see `dsm.RemoteLease.set`."""
+        """Write `data`, which must not change before this returns; see `dsm.RemoteLease.set`."""
         await self._client._ask(*self._set_request(data, offset))
 
     async def renew(self, duration: float | str) -> None:
-        """Renew the lease so that it expires `duration` from now: seconds, or text like ``"60s"``."""
+        """Renew the lease so that it expires `duration` from now (seconds, or text like ``"60s"``)."""
         request = self._renew_request(duration)
         asked = time.monotonic()
         await self._client._ask(*request)
@@ -497,7 +497,7 @@ class AsyncRemoteLease(ClientLease):
             return
         try:
             await self.release()
-        except (ClosedError, UnknownLeaseError):  # it has ended already
+        except (ClosedError, UnknownLeaseError):  # the lease has already ended
             return
         except PeerError:
             if error is None:

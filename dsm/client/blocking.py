@@ -44,7 +44,7 @@ def connect(
         The server's secret.  Default: DSM_SECRET, or the contents of the file DSM_SECRET_FILE.  A client
         with a secret refuses a server that does not ask for one; pass False to use no secret.
     timeout : float or None, default 30.0
-        Seconds for which to wait for the server while it is silent, or None to wait forever.
+        How many seconds to wait for an unresponsive server, or None to wait forever.
 
     Returns
     -------
@@ -87,7 +87,7 @@ class LeaseClient:
     that interrupts a call in its own thread (signal handlers, ``__del__``) may close the client, but must use
     a clone to send requests.  Otherwise, it gets a `UsageError`.
 
-    If the connection breaks, the next call connects again.  The call during which it broke is repeated once
+    If the connection breaks, the next call reconnects.  A call that was in progress is retried once
     if its request did not reach the server, or if repeating it does no harm (get, set, renew and all
     queries).  `lease` and `release` raise `NodeLostError` instead, because they may already have taken
     effect.
@@ -174,7 +174,7 @@ class LeaseClient:
         """Return a context manager that collects requests and sends them together when its block ends."""
         return Pipeline(self._connection)
 
-    # -- life --------------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------------
 
     def clone(self) -> LeaseClient:
         """Return a client of the same server with its own connection, for another thread."""
@@ -182,7 +182,7 @@ class LeaseClient:
 
     def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
-        self._connection.close()  # from now on, no expiry thread is started
+        self._connection.close()  # no expiry thread can start after this
         with self._mutex:
             thread, self._expiry_thread = self._expiry_thread, None
         if thread is not None:
@@ -200,7 +200,7 @@ class LeaseClient:
         return f"<dsm.LeaseClient of {self.address}{', closed' if self.closed else ''}>"
 
     def _watch(self, lease: RemoteLease, callback: Callback) -> None:
-        """Call back when a lease has ended."""
+        """Call ``callback(lease)`` when `lease` has ended."""
         check_callback(callback)
         with self._mutex:
             if self.closed:
@@ -210,7 +210,7 @@ class LeaseClient:
             self._expiry_thread.add(lease, callback)
 
     def _set_deadline(self, lease: RemoteLease, deadline: float) -> None:
-        """Record that a lease's handle has renewed or released it."""
+        """Update the deadline of a lease that was renewed or released through its handle."""
         with self._mutex:
             if self._expiry_thread is None:
                 lease._deadline = deadline
@@ -229,7 +229,7 @@ _clients: weakref.WeakSet[LeaseClient] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """In a forked child, let each client connect again, because the old connections belong to the parent."""
+    """In a forked child, make each client reconnect, because the old connections belong to the parent."""
     for client in list(_clients):
         client._after_fork()
 
@@ -253,7 +253,7 @@ class RemoteLease(ClientLease):
         self._ask = client._connection.ask
 
     def get(self, offset: int = 0, n: int | None = None) -> bytes:
-        """Return bytes of the lease.
+        """Read bytes from the lease.
 
         Parameters
         ----------
@@ -274,7 +274,7 @@ class RemoteLease(ClientLease):
         return self._ask(*self._get_request(offset, n))[0]
 
     def set(self, data: Buffer, offset: int = 0) -> None:
-        """Write bytes.
+        """Write bytes to the lease.
 
         Parameters
         ----------
@@ -293,7 +293,7 @@ class RemoteLease(ClientLease):
         self._ask(*self._set_request(data, offset))
 
     def renew(self, duration: float | str) -> None:
-        """Renew the lease so that it expires `duration` from now: seconds, or text like ``"60s"``."""
+        """Renew the lease so that it expires `duration` from now (seconds, or text like ``"60s"``)."""
         request = self._renew_request(duration)
         asked = time.monotonic()
         self._ask(*request)
@@ -305,11 +305,12 @@ class RemoteLease(ClientLease):
         self._client._set_deadline(self, -math.inf)
 
     def on_expiry(self, callback: Callable[[RemoteLease], object]) -> None:
-        """Call ``callback(lease)`` once, in a thread of the client, when the lease has ended.
+        """Call ``callback(lease)`` once, in a background thread, when the lease has ended.
 
-        A lease ends when it expires, which renewing it delays, or when this handle releases it.  If another
-        handle releases the lease, the callback is called only when the lease would have expired.  Exceptions
-        in the callback are logged (logger ``dsm``).  Once the client is closed, no callbacks are called.
+        A lease ends when it expires or when this handle releases it.  Renewing the lease postpones the
+        callback.  If another handle releases the lease, the callback is called only when the lease would have
+        expired.  Exceptions in the callback are logged (logger ``dsm``).  Once the client is closed, no
+        callbacks are called.
 
         Raises
         ------
@@ -330,7 +331,7 @@ class RemoteLease(ClientLease):
             return
         try:
             self.release()
-        except (ClosedError, UnknownLeaseError):  # it has ended already
+        except (ClosedError, UnknownLeaseError):  # the lease has already ended
             return
         except PeerError:
             if error is None:
@@ -338,7 +339,7 @@ class RemoteLease(ClientLease):
 
 
 class ExpiryThread:
-    """Calls back when leases have ended.  Runs while any leases are being watched.
+    """Triggers the callbacks of leases that have ended.  The thread runs only while it has leases to watch.
 
     Parameters
     ----------
@@ -366,7 +367,7 @@ class ExpiryThread:
             self._changed.notify()
 
     def set_deadline(self, lease: RemoteLease, deadline: float) -> None:
-        """Record that a lease's handle has renewed or released it."""
+        """Update the deadline of a lease that was renewed or released through its handle."""
         with self._changed:
             lease._deadline = deadline
             self._schedule.reschedule(lease)

@@ -1,8 +1,8 @@
 """A blocking connection to a lease server, used by one thread at a time.
 
-This module connects, sends, receives, and connects again if the connection breaks.  A small GET or SET takes
-two system calls.  After sending a request, it polls the socket for a short time, yielding the processor, as
-long as recent polls have been successful.
+This module connects, sends, receives, and reconnects if the connection breaks.  A small GET or SET takes two
+system calls.  After sending a request, the client briefly polls the socket before it sleeps.  If no reply
+arrives in that time, it skips polling for the next few requests.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _AT_ONCE: Final = COPY_BYTES
 #: How long to poll for a reply, and how many replies to skip polling for after a poll times out.
 _SPIN_NS: Final = 50_000
 _NO_SPIN_REPLIES: Final = 32
-#: After this time without use, a connection is checked before it is used for a request.
+#: A connection that has been idle for this long is checked before the next request.
 _IDLE_NS: Final = 1_000_000_000
 #: How long `close` waits for a thread that is in the middle of a call.
 _CLOSE_S: Final = 1.0
@@ -59,7 +59,7 @@ class ServerConnection:
     secret
         The server's secret, or None.
     timeout
-        Seconds for which to wait for the server while it is silent, or None to wait forever.
+        How many seconds to wait for an unresponsive server, or None to wait forever.
     """
 
     def __init__(self, address: tuple[str, int], secret: bytes | None, timeout: float | None) -> None:
@@ -162,7 +162,7 @@ class ServerConnection:
     def _send_and_receive(
         self, sock: socket.socket, outgoing: memoryview, replies: list[Reply | DSMError], most: int
     ) -> None:
-        """Send while replies are arriving.  If neither side read, each would wait for the other."""
+        """Send requests while reading replies.  Otherwise both sides could block on full socket buffers."""
         poll = select.poll()
         poll.register(sock, select.POLLIN | select.POLLOUT)
         timeout_ms = None if self.timeout is None else self.timeout * 1000
@@ -205,7 +205,7 @@ class ServerConnection:
         self.drop()  # the next request must not get the rest of this one's reply
         if isinstance(error, DSMError) or not isinstance(error, OSError):
             raise error
-        if isinstance(error, BlockingIOError):  # the timeout of the socket
+        if isinstance(error, BlockingIOError):  # the socket timed out
             error = TimeoutError()
         failure = failure_of(
             show_address(*self.address),
@@ -232,9 +232,8 @@ class ServerConnection:
         self._check_open()
         address = show_address(*self.address)
         try:
-            sock = self._sock = socket.create_connection(
-                self.address, self.timeout
-            )  # so that `close` finds it
+            # Store the socket right away, so that `close` can interrupt the handshake.
+            sock = self._sock = socket.create_connection(self.address, self.timeout)
             self._check_open()
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -278,7 +277,7 @@ class ServerConnection:
         if now - self._used_ns > _IDLE_NS:
             poll = select.poll()
             poll.register(sock, select.POLLIN)
-            if poll.poll(0):  # without a request, only the end of the connection makes it readable
+            if poll.poll(0):  # no reply is due, so a readable socket means that the server closed it
                 self.drop()
                 return self.connect()
         self._used_ns = now
@@ -299,7 +298,7 @@ class ServerConnection:
         if sock is not None:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
-        # A call that is interrupted by this one finds the socket shut down, and drops it.
+        # If `close` interrupted a call in this thread, that call drops the socket when it resumes.
         interrupts = self.lock._is_owned()  # type: ignore[attr-defined]
         if not interrupts and self.lock.acquire(timeout=_CLOSE_S):
             try:
@@ -312,7 +311,7 @@ class ServerConnection:
         self.lock = threading.RLock()
         sock, self._sock = self._sock, None
         if sock is not None:
-            sock.close()  # only the descriptor of this process
+            sock.close()  # the parent's connection stays open
 
 
 def _call_inside_call() -> UsageError:
@@ -330,7 +329,7 @@ def _receive(sock: socket.socket, most: int, flags: int = socket.MSG_WAITALL) ->
 
 
 def _send_all(sock: socket.socket, data: Buffer) -> None:
-    """Send bytes, copying only those that are not present in memory."""
+    """Send `data` without copying it, except for parts that are on absent pages."""
     rest = memoryview(data)
     while rest:
         try:

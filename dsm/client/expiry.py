@@ -1,4 +1,4 @@
-"""Decides when to call back because a lease has ended.
+"""Decides when to run the expiry callbacks of leases.
 
 This module keeps leases in order of expiry.  It has no thread, clock or connection.  Other handles may renew
 a lease, so the caller asks the server before it calls a callback, unless this client has released the lease
@@ -17,7 +17,7 @@ from dsm.client.protocol import Reply, Request
 from dsm.errors import ClosedError, DSMError, UnknownLeaseError
 from dsm.wire.leaseservice import ROW, LeaseOp
 
-#: Seconds to wait after a server did not answer before asking it about any lease again.
+#: How many seconds to pause all requests after the server has failed to answer one.
 _RETRY_S = 1.0
 
 L = TypeVar("L", bound=ClientLease)
@@ -33,7 +33,7 @@ class DueLease(NamedTuple, Generic[L]):
 
     @property
     def request(self) -> Request | None:
-        """Return the question for the server; None if the lease is known to have ended."""
+        """Return the request that checks the lease; None if the lease is known to have ended."""
         if self.deadline == -math.inf:
             return None
         return LeaseOp.INFO, self.lease._credentials, 0, 0, b"", ROW.size
@@ -46,7 +46,7 @@ class ExpirySchedule(Generic[L]):
         #: Due time, a number that makes entries unique, the lease, the callback.
         self._queue: list[tuple[float, int, L, Callback]] = []
         self._count = 0
-        #: Time before which not to ask the server, because it did not answer.
+        #: After a failed request, the earliest time at which to ask the server again.
         self._silent_until = -math.inf
 
     def add(self, lease: L, callback: Callback) -> None:
@@ -55,7 +55,7 @@ class ExpirySchedule(Generic[L]):
         heapq.heappush(self._queue, (_due(lease), self._count, lease, callback))
 
     def reschedule(self, lease: L) -> None:
-        """Record that a lease's handle has renewed or released it."""
+        """Update the due time of a lease that was renewed or released through its handle."""
         if any(entry[2] is lease for entry in self._queue):
             self._queue = [(_due(lease), *entry[1:]) if entry[2] is lease else entry for entry in self._queue]
             heapq.heapify(self._queue)
@@ -65,7 +65,7 @@ class ExpirySchedule(Generic[L]):
         self._queue.clear()
 
     def delay(self, now: float) -> float | None:
-        """Return the seconds until the next lease is due; 0 or less if one is due, None without leases."""
+        """Return the seconds until the next lease is due (0 or less if overdue), or None if there is none."""
         if not self._queue:
             return None
         due = self._queue[0][0]
@@ -84,7 +84,7 @@ class ExpirySchedule(Generic[L]):
         due
             What `take` returned.
         asked, now
-            When the question was sent, and when the answer arrived.
+            When the request was sent, and when the answer arrived.
         answer
             The reply, or the error that was raised.
         """

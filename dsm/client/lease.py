@@ -1,4 +1,4 @@
-"""What clients ask about leases, and what they know about them.
+"""Lease requests and lease handles, shared by the blocking and asyncio clients.
 
 This module contains the requests and the decoding of their replies, `ServerLeaseInfo`, and the base class of
 both kinds of handles.  It does not open connections.
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _GET = LeaseOp.GET
 _SET = LeaseOp.SET
-#: Size limit for the reply to FIGURES.  Later servers may send more figures than this version knows.
+#: Size limit for the reply to FIGURES.  Newer servers may send more figures than this version knows.
 _FIGURES_LIMIT = 1024
 
 PING: Final[Request] = LeaseOp.PING, NO_TOKEN, 0, 0, b"", 0
@@ -121,7 +121,7 @@ def listed(found: list[ServerLeaseInfo], reply: Reply) -> bool:
 class ClientLease(LeaseHandle):
     """The state that both kinds of handles share: the keys, the size, and the time left.
 
-    Others may renew or release the lease, so the deadline is the one that the server last reported.
+    Other handles may renew or release the lease, so the deadline is the one that the server last reported.
     """
 
     def __init__(
@@ -185,7 +185,7 @@ class ClientLease(LeaseHandle):
 
 
 def contiguous(data: Any) -> memoryview:
-    """Return the bytes of any object whose bytes are contiguous.
+    """Return a byte view of an object whose memory is contiguous.
 
     Raises
     ------

@@ -45,5 +45,7 @@ def checked_timeout(timeout: float | None) -> float | None:
     if timeout is None or timeout == math.inf:
         return None
     if isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or not timeout > 0:
-        raise UsageError(f"invalid timeout {timeout!r}. Pass seconds above 0, or None to wait forever")
+        raise UsageError(
+            f"invalid timeout {timeout!r}. Pass a positive number of seconds, or None to wait forever"
+        )
     return float(min(timeout, 10**9))

@@ -67,11 +67,11 @@ class Pipeline:
         self._results: list[Result[Any]] = []
 
     def get(self, lease: ClientLease, offset: int = 0, n: int | None = None) -> Result[bytes]:
-        """Request bytes; see `RemoteLease.get`."""
+        """Queue a read from the lease; see `RemoteLease.get`."""
         return self._add(_checked(lease)._get_request(offset, n))
 
     def set(self, lease: ClientLease, data: Buffer, offset: int = 0) -> Result[None]:
-        """Write bytes, which must not change before the block ends; see `RemoteLease.set`."""
+        """Queue a write of `data`, which must not change before the block ends; see `RemoteLease.set`."""
         return self._add(_checked(lease)._set_request(data, offset))
 
     def _add(self, request: Request) -> Result[Any]:
@@ -110,7 +110,7 @@ class Pipeline:
 
     def _send(self, requests: list[Request], results: list[Result[Any]]) -> None:
         replies: Sequence[Reply | DSMError]
-        if len(requests) == 1:  # it may be large, and `ask` does not copy it
+        if len(requests) == 1:  # a single request may be large, and `ask` does not copy it
             try:
                 replies = [self._connection.ask(*requests[0])]
             except DSMError as error:

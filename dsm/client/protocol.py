@@ -16,9 +16,9 @@ from dsm.wire.leaseservice import REPLY, REPLY_BYTES, REQUEST, LeaseOp
 
 #: Bytes to write.
 Buffer = bytes | bytearray | memoryview
-#: op, id and key, offset, count, bytes to write, and maximum size of the reply's payload.
+#: The operation, token (id and key), offset, count, bytes to write, and maximum size of the reply's payload.
 Request = tuple[LeaseOp, bytes, int, int, Buffer, int]
-#: Payload, a and b.  The meaning of a and b depends on the op.
+#: The payload, and the header fields ``a`` and ``b``, whose meaning depends on the operation.
 Reply = tuple[bytes, int, int]
 
 #: Repeating these operations does no harm, so they can be sent again if the connection breaks.
@@ -48,9 +48,9 @@ class ClientProtocol:
         self._number = 0
         #: Op, number and maximum payload size of each request that has no reply yet.
         self._pending: deque[tuple[int, int, int]] = deque()
-        #: Received parts of an incomplete reply: of its payload if `_head` is set, otherwise of its header.
+        #: The parts received so far of a reply's payload (if `_head` is set) or of its header.
         self._parts: list[bytes] = []
-        #: Status, a and b of the reply whose payload is being received.
+        #: The header fields ``status``, ``a`` and ``b`` of the reply whose payload is being received.
         self._head: tuple[int, int, int] | None = None
         self.missing = 0
 
@@ -76,7 +76,7 @@ class ClientProtocol:
         Raises
         ------
         WireError
-            The bytes are not the replies to the requests, so the connection can no longer be used.
+            The bytes do not match the pending requests, so the connection can no longer be used.
         """
         replies: list[Reply | DSMError] = []
         pending = self._pending
@@ -126,9 +126,9 @@ class ClientProtocol:
 
 
 def fixed(data: Buffer) -> bytes | memoryview:
-    """Return the current bytes, as a copy unless they cannot change.
+    """Return a copy of `data`, or `data` itself if it is immutable.
 
-    `data` may be an array of a node.  Copying it here fetches absent pages, or raises the error that explains
+    `data` may be a shared array.  Copying it here fetches absent pages, or raises the error that explains
     why they are lost.  The kernel would only refuse to send them (EFAULT).
     """
     if isinstance(data, bytes) or (isinstance(data, memoryview) and isinstance(data.obj, bytes)):
@@ -149,15 +149,14 @@ def connect_failure(address: str, error: Exception, timeout: float | None) -> DS
     if isinstance(error, TimeoutError):
         return WaitTimeoutError(
             f"cannot connect to {address}: no lease server answered within {timeout} s. Check the address, "
-            "or "
-            "pass a longer timeout"
+            "or pass a longer timeout"
         )
     if isinstance(error, OSError):
         return NodeLostError(
             f"cannot connect to {address}: no lease server answers ({error.strerror or error}). Start one "
             "with `dsm serve`, or check the address"
         )
-    # The domain name system does not allow such a name.
+    # The host is not a valid DNS name.
     return UsageError(f"cannot connect to {address!r}: not a valid address ({error}). Write HOST:PORT")
 
 
