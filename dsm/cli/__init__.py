@@ -1,7 +1,7 @@
-"""The command ``dsm``: `VERBS` lists its verbs, `main` runs one.
+"""The ``dsm`` command.  `VERBS` lists its verbs (subcommands), and `main` runs one of them.
 
-A verb is imported only when it runs, so that starting costs no more than the verb needs.  It is a module or a
-`Verb`, with either ``main(arguments)``, which returns the exit status, or ``add_arguments(parser)`` and
+A verb is imported only when it runs, which keeps startup fast.  Each verb is a module or a `Verb`.  It
+provides either ``main(arguments)``, which returns the exit status, or ``add_arguments(parser)`` and
 ``run(options)``.
 """
 
@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-#: Name of a verb -> where it is (a module, or ``module:object``) and what it does.
+#: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
     "run": ("dsm.launch.run", "run a program with several workers, on one or more nodes of this machine"),
     "node": ("dsm.launch.node", "run one node in the foreground; nodes on several hosts form a cluster"),
@@ -29,7 +29,7 @@ VERBS = {
     "release": ("dsm.cli.leases:RELEASE", "end a lease now"),
     "leases": ("dsm.cli.leases:LEASES", "list the leases of a lease server"),
     "bench": ("dsm.bench", "measure how fast dsm is, compared with the best that this machine can do"),
-    "status": ("dsm.cli.status", "show the clusters of this machine and why a job is stuck"),
+    "status": ("dsm.cli.status", "show the clusters on this machine and why a job is stuck"),
     "pages": ("dsm.cli.sql:PAGES_VERB", "show the pages of an array: their owners, copies and faults"),
     "sql": ("dsm.cli.sql:SQL_VERB", "query pages, regions, nodes, workers, locks and barriers with SQL"),
     "doctor": ("dsm.cli.doctor", "check this machine and its settings, and suggest fixes"),
@@ -37,21 +37,21 @@ VERBS = {
     "version": ("dsm.cli.version", "print the versions of dsm, its libraries, Python and the kernel"),
 }
 
-#: Verbs that keep running when standard output is closed: their purpose is not what they print.
+#: Verbs that keep running when standard output is closed, because printing is not their main job.
 _SERVICES = ("run", "node", "serve")
-#: Errors of writing to standard output that end a verb with one line instead of a traceback.
+#: Write errors on standard output that are reported in one line instead of a traceback.
 _OUTPUT_ERRORS = (errno.EPIPE, errno.ENOSPC, errno.EIO, errno.EBADF)
 
 
 class Verb(NamedTuple):
-    """A verb in a module that has several."""
+    """The entry points of a verb that shares its module with other verbs."""
 
     add_arguments: Callable[[argparse.ArgumentParser], None]
     run: Callable[[argparse.Namespace], int]
 
 
 class _Parser(argparse.ArgumentParser):
-    """A parser that reports errors of printing its help; argparse ignores them."""
+    """A parser that raises an error if it cannot print its help; argparse would ignore the error."""
 
     def print_help(self, file: Any = None) -> None:
         """Print the help to `file`, by default to standard output."""
@@ -74,7 +74,7 @@ def _help() -> str:
 def _open_standard_streams() -> bool:
     """Open /dev/null for closed standard streams; return whether standard output was closed.
 
-    Otherwise the next file that is opened gets the number of the stream, and is written to.
+    Otherwise, the next file to be opened would get the stream's descriptor and receive its output.
     """
     output_was_closed = False
     for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
@@ -94,7 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Parameters
     ----------
     arguments
-        The verb and its arguments; by default those of the process.
+        The verb and its arguments; by default ``sys.argv[1:]``.
 
     Returns
     -------
@@ -117,7 +117,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         if error.errno not in _OUTPUT_ERRORS or (error.errno == errno.EBADF and not output_was_closed):
             raise
-        # The interpreter flushes standard output again at its end: let that succeed.
+        # The interpreter flushes standard output again at exit, and that flush must not fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if error.errno == errno.EPIPE:
             return 128 + signal.SIGPIPE
@@ -142,7 +142,7 @@ def _run(verb: str, arguments: list[str]) -> int:
         return int(target.main(arguments) or 0)
     parser = _Parser(prog=f"dsm {verb}", description=f"{about[0].upper()}{about[1:]}.")
     target.add_arguments(parser)
-    options = parser.parse_intermixed_args(arguments)  # options may stand between positional arguments
+    options = parser.parse_intermixed_args(arguments)  # options may appear between positional arguments
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # the terminal may not be able to show a name
     return int(target.run(options) or 0)

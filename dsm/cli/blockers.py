@@ -1,7 +1,8 @@
-"""Find out which process keeps a waiting thread waiting, from the status of a cluster.
+"""Uses the status of a cluster to find out which process is blocking each waiting thread.
 
-`Blockers.of` has a rule for each kind of wait: pages, locks, barriers, …  `ClusterView` looks things up in
-the status and names them in sentences.  `dsm.cli.diagnosis` follows the chains of blockers to their ends.
+`Blockers.of` has a rule for each kind of wait: pages, locks, barriers and so on.  `ClusterView` looks up
+workers, objects and pages in the status and formats their names.  `dsm.cli.diagnosis` follows the chains of
+blockers to their ends.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from dsm.wire.status import (
 
 #: Kinds of waits for pages.
 PAGE_WAITS = frozenset({"read", "write", "prefetch", "pin"})
-#: Waits for an operation on an object rather than for the object.
+#: Descriptions of waits in which a thread is waiting for an operation to finish, not to acquire an object.
 _OPERATIONS = {
     "unlock": "the release of lock",
     "reset": "the reset of barrier",
@@ -52,7 +53,7 @@ class BlockingWorker(NamedTuple):
 
 
 class BlockingManager(NamedTuple):
-    """A manager that other threads wait for; it does not answer."""
+    """An unresponsive manager that threads are waiting for."""
 
     node: int
 
@@ -71,19 +72,19 @@ class Blocker:
     """A reason why a thread waits."""
 
     culprit: Culprit
-    #: What the culprit does, as a predicate: ``has held lock 'best' for 41 s``.
+    #: How the culprit is blocking the thread, as a verb phrase: ``has held lock 'best' for 41 s``.
     deed: str
-    #: What the culprit waits for itself; empty at the end of a chain.
+    #: The culprit's own waiting threads; empty at the end of a chain.
     waits: list[WaitingThread] = field(default_factory=list)
 
 
 class ClusterView:
-    """The status of a cluster with indexes, and names of its parts for sentences.
+    """Indexes the status of a cluster, and formats the names of its workers, objects and pages.
 
     Parameters
     ----------
     cluster
-        The answer of a manager.
+        The status that a manager reported.
     """
 
     def __init__(self, cluster: ClusterStatus) -> None:
@@ -109,7 +110,7 @@ class ClusterView:
         ]
 
     def not_arrived(self, barrier: ObjectStatus) -> list[tuple[int, int]]:
-        """Return the workers, by node and number, of which no thread waits in a barrier."""
+        """Return (node, worker number) for each worker that has no thread waiting at `barrier`."""
         arrived = {(party.node, party.worker) for party in barrier.waiting}
         return [each for each in self.workers if each not in arrived]
 
@@ -133,7 +134,7 @@ class ClusterView:
         )
 
     def object_name(self, wait: WaitStatus) -> str:
-        """Return the name of the object of a wait."""
+        """Return the name of the object that a thread is waiting for."""
         known = self.objects.get(wait.object)
         return wait.name or (known.name if known else f"number {wait.object}")
 
@@ -182,7 +183,7 @@ class Blockers:
         }
 
     def of(self, thread: WaitingThread) -> list[Blocker]:
-        """Return the reasons why a thread waits; none if they are unknown."""
+        """Return the reasons why a thread is waiting, or an empty list if they are unknown."""
         wait = thread.wait
         if wait.kind in PAGE_WAITS:
             return _distinct(self._page(thread))
@@ -207,7 +208,7 @@ class Blockers:
         elif lock.lent in self._view.silent:
             yield Blocker(BlockingManager(lock.lent), f"has to return lock {lock.name!r}")
         elif lock.lent in self._view.nodes:
-            # The borrower answers, so it returns the lock as soon as it has released its memory.
+            # The borrowing node is responding, so it will return the lock once its release fence ends.
             yield from self._fence(self._view.nodes[lock.lent])
 
     def _holders(self, lock: ObjectStatus) -> Iterator[Blocker]:
@@ -225,7 +226,7 @@ class Blockers:
         missing = barrier.value - len(barrier.waiting)
         candidates = self._view.not_arrived(barrier)
         if len(candidates) > missing:
-            return  # it is unknown which of them will come
+            return  # the status does not show which of these workers use the barrier
         name = "the job's barrier" if barrier.name == JOB_BARRIER else f"barrier {barrier.name!r}"
         first = max((party.since_s for party in barrier.waiting), default=0.0)
         arrived = f"{len(barrier.waiting)} of {barrier.value} have arrived, the first {seconds(first)} ago"
@@ -244,7 +245,7 @@ class Blockers:
                 yield Blocker(MissingRank(rank), deed)
 
     def _semaphore(self, semaphore: ObjectStatus) -> Iterator[Blocker]:
-        """Yield the holders of units of a bounded semaphore: one released unit would be enough."""
+        """Yield the workers that hold units of a bounded semaphore; any of them could end the wait."""
         deed = f"holds units of semaphore {semaphore.name!r}"
         holders = [(holder.node, holder.worker) for holder in semaphore.holders]
         for node, number in holders:
@@ -264,7 +265,7 @@ class Blockers:
     # -- memory
 
     def _fence(self, node: NodeStatus) -> Iterator[Blocker]:
-        """Yield what keeps a node from releasing or acquiring memory."""
+        """Yield the blockers of a node's release or acquire fence."""
         fencing = node.fencing
         if fencing is None:
             return
@@ -281,7 +282,7 @@ class Blockers:
                 yield self._worker(node.node, pin.worker, f"{deed} for {seconds(pin.since_s)}", waits)
 
     def _region_change(self, thread: WaitingThread) -> Iterator[Blocker]:
-        """Yield what delays opening or destroying a region: silent nodes, or a creator that is not done."""
+        """Yield the blockers of opening or destroying a region: silent nodes, or the region's creator."""
         wait = thread.wait
         for node in self._view.silent:
             yield Blocker(BlockingManager(node), f"must confirm {self._view.target(wait)}")
@@ -339,7 +340,7 @@ class Blockers:
     # -- what the blocking workers wait for
 
     def _worker(self, node: int, number: int, deed: str, waits: list[WaitingThread]) -> Blocker:
-        """Return a worker as a blocker; a stopped process blocks others whatever it waits for."""
+        """Return a worker as a blocker; a stopped worker ends the chain even if it is also waiting."""
         worker = self._view.workers.get((node, number))
         if worker is None and node in self._view.silent:
             return Blocker(BlockingManager(node), f"has a worker that {deed}")
@@ -350,12 +351,12 @@ class Blockers:
         return [thread for thread in self._threads if (thread.node, thread.worker) == (node, number)]
 
     def _waits_of_owner(self, party: PartyStatus) -> list[WaitingThread]:
-        """Return what the thread that holds an object waits for; page waits do not name their thread."""
+        """Return the waits of an object's holder, or else its worker's page waits, which have no token."""
         waits = self._waits_of_worker(party.node, party.worker)
         return [t for t in waits if t.wait.token == party.token] or [t for t in waits if not t.wait.token]
 
     def _waits_of_main_thread(self, node: int, number: int) -> list[WaitingThread]:
-        """Return what a worker's first thread waits for: the status does not say which thread is meant."""
+        """Return the waits of a worker's main thread.  Used when the responsible thread is unknown."""
         worker = self._view.workers.get((node, number))
         return [t for t in self._waits_of_worker(node, number) if worker and t.wait.thread == worker.pid]
 

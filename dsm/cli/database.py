@@ -1,11 +1,11 @@
-"""An in-memory SQLite database with the tables of a cluster, for questions that only read.
+"""An in-memory SQLite database with the tables of a cluster, for read-only queries.
 
-A question can be any SQL text, so the database forbids everything but reading: SQLite cannot open, attach or
+A query can be any SQL text, so the database forbids everything but reading: SQLite cannot open, attach or
 write a file, load an extension or change a table, and its time and memory are limited.
 
-`PageRows` stores page tables, which have millions of rows that are mostly alike.  What all pages of a region
-have in common is stored once, and so is each distinct combination of the other columns; a row refers to both.
-That fills the table three times as fast.  The view ``pages`` joins them again.
+`PageRows` stores page tables, which have millions of rows that are mostly alike.  The columns that all pages
+of a region share are stored once, and so is each distinct combination of the other columns; a row refers to
+both.  This makes filling the table three times as fast.  The view ``pages`` joins the parts.
 """
 
 from __future__ import annotations
@@ -26,21 +26,22 @@ from dsm.errors import DSMError
 from dsm.wire.control import PageTableRows
 from dsm.worker.pagetable import COLUMNS
 
-#: Virtual machine instructions of SQLite between two looks at the clock: well below a millisecond.
+#: Number of SQLite instructions between checks of the deadline.  They take well under a millisecond.
 _CHECK_EVERY: Final = 5000
-#: Largest value, and all memory that SQLite may use, in bytes.
+#: Limits in bytes on the size of one value and on SQLite's total memory.
 _VALUE_BYTES: Final = 16 << 20
 _HEAP_BYTES: Final = 4 << 30
 _READING: Final = frozenset(
     {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
 )
-#: Columns of ``pages`` that all pages of a region share (the address of the first one), and the others.
+#: Columns of ``pages`` that all pages of a region share, and columns that vary by page.  The stored
+#: ``address`` is that of the region's first page.
 _REGION: Final = ("region", "name", "address", "size", "model")
 _STATE: Final = tuple(name for name in COLUMNS.names or () if name not in (*_REGION, "node", "page"))
 
 
 class QueryError(DSMError):
-    """The question is wrong, forbidden, or needs too much time or memory."""
+    """The query is invalid or forbidden, or it needs too much time or memory."""
 
 
 class Database:
@@ -70,7 +71,7 @@ class Database:
             self._sqlite.execute(f"CREATE VIEW \"{kind}s\" AS SELECT * FROM objects WHERE kind = '{kind}'")
         self._tables = {table.name: table for table in tables}
         self._kinds = kinds
-        #: Tables read by the question that `tables_of` compiles; None outside of it.
+        #: Tables read by the query that `tables_of` is compiling; None at other times.
         self._read: set[str] | None = None
         self._deadline = float("inf")
         self._interrupted = False
@@ -87,15 +88,15 @@ class Database:
         self._sqlite.execute("COMMIT")
 
     def tables_of(self, question: str) -> set[str]:
-        """Return the names of the tables that a question reads, without answering it.
+        """Return the names of the tables that a query reads, without running the query.
 
         Raises
         ------
         QueryError
-            The question is wrong or forbidden.
+            The query is invalid or forbidden.
         """
         if not question.strip():
-            raise QueryError("the question is empty: write a SELECT")
+            raise QueryError("the query is empty: write a SELECT")
         explains = question.lstrip().lower().startswith("explain")
         self._read = set()
         try:
@@ -107,16 +108,16 @@ class Database:
     def ask(
         self, question: str, limit: int, timeout_s: float
     ) -> tuple[list[str], list[tuple[Any, ...]], bool]:
-        """Answer a question.
+        """Run a query.
 
         Parameters
         ----------
         question
             A SELECT.
         limit
-            Return at most so many rows; 0: all.
+            Maximum number of rows to return; 0 means no limit.
         timeout_s
-            Stop after so many seconds.
+            Stop after this many seconds.
 
         Returns
         -------
@@ -126,7 +127,7 @@ class Database:
         Raises
         ------
         QueryError
-            The question is wrong or forbidden, or needs more time or memory.
+            The query is invalid or forbidden, or it needs too much time or memory.
         KeyboardInterrupt
             The user pressed Ctrl-C.
         """
@@ -145,7 +146,7 @@ class Database:
                 raise KeyboardInterrupt
             return names, rows, more
         except MemoryError:
-            raise QueryError("the answer needs too much memory: ask for fewer rows or columns") from None
+            raise QueryError("the query needs too much memory: select fewer rows or columns") from None
         except (sqlite3.Error, sqlite3.Warning, UnicodeError, OverflowError) as error:
             if self._interrupted:
                 raise KeyboardInterrupt from None
@@ -171,9 +172,9 @@ class Database:
 
     def _explain(self, error: str, timeout_s: float) -> str:
         if error == "interrupted":
-            return f"no answer within {timeout_s:g} s: ask for less, or use a longer --timeout"
+            return f"no answer within {timeout_s:g} s: simplify the query, or use a longer --timeout"
         if "not authorized" in error or "authorization denied" in error or "prohibited" in error:
-            return "the question may only read: write one SELECT or EXPLAIN"
+            return "the query may only read: write one SELECT or EXPLAIN"
         if "one statement at a time" in error:
             return "there is more than one statement: write one SELECT"
         if "no such" in error:
@@ -184,12 +185,12 @@ class Database:
 class PageRows:
     """The table ``pages`` of a database."""
 
-    #: The tables below the view: regions, distinct combinations of the other columns, and rows.
+    #: The tables behind the view: regions, distinct combinations of the other columns, and rows.
     TABLES: Final = ("page_region", "page_state", "page_row")
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
-        #: Combination of columns (its bytes) -> its number in ``page_state``.
+        #: Maps each combination of column values, as bytes, to its number in ``page_state``.
         self._numbers: dict[bytes, int] = {}
         self._state_type = np.dtype([(name, COLUMNS[name]) for name in _STATE])
         kinds = dict(PAGES.columns)
@@ -206,7 +207,7 @@ class PageRows:
             "faults": "s.faults_read + s.faults_write",
         }
         columns = ", ".join(f'{sources[name]} AS "{name}"' for name in PAGES.names)
-        # CROSS JOIN keeps SQLite from choosing another order of loops.
+        # CROSS JOIN keeps SQLite from reordering the joins.
         database.execute(
             f"CREATE VIEW pages AS SELECT {columns} FROM page_row p "
             "CROSS JOIN page_state s ON s.number = p.state CROSS JOIN page_region r ON r.region = p.region"
@@ -233,7 +234,7 @@ class PageRows:
         database.execute("COMMIT")
 
     def _state_numbers(self, part: npt.NDArray[Any]) -> list[int]:
-        """Return the number in ``page_state`` for each row; neighbours mostly have the same."""
+        """Return each row's number in ``page_state``.  Adjacent rows usually share a number."""
         states = np.zeros(len(part), self._state_type)  # zeros: padding between columns is compared too
         for name in _STATE:
             states[name] = part[name]
@@ -244,7 +245,7 @@ class PageRows:
         return repeated
 
     def _store(self, states: npt.NDArray[Any]) -> list[int]:
-        """Store new combinations of columns; return the numbers of all."""
+        """Store those `states` that are new; return the ``page_state`` number of every state."""
         size, data = states.itemsize, states.tobytes()
         numbers, new = [], []
         for index in range(len(states)):
@@ -262,7 +263,7 @@ class PageRows:
 
 
 def describe(tables: Sequence[Table], kinds: Sequence[str]) -> str:
-    """Return the names of all tables with their columns, for people."""
+    """Return a readable list of all tables and their columns."""
     blocks = [f"{table.name}: a row is {table.about}\n{_wrapped(table.names)}" for table in tables]
     if kinds:
         names = _wrapped(f"{kind}s" for kind in kinds)

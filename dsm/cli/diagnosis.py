@@ -1,8 +1,8 @@
-"""Explain why a job is stuck: which process every waiting thread waits for in the end.
+"""Explains why a job is stuck by finding the process that each thread is ultimately waiting for.
 
 Waiting threads and their blockers (`dsm.cli.blockers`) form a graph.  A chain ends at a culprit: a stopped
 process, a worker that is busy outside dsm, a manager that does not answer, or a rank without a worker.  A
-chain without an end is a deadlock.  `diagnose` turns culprits and deadlocks into sentences.
+chain that forms a cycle is a deadlock.  `diagnose` turns culprits and deadlocks into sentences.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dsm.wire.status import STOPPED, ClusterStatus, WorkerStatus
 
 #: Waits shorter than this are normal.
 MIN_WAIT_S = 1.0
-#: Waits that end when some other thread acts, and the status cannot say which.
+#: Explanations for waits that any thread could end, so that no culprit can be named.
 _UNKNOWN = {
     "event": "no thread has set it",
     "condition": "no thread has notified it",
@@ -39,9 +39,9 @@ def diagnose(cluster: ClusterStatus, min_wait_s: float = MIN_WAIT_S) -> list[str
     Parameters
     ----------
     cluster
-        The answer of a manager.
+        The status that a manager reported.
     min_wait_s
-        Ignore threads that have waited for fewer seconds.
+        Ignore threads that have waited for less than this many seconds.
 
     Returns
     -------
@@ -52,7 +52,7 @@ def diagnose(cluster: ClusterStatus, min_wait_s: float = MIN_WAIT_S) -> list[str
 
 
 class _Diagnosis:
-    """The graph of waiting threads of one status."""
+    """The graph of waiting threads in one status report."""
 
     def __init__(self, cluster: ClusterStatus, min_wait_s: float) -> None:
         self._view = ClusterView(cluster)
@@ -64,7 +64,7 @@ class _Diagnosis:
         edges = {thread: [t for b in self._blockers[thread] for t in b.waits] for thread in self._threads}
         deadlocks = find_cycles(edges)
         deadlocked = {thread for cycle in deadlocks for thread in cycle}
-        #: Culprit -> what it does -> the threads that wait for that.
+        #: The blocked threads, grouped by culprit and then by `Blocker.deed`.
         culprits: dict[Culprit, dict[str, list[WaitingThread]]] = {}
         unexplained = []
         for thread, blockers in self._blockers.items():
@@ -95,8 +95,8 @@ class _Diagnosis:
                 consequence += f", and {self._view.are_waiting(behind)} for those"
         if isinstance(culprit, MissingRank):
             return (
-                f"rank {culprit.rank} {join_words(list(deeds))}: no worker with that rank is attached, it "
-                f"has ended or has not started yet{consequence}"
+                f"rank {culprit.rank} {join_words(list(deeds))}: no worker with that rank is attached (it "
+                f"has ended or has not started yet){consequence}"
             )
         if isinstance(culprit, BlockingManager):
             silent = self._view.silent[culprit.node]
@@ -124,8 +124,8 @@ class _Diagnosis:
                 f"rank {view.rank(other)} {verb}"
             )
         return (
-            f"deadlock: {'; '.join(parts)}. Acquire locks in the same order everywhere, and hold none while "
-            "waiting at a barrier"
+            f"deadlock: {'; '.join(parts)}. Acquire locks in the same order everywhere, and do not hold a "
+            "lock while waiting at a barrier"
         )
 
     def _unexplained(self, thread: WaitingThread) -> str:
@@ -145,10 +145,10 @@ class _Diagnosis:
         arrived = f"{text}; {len(known.waiting)} of {known.value} have arrived"
         if not ranks:
             return f"{arrived}, and no other worker is attached. Check parties={known.value}"
-        return f"{arrived}, and it is unknown which of ranks {join_numbers(ranks)} will"
+        return f"{arrived}, and it is unknown which of ranks {join_numbers(ranks)} will arrive"
 
     def _behind(self, direct: set[WaitingThread]) -> set[WaitingThread]:
-        """Return the threads that wait for the workers of `direct`, directly or not."""
+        """Return the threads that wait for the workers of `direct`, directly or indirectly."""
         found = set(direct)
         while True:
             more = {
@@ -162,7 +162,7 @@ class _Diagnosis:
 
 
 def resume_advice(pid: int, state: str) -> str:
-    """Return how to resume a stopped process, to follow a sentence about it; empty if it is not stopped."""
+    """Return advice on resuming a process, to append to a sentence; empty if the process is not stopped."""
     return {
         "T": f". Resume it with `kill -CONT {pid}`",
         "t": ". Continue it in the debugger",
@@ -170,7 +170,7 @@ def resume_advice(pid: int, state: str) -> str:
 
 
 def _worker_state(worker: WorkerStatus) -> tuple[str, str]:
-    """Return what a worker does that does not wait in dsm, and how to resume it."""
+    """Return the state of a worker that is not waiting in dsm, and advice on resuming the worker."""
     if worker.state in STOPPED:
         return f"is {STOPPED[worker.state]}", resume_advice(worker.pid, worker.state)
     if not worker.state:
@@ -188,7 +188,7 @@ def _asked(nodes: Sequence[int]) -> str:
 def find_cycles(edges: Mapping[V, Sequence[V]]) -> list[list[V]]:
     """Return disjoint cycles of a graph, each without its repeated first vertex.
 
-    Every strongly connected part that has a cycle contributes at least one.
+    Every strongly connected component that has a cycle contributes at least one cycle.
     """
     found: list[list[V]] = []
     used: set[V] = set()

@@ -39,9 +39,9 @@ from dsm.errors import (
 from dsm.units import bytes_of, show_bytes, show_milliseconds
 from dsm.wire.secret import load_secret
 
-#: Bytes of one request, so that a large lease does not have to fit into this process.
+#: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.
 _CHUNK_BYTES = 16 * 1024 * 1024
-#: Seconds to keep trying while the server refuses connections: it may have been started just before.
+#: Seconds to keep trying while the server refuses connections, in case it is still starting.
 _START_S = 5.0
 
 
@@ -67,7 +67,11 @@ def _verb(
         )
         group.add_argument("--no-secret", action="store_true", help="use no secret, even if one is set")
         parser.add_argument(
-            "--timeout", type=float, default=30.0, metavar="S", help="seconds to wait for an answer (30)"
+            "--timeout",
+            type=float,
+            default=30.0,
+            metavar="S",
+            help="seconds to wait for an answer (default: 30)",
         )
 
     def run(options: argparse.Namespace) -> int:
@@ -90,7 +94,7 @@ def _verb(
 
 
 def _connect(options: argparse.Namespace) -> LeaseClient:
-    """Connect to the server; one that is starting refuses connections until it listens."""
+    """Connect to the server, retrying refused connections in case it is still starting."""
     secret: Secret = None
     if options.no_secret:
         secret = False
@@ -133,10 +137,14 @@ def _naming(path: str | None) -> Iterator[None]:
 
 
 def _add_lease(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("size", metavar="SIZE", help="bytes, or a number with K, M or G: 64K")
-    parser.add_argument("duration", metavar="DURATION", help="seconds, or a number with ms, s, m or h: 60s")
     parser.add_argument(
-        "--json", action="store_true", help="print a JSON object with the token, read_token, ..."
+        "size", metavar="SIZE", help="bytes, or a number with the suffix K, M or G, as in 64K"
+    )
+    parser.add_argument(
+        "duration", metavar="DURATION", help="seconds, or a number with the suffix ms, s, m or h, as in 60s"
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print the tokens, id, size and remaining time as JSON"
     )
 
 
@@ -160,9 +168,13 @@ def _lease(client: LeaseClient, options: argparse.Namespace) -> None:
 
 def _add_get(parser: argparse.ArgumentParser) -> None:
     _add_token(parser)
-    parser.add_argument("--offset", default="0", metavar="N", help="first byte to read, also as 64K (0)")
+    parser.add_argument(
+        "--offset", default="0", metavar="N", help="first byte to read, such as 64K (default: 0)"
+    )
     parser.add_argument("--length", metavar="N", help="bytes to read (default: up to the end)")
-    parser.add_argument("--out", metavar="FILE", help="write to this file (default, and -: standard output)")
+    parser.add_argument(
+        "--out", metavar="FILE", help="write to this file; - means standard output (the default)"
+    )
 
 
 def _get(client: LeaseClient, options: argparse.Namespace) -> None:
@@ -174,7 +186,7 @@ def _get(client: LeaseClient, options: argparse.Namespace) -> None:
             f"cannot read bytes {offset} to {max(offset, end)}: the lease has {lease.nbytes} bytes. "
             "Use a smaller --offset or --length"
         )
-    data = lease.get(offset, min(_CHUNK_BYTES, end - offset))  # before a file is created
+    data = lease.get(offset, min(_CHUNK_BYTES, end - offset))  # if this fails, no file is created
     path = None if options.out == "-" else options.out
     descriptor = _open_output(path)
     try:
@@ -206,12 +218,14 @@ def _add_set(parser: argparse.ArgumentParser) -> None:
     _add_token(parser)
     parser.add_argument("data", nargs="?", metavar="DATA", help="text to write; - reads standard input")
     parser.add_argument("--in", dest="file", metavar="FILE", help="write the contents of this file")
-    parser.add_argument("--offset", default="0", metavar="N", help="first byte to write, also as 64K (0)")
+    parser.add_argument(
+        "--offset", default="0", metavar="N", help="first byte to write, such as 64K (default: 0)"
+    )
 
 
 def _set(client: LeaseClient, options: argparse.Namespace) -> None:
     if (options.data is None) == (options.file is None):
-        raise UsageError("no data, or too much: pass either DATA, or --in FILE, or - for standard input")
+        raise UsageError("expected one source of data: pass either DATA, --in FILE, or - for standard input")
     offset = bytes_of(options.offset, "--offset")
     lease = client.open(options.token)
     if options.file is not None:
@@ -230,7 +244,7 @@ def _set(client: LeaseClient, options: argparse.Namespace) -> None:
 
 
 def _copy(descriptor: int, lease: RemoteLease, offset: int) -> None:
-    """Write what a descriptor holds into the lease, or nothing if it does not fit."""
+    """Copy the data from a descriptor into the lease.  Write nothing if the data does not fit."""
     status = os.fstat(descriptor)
     if stat.S_ISREG(status.st_mode):
         _check_room(status.st_size - os.lseek(descriptor, 0, os.SEEK_CUR), lease, offset)
@@ -238,7 +252,7 @@ def _copy(descriptor: int, lease: RemoteLease, offset: int) -> None:
             lease.set(piece, offset)
             offset += len(piece)
         return
-    # The size of a pipe's contents is known only at its end.
+    # A pipe must be read to the end before the size of its data is known.
     room = lease.nbytes - offset
     data = bytearray()
     while len(data) <= room and (piece := os.read(descriptor, min(_CHUNK_BYTES, room + 1 - len(data)))):
@@ -251,7 +265,7 @@ def _check_room(count: int, lease: RemoteLease, offset: int) -> None:
     room = lease.nbytes - offset
     if count > room:
         raise UsageError(
-            f"the data do not fit: the lease has {max(0, room)} bytes from offset {offset} on. "
+            f"the data does not fit: the lease has {max(0, room)} bytes starting at offset {offset}. "
             "Nothing was written"
         )
 
@@ -262,7 +276,9 @@ def _check_room(count: int, lease: RemoteLease, offset: int) -> None:
 def _add_renew(parser: argparse.ArgumentParser) -> None:
     _add_token(parser)
     parser.add_argument(
-        "duration", metavar="DURATION", help="time from now: seconds, or a number with ms, s, m or h: 60s"
+        "duration",
+        metavar="DURATION",
+        help="time from now: seconds, or a number with the suffix ms, s, m or h, as in 60s",
     )
 
 

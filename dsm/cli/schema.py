@@ -1,8 +1,8 @@
 """The SQL tables of ``dsm sql``, derived from the types in `dsm.wire.status`.
 
-A field is a column.  A field with fields of its own (the holder of a lock) becomes one column for each of
-them, with its name as prefix.  A list of numbers is joined with commas; of any other list the column has the
-length, and its items have a table of their own.
+Each field becomes a column.  A nested struct, such as the holder of a lock, becomes one column per field,
+prefixed with the name of the outer field.  A list of numbers is joined with commas.  For any other list, the
+column contains the length, and the items get their own table.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _columns(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[s
 
 
 def _values(struct: type[msgspec.Struct], row: Any) -> Iterator[Any]:
-    """Yield the values of the columns of `struct`; all are None if `row` is."""
+    """Yield the values of the columns of `struct`; all are None if `row` is None."""
     hints = typing.get_type_hints(struct)
     for name in struct.__struct_fields__:
         value = None if row is None else getattr(row, name)
@@ -104,7 +104,7 @@ NODES: Final = Table(
     (*_columns(status.NodeStatus), ("answered", "INTEGER")),
 )
 #: Lists of `NodeStatus` that have a table: the type of their items, and what a row describes.  The items do
-#: not say which node they belong to, so a column ``node`` comes first.
+#: not record which node they belong to, so a column ``node`` comes first.
 _OF_NODE: Final[dict[str, tuple[type[msgspec.Struct], str]]] = {
     "workers": (status.WorkerStatus, "a worker process"),
     "regions": (status.RegionStatus, "a region on a node"),
@@ -114,7 +114,7 @@ _OF_NODE: Final[dict[str, tuple[type[msgspec.Struct], str]]] = {
 }
 #: Lists whose items belong to the whole cluster.
 _OF_CLUSTER: Final[dict[str, tuple[type[msgspec.Struct], str]]] = {
-    "objects": (status.ObjectStatus, "a lock, barrier, ...: each kind has a table too"),
+    "objects": (status.ObjectStatus, "a lock, barrier or other object; each kind also has its own table"),
     "leases": (status.LeaseStatus, "a mapped lease"),
     "unready": (status.Unready, "a region that cannot be opened yet"),
 }
@@ -134,7 +134,7 @@ TABLES: Final[tuple[Table, ...]] = (
 
 
 def object_kinds(cluster: status.ClusterStatus) -> list[str]:
-    """Return the kinds of synchronization objects: those of dsm, then any others in the cluster."""
+    """Return the kinds of synchronization objects: the built-in kinds, then any others in the cluster."""
     found = {each.kind for node in cluster.nodes for each in node.objects if each.kind.isidentifier()}
     return [*SYNC_KINDS, *sorted(found.difference(SYNC_KINDS))]
 

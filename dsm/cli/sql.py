@@ -1,7 +1,7 @@
-"""``dsm pages`` and ``dsm sql``: questions in SQL about a running cluster.
+"""``dsm pages`` and ``dsm sql``: SQL queries on a running cluster.
 
-`dsm.cli.schema` turns the status of a cluster into tables, and `dsm.cli.database` answers questions about
-them.  The table ``pages`` can have millions of rows, so page tables are fetched only if a question reads it.
+`dsm.cli.schema` turns the status of a cluster into tables, and `dsm.cli.database` runs queries on them.  The
+table ``pages`` can have millions of rows, so page tables are fetched only if a query reads it.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from dsm.wire import control
 from dsm.wire.status import STOPPED, ClusterStatus, SilentNode
 from dsm.worker import pagetable
 
-#: Rows of page tables that a question may read; fetching so many takes some seconds.
+#: Maximum number of page table rows that a query can read.  Fetching this many takes several seconds.
 MAX_TABLE_ROWS = 4_000_000
-#: Pages fetched before their rows go into the database.
+#: Number of pages to fetch at a time before inserting their rows into the database.
 _CHUNK_PAGES = 1 << 16
-#: Columns that `dsm pages` prints; ``--json`` has all.
+#: Columns that `dsm pages` prints; ``--json`` prints all columns.
 _PRINTED = (
     "page, node, printf('0x%x', address) AS address, size, home, owner, permissions, model, state, "
     "faults_read, faults_write, dirty, version, copyset, lease"
@@ -40,11 +40,11 @@ _PRINTED = (
 
 
 class NoClusterError(DSMError):
-    """There is no cluster, or no manager of it that can be asked."""
+    """There is no cluster, or none of its managers can be reached."""
 
 
 def _run(verb: str, options: argparse.Namespace, answer: Callable[[argparse.Namespace], None]) -> int:
-    """Call `answer`; return 1 if no manager can be asked, 2 for a wrong question, 130 after Ctrl-C."""
+    """Call `answer`; return 1 if no manager is reachable, 2 for an invalid query, 130 after Ctrl-C."""
     try:
         if options.limit < 0:
             raise UsageError(f"--limit is {options.limit}: pass a number of rows, or 0 for all")
@@ -63,9 +63,11 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--at",
         metavar="ADDRESS",
-        help="local socket of a manager, @dsm-... (default: DSM_NODE, else the only cluster of this machine)",
+        help="local socket of a manager, @dsm-... (default: DSM_NODE, else the only cluster on this machine)",
     )
-    parser.add_argument("--timeout", type=float, default=60.0, metavar="S", help="stop after S seconds (60)")
+    parser.add_argument(
+        "--timeout", type=float, default=60.0, metavar="S", help="stop after S seconds (default: 60)"
+    )
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
 
 
@@ -76,9 +78,17 @@ def _add_pages(parser: argparse.ArgumentParser) -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.epilog = 'example:\n  dsm pages grid --where "faults > 100" --order "version desc"'
     parser.add_argument("name", metavar="NAME", help="name or number of an array or region")
-    parser.add_argument("--where", metavar="SQL", help="only these rows: \"state = 'SHARED'\"")
-    parser.add_argument("--order", metavar="SQL", help='order of the rows: "faults desc" (page, node)')
-    parser.add_argument("--limit", type=int, default=100, metavar="N", help="print N rows (100); 0: all")
+    parser.add_argument("--where", metavar="SQL", help="filter the rows, as in \"state = 'SHARED'\"")
+    parser.add_argument(
+        "--order", metavar="SQL", help='sort order, as in "faults desc" (default: page, node)'
+    )
+    parser.add_argument(
+        "--limit",
+        type=int,
+        default=100,
+        metavar="N",
+        help="print at most N rows, or all if N is 0 (default: 100)",
+    )
     parser.add_argument("--node", type=int, action="append", metavar="N", help="only node N (repeatable)")
     parser.add_argument("--pages", metavar="LOW:HIGH", help="only pages LOW to HIGH - 1, as a slice")
     _add_common(parser)
@@ -95,7 +105,7 @@ def _answer_pages(options: argparse.Namespace) -> None:
         low, high = _parse_pages(options.pages, region)
         last = high
         if options.limit and not options.where and not options.order:
-            last = min(high, low + -(-options.limit // len(nodes)))  # the rows to print are the first ones
+            last = min(high, low + -(-options.limit // len(nodes)))  # only the first rows are printed
         if (last - low) * len(nodes) > MAX_TABLE_ROWS:
             raise LimitError(
                 f"region {options.name!r} has {(high - low) * len(nodes)} rows, one for each page and node; "
@@ -104,7 +114,7 @@ def _answer_pages(options: argparse.Namespace) -> None:
             )
         database = Database([PAGES])
         for page in range(low, last, _CHUNK_PAGES):
-            # Ask all nodes, also those that are not printed: a page's owner is known to its home.
+            # Ask even the nodes whose rows are not printed, because a page's home knows its owner.
             part = tables.fetch(region, page, min(_CHUNK_PAGES, last - page))
             database.pages.add(region, part[np.isin(part["node"], nodes)])
     answering = [node for node in nodes if node not in tables.silent]
@@ -133,7 +143,7 @@ def _answer_pages(options: argparse.Namespace) -> None:
 
 
 def _find_region(tables: PageTables, key: str) -> control.PageTableRows:
-    """Return the region with that name, else the one with that number."""
+    """Return the region named `key` or, if there is none, the region with that number."""
     try:
         return tables.describe(key)
     except UnknownNameError:
@@ -143,7 +153,7 @@ def _find_region(tables: PageTables, key: str) -> control.PageTableRows:
 
 
 def _parse_nodes(given: list[int] | None, region: control.PageTableRows) -> list[int]:
-    """Return the nodes whose rows to print."""
+    """Return the nodes whose rows should be printed."""
     wrong = set(given or ()).difference(region.nodes)
     if wrong:
         raise UsageError(
@@ -154,7 +164,7 @@ def _parse_nodes(given: list[int] | None, region: control.PageTableRows) -> list
 
 
 def _parse_pages(given: str | None, region: control.PageTableRows) -> tuple[int, int]:
-    """Return the first page to print and the first one after them."""
+    """Return the start and the exclusive end of the range of pages to print."""
     low, _, high = (given or ":").partition(":")
     try:
         first, last = int(low or 0), int(high or region.pages)
@@ -171,16 +181,22 @@ def _parse_pages(given: str | None, region: control.PageTableRows) -> tuple[int,
 def _add_sql(parser: argparse.ArgumentParser) -> None:
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
     parser.epilog = (
-        "example, the pages that move most:\n"
+        "example (find the pages that move most often):\n"
         '  dsm sql "select page, sum(version) from pages group by page order by 2 desc" --limit 10'
     )
     parser.add_argument(
-        "question", nargs="?", metavar="SELECT", help="the question; without one, list the tables"
+        "question", nargs="?", metavar="SELECT", help="the query; if omitted, list the tables"
     )
     parser.add_argument(
         "--region", action="append", metavar="NAME", help="only pages of this region (repeatable)"
     )
-    parser.add_argument("--limit", type=int, default=1000, metavar="N", help="print N rows (1000); 0: all")
+    parser.add_argument(
+        "--limit",
+        type=int,
+        default=1000,
+        metavar="N",
+        help="print at most N rows, or all if N is 0 (default: 1000)",
+    )
     _add_common(parser)
 
 
@@ -211,7 +227,7 @@ def _answer_sql(options: argparse.Namespace) -> None:
 
 
 def _fill_pages(database: Database, cluster: ClusterStatus, names: list[str] | None) -> dict[int, SilentNode]:
-    """Fetch the page tables of these regions, by default of all; return the nodes that did not answer."""
+    """Fetch the page tables of the named regions (default: all); return the nodes that did not answer."""
     with PageTables(cluster) as tables:
         numbers = sorted({region.region for node in cluster.nodes for region in node.regions})
         keys: Sequence[str | int] = names or numbers
@@ -236,7 +252,7 @@ def _fill_pages(database: Database, cluster: ClusterStatus, names: list[str] | N
 
 
 def _choose_cluster(address: str | None) -> ClusterStatus:
-    """Return the cluster of `address`, else that of DSM_NODE, else the only one of this machine."""
+    """Return the cluster at `address`, falling back to DSM_NODE and then to the only local cluster."""
     variable = os.environ.get("DSM_NODE", "")
     address = address or (socket_name(variable) if "@" in variable else None)
     try:
@@ -247,11 +263,11 @@ def _choose_cluster(address: str | None) -> ClusterStatus:
         silent = "".join(
             f"; the manager at {each.socket} does not answer: {each.reason}" for each in found.silent
         )
-        raise NoClusterError(f"no dsm cluster of this user runs on this machine{silent}")
+        raise NoClusterError(f"no dsm cluster of this user is running on this machine{silent}")
     if len(found.clusters) > 1:
         sockets = (min(node.socket for node in each.nodes) for each in found.clusters if each.nodes)
         raise UsageError(
-            f"{len(found.clusters)} clusters run on this machine. Choose one with --at: "
+            f"{len(found.clusters)} clusters are running on this machine. Choose one with --at: "
             f"{', '.join(sorted(sockets))}"
         )
     return found.clusters[0]
@@ -268,14 +284,14 @@ class PageTables:
     Raises
     ------
     NoClusterError
-        No manager of the cluster on this machine can be asked.
+        The cluster has no reachable manager on this machine.
     """
 
     def __init__(self, cluster: ClusterStatus) -> None:
         local = manager_sockets()
         sockets = [node.socket for node in cluster.nodes if node.socket in local]
         if not sockets:
-            raise NoClusterError("no manager of the cluster on this machine can be asked")
+            raise NoClusterError("the cluster has no reachable manager on this machine")
         self._manager = ManagerConnection(sockets[0])
         #: Nodes that did not answer, by number; they are not asked again.
         self.silent = {node.node: node for node in cluster.silent}
@@ -307,7 +323,7 @@ class PageTables:
 
 
 def _report_silent(verb: str, silent: Iterable[SilentNode]) -> None:
-    """Name the nodes whose rows are missing on standard error."""
+    """Print a warning to standard error for each node whose rows are missing."""
     for node in sorted(silent, key=lambda node: node.node):
         state = STOPPED.get(node.state, "stopped, cut off or ended")
         where = f" (pid {node.pid})" if node.pid else f" ({node.remote})" if node.remote else ""

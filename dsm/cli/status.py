@@ -1,6 +1,6 @@
-"""``dsm status``: show the clusters of this machine and why a job is stuck.
+"""``dsm status``: show the clusters on this machine and why a job is stuck.
 
-`render` writes the tables that people read; ``--json`` prints the same data.  The sentences at the end come
+`render` formats the status as tables; ``--json`` prints the same data.  The sentences at the end come
 from `dsm.cli.diagnosis`.
 """
 
@@ -36,8 +36,8 @@ from dsm.wire.status import (
 )
 
 _NO_CLUSTER = (
-    "no dsm cluster of this user runs on this machine. A cluster runs as long as its `dsm run`, its "
-    "`dsm node` or the program that attached"
+    "no dsm cluster of this user is running on this machine. A cluster exists only while `dsm run`, "
+    "`dsm node` or the program that started it is running"
 )
 _STATES = {"R": "running", "S": "sleeping", "D": "in the kernel", "I": "idle", "": "ended"}
 
@@ -282,7 +282,7 @@ class _Tables:
         return table(("barrier", "home", "arrived", "waiting, in order", "missing", ""), rows)
 
     def _missing(self, barrier: ObjectStatus) -> str:
-        """Return the ranks that have not arrived, which is known only for the barrier of all ranks."""
+        """Return the ranks that have not arrived.  They are known only for the job's barrier."""
         if barrier.name != JOB_BARRIER or not barrier.waiting:
             return ""
         arrived = {(party.node, party.worker) for party in barrier.waiting}

@@ -1,4 +1,4 @@
-"""Text for people and JSON for programs: times, lists and tables of the ``dsm`` verbs."""
+"""Formats durations, lists and tables for the ``dsm`` verbs, as text or JSON."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def join_words(words: Sequence[str]) -> str:
 
 
 def join_numbers(values: Iterable[int]) -> str:
-    """Return the distinct numbers in ascending order as `join_words` does."""
+    """Return the distinct numbers in ascending order, joined by `join_words`."""
     return join_words([str(each) for each in sorted(set(values))])
 
 
@@ -45,7 +45,7 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def _printable(text: str) -> str:
-    """Escape control characters: the programs chose these names, and the terminal must not obey them."""
+    """Escape control characters, so that a name chosen by a program cannot control the terminal."""
     return text if text.isprintable() else text.encode("unicode_escape").decode("ascii")
 
 
@@ -63,9 +63,9 @@ def _cell(value: Any) -> str:
 
 
 def rows_as_json(names: Sequence[str], rows: Iterable[Sequence[Any]], **more: Any) -> str:
-    """Return one line of JSON: an object with `more` and ``rows``, a list of objects.
+    """Return one line of JSON: an object with the fields in `more`, plus ``rows`` as a list of objects.
 
-    Of columns with the same name, the second becomes ``name_2`` and so on.
+    If several columns have the same name, the second becomes ``name_2`` and so on.
     """
     unique: list[str] = []
     for name in names:

@@ -27,5 +27,5 @@ def versions() -> Iterator[str]:
         except metadata.PackageNotFoundError:
             yield f"{name} (not installed)"
     yield f"Python {platform.python_version()} ({platform.python_implementation()})"
-    # Not uname's version or node name: builders put names there.
+    # Omit uname's version and node name, which can contain user and host names.
     yield f"{platform.system()} {platform.release()} {platform.machine()}"

@@ -133,10 +133,10 @@ def test_large_leases_pass_through_pipes_and_files(dsm, tmp_path):
 
 def test_data_that_do_not_fit_are_not_written_at_all(dsm, token, tmp_path):
     (tmp_path / "in").write_bytes(b"x" * 1025)
-    assert "do not fit" in dsm("set", token, "--in", str(tmp_path / "in"), status=2)
-    assert "do not fit" in dsm("set", token, "-", feed=b"x" * 2000, status=2)
-    assert "do not fit" in dsm("set", token, "xx", "--offset", "1023", status=2)
-    assert "do not fit" in dsm("set", token, "", "--offset", "2K", status=2)
+    assert "does not fit" in dsm("set", token, "--in", str(tmp_path / "in"), status=2)
+    assert "does not fit" in dsm("set", token, "-", feed=b"x" * 2000, status=2)
+    assert "does not fit" in dsm("set", token, "xx", "--offset", "1023", status=2)
+    assert "does not fit" in dsm("set", token, "", "--offset", "2K", status=2)
     assert dsm("get", token) == bytes(1024)
 
 
