@@ -65,7 +65,7 @@ class HeapCorruptionError(UsageError):
 
 
 class WaitTimeoutError(DSMError, TimeoutError):
-    """The caller's timeout expired.  Its request was cancelled, so it does not hold what it waited for."""
+    """The caller's timeout expired.  The request was cancelled, so nothing was acquired."""
 
 
 class PeerError(DSMError):
@@ -122,7 +122,7 @@ class AddressRangeError(LimitError):
 
 
 class FullError(LimitError):
-    """There is not enough free memory for a lease or block.  Try again after others have been freed."""
+    """There is not enough free memory for a lease or block.  Try again after some has been freed."""
 
 
 class TooLargeError(LimitError):

@@ -30,8 +30,8 @@ DIRECTORY_BLOCK_BYTES = 1024 * 1024
 #: Sizes in bytes of the first and the largest read-ahead window.
 READ_AHEAD_MIN_BYTES = 16 * 1024
 READ_AHEAD_MAX_BYTES = 1024 * 1024
-#: Largest window for a run of write faults.  It is smaller because other nodes lose their copies of these
-#: pages.
+#: Size in bytes of the largest window for consecutive write faults.  It is smaller than the read-ahead window
+#: because writing invalidates the copies on other nodes.
 WRITE_AHEAD_MAX_BYTES = 256 * 1024
 #: Maximum number of bytes that a prefetch or pin can have requested but not yet received.
 BULK_WINDOW_BYTES = 8 * 1024 * 1024
@@ -42,7 +42,7 @@ CLAIM_BYTES = 256 * 1024
 #: of runs of pages.
 LOG_INTERVALS = 1024
 LOG_RUNS = 256 * 1024
-#: After this many releases in which a node was the only writer of a page, it asks to become the page's home.
+#: A node asks to become a page's home after being the page's only writer for this many releases.
 SOLE_WRITER_RELEASES = 3
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
@@ -63,20 +63,21 @@ MAX_METADATA_BYTES = 16 * 1024 * 1024
 HOLD_NS = 50_000
 #: The longest time that a node keeps a page because the faulting instruction also needs another page.
 HOLD_WAIT_MAX_NS = 1_000_000_000
-#: How long a revocation waits for a worker that has not yet applied its grant, perhaps because it is stopped.
+#: How long a revocation waits for a worker to map a page that it was granted.  The worker may be stopped.
 UNAPPLIED_MAX_NS = 50_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.
 MIN_STALENESS_NS = 5_000_000
 MAX_STALENESS_NS = 3_600 * 1_000_000_000
-#: Workers begin to revoke access to a copy when one eighth (1/8) of its lifetime is left.
+#: Workers begin to revoke access to a copy when 1/`EXPIRY_GUARD_PART` of the copy's lifetime is left.
 EXPIRY_GUARD_PART = 8
 #: If a request for a copy is not answered within this time, it is repeated, because the owner may have died.
 READ_RETRY_NS = 250_000_000
 
-#: How long a worker or manager polls for a message from the other one before it sleeps.
+#: How long a worker or manager polls for a message before it sleeps.
 SPIN_NS = 100_000
-#: Number of memory maps that dsm leaves for the program.  When no others remain, dsm merges some of its own.
+#: Number of memory maps that dsm leaves for the program.  When only this many are free, dsm merges some of
+#: its own maps.
 VMA_RESERVE = 4096
 
 #: How many seconds a peer has to complete the handshake.
@@ -95,7 +96,7 @@ MAX_JOINING = MAX_NODES
 #: How many seconds a node has to send its join request after its authentication proof, and to become ready
 #: after its welcome.
 JOIN_TIMEOUT_S = 10.0
-#: How many seconds a joining node waits for its turn.  It allows for nodes ahead of it that hang.
+#: How many seconds a joining node waits for its turn.  The wait is long because a node ahead of it may hang.
 JOIN_WAIT_S = 3 * JOIN_TIMEOUT_S
 #: Maximum number of bytes that a manager buffers for a peer that is not reading its messages.  Pages are not
 #: copied into the buffer.
@@ -108,8 +109,7 @@ LEASE_SERVER_WAIT_S = 10.0
 MAX_UNATTACHED = 256
 #: Maximum number of unanswered requests that a manager reads from one worker on the local socket.
 MAX_UNANSWERED = 1024
-#: Maximum number of connections, or of requests from one worker, that are handled before others get their
-#: turn.
+#: Maximum number of connections, or of requests from one worker, that the loop handles in one round.
 FAIR_SHARE = 32
 
 #: Maximum number of connections to a lease server, and of leases on it.  Each lease needs about 1 KiB in
@@ -121,19 +121,19 @@ MAX_SERVER_LEASES = 256 * 1024
 MAX_LEASE_TRANSFER_BYTES = 1 << 40
 MAX_LEASE_ROWS = 1024
 MAX_LEASE_ERROR_BYTES = 1024
-#: How many bytes a lease server reads from or writes to one connection before others get their turn.
+#: How many bytes a lease server reads from or writes to one connection before it serves the next one.
 LEASE_TURN_BYTES = 1024 * 1024
 #: Answers to a GET are copied if they are at most this large; larger ones are sent directly from the lease's
 #: memory.
 LEASE_COPY_BYTES = 64 * 1024
-#: Once a connection has this many bytes of unread answers, its further requests have to wait.
+#: Once a connection has this many bytes of unread answers, the server stops handling its requests.
 MAX_LEASE_UNREAD_BYTES = 512 * 1024
 #: How many bytes of ended leases a server zeroes in one iteration of its event loop.
 LEASE_CLEAN_BYTES = 8 * 1024 * 1024
 #: How many seconds a client can pause a transfer while other clients are waiting for it.
 LEASE_LINGER_S = 1.0
 #: Limits on a lease server's access to leases of its cluster: how many it can have open at a time, how many
-#: of their bytes one request can transfer, and how many it can hold in its own memory.
+#: bytes one request can transfer, and how many bytes the server can buffer in total.
 MAX_FOREIGN_LEASES = 256
 MAX_FOREIGN_TRANSFER_BYTES = 256 * 1024 * 1024
 MAX_FOREIGN_BYTES = 2 * MAX_FOREIGN_TRANSFER_BYTES

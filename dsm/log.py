@@ -22,7 +22,7 @@ from dsm.errors import UsageError
 
 logger = logging.getLogger("dsm")
 
-#: What this process calls itself in the log, such as ``node 0``.
+#: The name of this process in the log, such as ``node 0``.
 _identity = ""
 
 
@@ -121,7 +121,7 @@ def to_file() -> bool:
 
 
 def redirect(write: Callable[[str], None]) -> None:
-    """Pass log lines for standard error to `write` instead, so that they do not interrupt other output."""
+    """Send log lines to `write` instead of standard error, so that they do not interrupt other output."""
     if not to_file() and logger.handlers:
         handler = _Writer(write)
         handler.setFormatter(logger.handlers[0].formatter)
@@ -134,14 +134,14 @@ def identify(name: str) -> None:
     _identity = name
 
 
-#: `LimitedLog` writes this many lines of each kind.  It only counts any others, and reports their number
-#: every `GATHER_S` seconds.
+#: `LimitedLog` writes this many lines of each kind.  It suppresses further lines and reports how many there
+#: were every `GATHER_S` seconds.
 FIRST_LINES = 5
 GATHER_S = 5.0
 
 
 class _Kind:
-    """What `LimitedLog` knows about recent lines of one kind."""
+    """The counts of recent lines of one kind, and the last line that was suppressed."""
 
     __slots__ = ("counted", "latest", "written")
 
@@ -151,7 +151,7 @@ class _Kind:
 
 
 class LimitedLog:
-    """Limits how often a warning is logged if any process or host can trigger it, to avoid filling the log.
+    """Rate-limits warnings that any process or host can trigger, so that they cannot fill the log.
 
     Each kind of warning has its own limit, so that a flood of one kind does not hide the others.
 
@@ -160,7 +160,7 @@ class LimitedLog:
     log
         Writes one line.
     call_later
-        ``call_later(seconds, callback)`` calls back once.
+        ``call_later(seconds, callback)`` schedules one call of `callback`.
     """
 
     def __init__(

@@ -153,7 +153,7 @@ class Loop:
                 reserve.hold()
 
     def _pause(self, fd: int, reserve: Reserve) -> None:
-        """Ignore a listener for a while.  Otherwise the loop would never sleep: the listener stays ready."""
+        """Ignore a listener for a while, because it stays ready and would keep the loop from sleeping."""
         self.modify(fd, 0)
 
         def resume() -> None:
@@ -177,7 +177,7 @@ class Loop:
         self._running = False
 
     def run(self, until: Callable[[], bool] | None = None) -> None:
-        """Run rounds until `stop` is called or ``until()``, which is checked before each round, is true."""
+        """Run until `stop` is called or ``until()`` returns True at the start of a round."""
         self._running = True
         wait, callbacks, timers = self._wait, self._callbacks, self._timers
         epoll = self._epoll.fileno()

@@ -1,12 +1,13 @@
 """Asks the kernel to signal a process when its parent dies, with PR_SET_PDEATHSIG of prctl(2).
 
-The kernel sends the signal however the parent dies.  The signal works even if the child is hanging or
+The kernel sends the signal no matter how the parent dies.  The signal works even if the child is hanging or
 stopped: SIGKILL ends a stopped process, and SIGCONT resumes it.  No other mechanism is as reliable.  For
 example, the kernel sends SIGHUP and SIGCONT to an orphaned process group only if one of its processes is
 stopped at that moment and its new parent is in another session.
 
-The kernel sends the signal when the thread that started the process ends, even if its process continues.  A
-forked child does not inherit the setting; `exec` preserves it unless the new program changes its user.
+The kernel sends the signal when the thread that started the child ends, even if the rest of the parent
+process keeps running.  A forked child does not inherit the setting; `exec` preserves it unless the new
+program changes its user.
 """
 
 from __future__ import annotations

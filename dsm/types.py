@@ -59,7 +59,7 @@ class RegionOptions(msgspec.Struct, frozen=True):
     max_staleness_ns: int = 0
     #: One of `USES`.
     use: str = "array"
-    #: Name of the heap that this memory belongs to, whose size limit includes it.
+    #: Name of the heap that this memory belongs to.  The region counts toward that heap's size limit.
     heap: str | None = None
 
 
@@ -71,7 +71,7 @@ class RegionInfo(msgspec.Struct, frozen=True):
     options: RegionOptions
     #: Address of the region's first byte, which is the same in every worker.
     address: int
-    #: Nodes that can be the home of the region's pages: those that were live when it was created.
+    #: Nodes that can be the home of the region's pages: those that were alive when the region was created.
     members: tuple[int, ...]
 
     @property
@@ -91,7 +91,7 @@ class HeapOptions(msgspec.Struct, frozen=True):
     name: str
     #: One of `HEAP_KINDS`.
     kind: str
-    #: One of `HEAP_MANAGERS`.  This is the default for blocks; a block can be allocated with the other one.
+    #: One of `HEAP_MANAGERS`.  This is the default, which each allocation can override.
     manager: str
     #: Size in bytes of the extents that are added to a pool when it grows.
     min_system_alloc: int

@@ -1,4 +1,4 @@
-"""Vector times, which say how many intervals of each node happened before an event.
+"""Vector times, which record how many intervals of each node happened before an event.
 
 This module compares and joins vector times, and keeps the times of synchronization objects.  The coherence
 protocol counts the intervals.  Synchronization only passes the times from one thread to the next.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from typing import TypeAlias
 
-#: The element at index n is the number of intervals of node n.  Nodes beyond the end have no intervals.
+#: The element at index n is the number of intervals of node n.  Missing elements count as 0.
 Time: TypeAlias = tuple[int, ...]
 
 
@@ -39,7 +39,7 @@ class ObjectTimes:
 
     def __init__(self) -> None:
         self._times: dict[int, Time] = {}
-        #: A time that is part of the time of every object.
+        #: A vector time that is joined into the time of every object.
         self._for_all: Time = ()
 
     def join(self, object: int, time: Time) -> None:
