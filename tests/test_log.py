@@ -143,7 +143,7 @@ def test_managers_log_what_happens(tmp_path, monkeypatch):
         "node 0: node 1 joined from 127.0.0.1:",
         "node 1: joined: nodes [2]",
         "node 0: region 1 (squares): 32768 bytes",
-        "node 2: region 1 is destroyed",
+        "node 2: region 1 was destroyed",
         "node 0: ended",
     ):
         assert expected in text

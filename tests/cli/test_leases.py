@@ -168,7 +168,7 @@ def test_watch_repeats_the_list_until_ctrl_c(server):
     [
         (("get", "nonsense"), 2, "not a lease token"),
         (("get", "0" * 32 + "." + "0" * 32), 3, "no lease has the id"),
-        (("lease", "65M", "1s"), 4, "at most"),
+        (("lease", "65M", "1s"), 4, "largest possible lease"),
         (("lease", "1X", "1s"), 2, "nbytes is '1X'"),
         (("lease", "0", "1s"), 2, "0 bytes"),
         (("lease", "1K", "0s"), 2, "duration is '0s'"),

@@ -479,7 +479,7 @@ def test_a_forked_child_does_not_close_its_parents_connection(server):
 
 
 def test_an_invalid_host_name_is_refused():
-    with pytest.raises(dsm.UsageError, match="no address"):
+    with pytest.raises(dsm.UsageError, match="not a valid address"):
         asyncio.run(dsm.connect_async("a" * 100 + ".org:1"))
 
 

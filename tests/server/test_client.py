@@ -433,7 +433,7 @@ def test_replies_before_their_requests_end_the_connection():
 
 
 def test_an_invalid_host_name_is_refused():
-    with pytest.raises(dsm.UsageError, match="no address"):
+    with pytest.raises(dsm.UsageError, match="not a valid address"):
         dsm.connect("a" * 100 + ".org:1")
 
 

@@ -80,7 +80,7 @@ def test_waiting_for_a_move_has_a_time_limit(node, server, client, monkeypatch):
     with client.lease(100, 60) as lease:
         move = service.calls.ask(lambda: service.leases.begin_move(lease._credentials, now_ms()))
         try:
-            with pytest.raises(dsm.PageTimeoutError, match="does not answer"):
+            with pytest.raises(dsm.PageTimeoutError, match="is not answering"):
                 node.open_lease(lease.token)
         finally:
             service.calls.ask(lambda: service.leases.end_move(move.place, False))

@@ -125,9 +125,9 @@ def test_a_lease_waits_for_memory_that_is_being_zeroed(client):
 
 def test_full_and_too_large_are_different_errors(client):
     with client.lease("40M", 60):
-        with pytest.raises(dsm.FullError, match="largest free piece"):
+        with pytest.raises(dsm.FullError, match="largest free block"):
             client.lease("40M", 60)
-        with pytest.raises(dsm.TooLargeError, match="at most 67108864"):
+        with pytest.raises(dsm.TooLargeError, match="largest possible lease is 67108864"):
             client.lease("65M", 60)
 
 
@@ -426,7 +426,7 @@ def test_a_server_returns_its_figures_without_a_client(server, client):
         ({"size": 0}, "size is 0"),
         ({"size": "1Q"}, "size is '1Q'"),
         ({"node": "host:1"}, "node is a str"),
-        ({"secret": "short"}, "needs at least 16"),
+        ({"secret": "short"}, "must have at least 16"),
         ({"secret": 32}, "is a int. Pass text or bytes"),
     ],
 )
