@@ -15,9 +15,10 @@ from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.joining import Admission
 from dsm.manager.leases import MappedLeases, Regions, refuse_region
+from dsm.manager.leaseservers import WorkerId
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.store import MetadataStore
-from dsm.manager.ranks import JobRanks, Worker
+from dsm.manager.ranks import JobRanks
 from dsm.manager.rpc import Announcer
 from dsm.types import RegionInfo, RegionOptions
 from dsm.wire import control, heaps, mappedleases
@@ -27,7 +28,7 @@ from dsm.wire.membership import MetaKind
 Answer = Callable[[meta.Reply], None]
 #: ``handler(worker, question, answer)`` calls ``answer(reply)`` once, immediately or later, or raises
 #: `DSMError`.
-QuestionHandler = Callable[[Worker, Any, Answer], None]
+QuestionHandler = Callable[[WorkerId, Any, Answer], None]
 
 
 class Coordinator:
@@ -70,10 +71,10 @@ class Coordinator:
         #: Regions that at least one node has yet to add.
         self._announcing: set[int] = set()
         #: Region that is not filled yet -> the worker that created it and fills it.
-        self._creators: dict[int, Worker] = {}
+        self._creators: dict[int, WorkerId] = {}
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
-        self._extent_owners: dict[int, Worker] = {}
+        self._extent_owners: dict[int, WorkerId] = {}
         self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space)
         Admission(store, members, acceptor, ranks, lambda: self._ranks.missing, self._node_lost)
         #: Handlers by type of question.
@@ -128,23 +129,23 @@ class Coordinator:
 
         self.ask(link.node, ask, answer)
 
-    def _create_region(self, worker: Worker, body: control.CreateRegion, answer: Answer) -> None:
+    def _create_region(self, worker: WorkerId, body: control.CreateRegion, answer: Answer) -> None:
         if body.options.use == "lease":
             raise UsageError('cannot create a region with use="lease": it needs keys. Use node.lease().')
         self._create(worker, body.options, body.ready, answer)
 
-    def _open_region(self, _worker: Worker, body: control.OpenRegion, answer: Answer) -> None:
+    def _open_region(self, _worker: WorkerId, body: control.OpenRegion, answer: Answer) -> None:
         region = self._store.find_region(body.key)
         refuse_region(region.options)
         self._when_ready(region, answer)
 
-    def _region_ready(self, _worker: Worker, body: control.RegionReady, answer: Answer) -> None:
+    def _region_ready(self, _worker: WorkerId, body: control.RegionReady, answer: Answer) -> None:
         self._creators.pop(body.region, None)
         self._store.mark_ready(body.region)
         self._settle(body.region)
         answer(meta.Finished())
 
-    def _destroy_region(self, worker: Worker, body: control.DestroyRegion, answer: Answer) -> None:
+    def _destroy_region(self, worker: WorkerId, body: control.DestroyRegion, answer: Answer) -> None:
         region = self._store.find_region(body.key)
         if self._creators.get(region.region) != worker:
             refuse_region(region.options)
@@ -156,7 +157,7 @@ class Coordinator:
             )
         self._destroy(region.region, lambda: answer(meta.Finished()))
 
-    def _open_sync(self, _worker: Worker, body: control.OpenSync, answer: Answer) -> None:
+    def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
         described = self._store.open_sync(
             body.kind, body.name, body.value, tuple(self._members.nodes), body.bounded
         )
@@ -165,13 +166,13 @@ class Coordinator:
             MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[described.home]
         )
 
-    def _open_heap(self, _worker: Worker, body: heaps.OpenHeap, answer: Answer) -> None:
+    def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:
         answer(heaps.FoundHeap(*self._store.open_heap(body.options, body.given)))
 
-    def _find_heap(self, _worker: Worker, body: heaps.FindHeap, answer: Answer) -> None:
+    def _find_heap(self, _worker: WorkerId, body: heaps.FindHeap, answer: Answer) -> None:
         answer(heaps.FoundHeap(self._store.find_heap(body.key), False))
 
-    def _destroy_heap(self, _worker: Worker, body: heaps.DestroyHeap, answer: Answer) -> None:
+    def _destroy_heap(self, _worker: WorkerId, body: heaps.DestroyHeap, answer: Answer) -> None:
         """Destroy a heap and its regions, after every node has stopped adding regions to it."""
         regions = self._store.destroy_heap(body.heap)
         done = _after(len(regions) + 1, lambda: answer(meta.Finished()))
@@ -179,25 +180,25 @@ class Coordinator:
         for region in regions:
             self._destroy(region.region, done)
 
-    def _take_rank(self, worker: Worker, body: meta.TakeRank, answer: Answer) -> None:
+    def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
         self._ranks.take(body.rank, worker, body.forked, answer)
 
-    def _worker_gone(self, worker: Worker, body: meta.WorkerGone, answer: Answer) -> None:
+    def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
         lost = (worker[0], body.worker)
         self._workers_lost(lambda each: each == lost)
         self._ranks.remove_workers(lambda each: each == lost)
         self.leases.remove_workers(lambda each: each == lost)
         answer(meta.Finished())
 
-    def _list_named(self, _worker: Worker, _body: meta.ListNamed, answer: Answer) -> None:
+    def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
         answer(meta.FoundRegions(self._store.list_regions()))
 
-    def _count_workers(self, _worker: Worker, _body: control.CountWorkers, answer: Answer) -> None:
+    def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
         answer(control.WorkerCount(len(self._ranks.workers)))
 
     # -- regions -----------------------------------------------------------------------------------------
 
-    def _create(self, creator: Worker, options: RegionOptions, ready: bool, answer: Answer) -> None:
+    def _create(self, creator: WorkerId, options: RegionOptions, ready: bool, answer: Answer) -> None:
         """Create a region, or open the existing region of that name.
 
         Unless `ready`, the creator fills the region before other workers can open it.
@@ -259,7 +260,7 @@ class Coordinator:
             answer(_destroyed(region))
         self._announcer.announce(MetaKind.REGION_DROP, done, number=number)
 
-    def unready(self) -> list[tuple[RegionInfo, Worker | None]]:
+    def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""
         return [(self._store.find_region(number), self._creators.get(number)) for number in self._unready]
 
@@ -271,7 +272,7 @@ class Coordinator:
         self._workers_lost(lambda each: each[0] == node)
         self._ranks.remove_workers(lambda each: each[0] == node)
 
-    def _workers_lost(self, lost: Callable[[Worker], bool]) -> None:
+    def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that these workers were filling, and their own extents."""
         of_each = {**self._creators, **self._extent_owners}
         for number, worker in of_each.items():

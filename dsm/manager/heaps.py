@@ -39,6 +39,15 @@ PoolHandler = Callable[[NodePool, Any, Callable[[heaps.NodeReply], None]], None]
 #: Clean up a table of direct blocks whenever it has grown by this many entries.
 CLEAN_UP_EACH = 1024
 
+#: Replies by request type if this node has no pool for the heap.  All other requests are refused.
+_REPLIES_WITHOUT_POOL: dict[type, heaps.NodeReply] = {
+    heaps.HeapTrim: heaps.HeapDone(),
+    heaps.HeapFigures: heaps.HeapDone(),
+    heaps.HeapCheck: heaps.HeapDone(),
+    heaps.HeapFlush: heaps.HeapDone(),
+    heaps.HeapBlocks: heaps.HeapListed((), more=False),
+}
+
 
 class HeapRequests:
     """Answers requests about heaps.
@@ -296,14 +305,17 @@ class HeapRequests:
             self._ask_node(body.node, body, partial(self._relay, session, number, body))
 
     def _relay(self, session: WorkerSession, number: int, body: Any, reply: heaps.NodeReply | None) -> None:
-        """Answer a worker with a pool's reply; None means that its node is lost or did not reply in time."""
-        if isinstance(reply, heaps.HeapRefused):
+        """Pass a pool's reply on to a worker.  `reply` is None if no reply arrived."""
+        if reply is None:
+            self._report_no_reply(session, number, body)
+        elif isinstance(reply, heaps.HeapRefused):
             session.fail(number, reply.status, reply.message)
-        elif isinstance(reply, heaps.HeapDone):
-            session.answer(number, control.Done())
-        elif reply is not None:
-            session.answer(number, reply)
-        elif isinstance(body, heaps.HeapFree):
+        else:
+            session.answer(number, control.Done() if isinstance(reply, heaps.HeapDone) else reply)
+
+    def _report_no_reply(self, session: WorkerSession, number: int, body: Any) -> None:
+        """Tell a worker that the node with the pool is lost or did not reply in time."""
+        if isinstance(body, heaps.HeapFree):
             pool = self._pools.get(body.heap)
             if pool is not None:
                 pool.lost += 1
@@ -378,10 +390,8 @@ class HeapRequests:
         pool = self._pools.get(body.heap)
         if pool is not None:
             self._answer(pool, body, lambda answer: reply(heaps.PoolReply(answer)))
-        elif isinstance(body, (heaps.HeapTrim, heaps.HeapFigures, heaps.HeapCheck, heaps.HeapFlush)):
-            reply(heaps.PoolReply(heaps.HeapDone()))  # no worker here has opened the heap
-        elif isinstance(body, heaps.HeapBlocks):
-            reply(heaps.PoolReply(heaps.HeapListed((), more=False)))
+        elif type(body) in _REPLIES_WITHOUT_POOL:
+            reply(heaps.PoolReply(_REPLIES_WITHOUT_POOL[type(body)]))
         else:
             reply(heaps.PoolReply(heaps.HeapRefused(Status.CLOSED, str(closed(body.heap)))))
 

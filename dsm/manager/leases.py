@@ -26,7 +26,7 @@ from dsm.errors import (
 )
 from dsm.limits import LEASE_RELEASE_WAIT_S, MAX_CONTROL_BYTES, MAX_REGION_BYTES
 from dsm.log import logger
-from dsm.manager.leaseservers import LeaseServers, Worker
+from dsm.manager.leaseservers import LeaseServers, WorkerId
 from dsm.memory.leasetable import LeaseRecord, LeaseTable
 from dsm.memory.leasetoken import show_id
 from dsm.types import RegionInfo, RegionOptions
@@ -36,7 +36,7 @@ from dsm.wire import membership as meta
 
 Answer = Callable[[meta.Reply], None]
 #: Answers a request, or raises the `DSMError` that refuses it.
-Handler = Callable[[Worker, Any, Answer], None]
+Handler = Callable[[WorkerId, Any, Answer], None]
 _MS = 1_000_000
 #: Maximum size in bytes of the rows in one `LeaseList`.
 _LIST_BYTES = MAX_CONTROL_BYTES // 2
@@ -48,7 +48,7 @@ class Regions:
     """Functions of the coordinator that `MappedLeases` calls."""
 
     #: ``create(worker, options, ready, answer)`` creates a region, or raises a `DSMError`.
-    create: Callable[[Worker, RegionOptions, bool, Answer], None]
+    create: Callable[[WorkerId, RegionOptions, bool, Answer], None]
     #: ``destroy(number, done)`` destroys a region, and calls `done` once no running worker can access it.
     destroy: Callable[[int, Callable[[], None]], None]
     #: ``when_ready(region, answer)`` answers with `KnownRegion` once the region can be opened, or with
@@ -64,7 +64,7 @@ class Regions:
 class _Pending:
     """A lease whose region is being created."""
 
-    worker: Worker
+    worker: WorkerId
     #: True if the worker has left or died in the meantime.
     abandoned: bool = False
 
@@ -122,7 +122,7 @@ class MappedLeases:
 
     # -- requests ----------------------------------------------------------------------------------------
 
-    def ask(self, worker: Worker, body: mappedleases.CoordinatorRequest, answer: Answer) -> None:
+    def ask(self, worker: WorkerId, body: mappedleases.CoordinatorRequest, answer: Answer) -> None:
         """Answer a worker's request about leases, immediately or later.
 
         Raises
@@ -132,16 +132,16 @@ class MappedLeases:
         """
         self._handlers[type(body)](worker, body, answer)
 
-    def _renew(self, worker: Worker, body: mappedleases.RenewLease, answer: Answer) -> None:
+    def _renew(self, worker: WorkerId, body: mappedleases.RenewLease, answer: Answer) -> None:
         record = self._table.renew(body.id, body.key, self._now_ms(), body.duration_ms, self._begin_ms())
         self._set_timer()
         answer(mappedleases.LeaseTime(self._remaining_ns(record)))
 
-    def _get_time(self, worker: Worker, body: mappedleases.GetLeaseTime, answer: Answer) -> None:
+    def _get_time(self, worker: WorkerId, body: mappedleases.GetLeaseTime, answer: Answer) -> None:
         record = self._table.find(body.id, body.key, self._now_ms())
         answer(mappedleases.LeaseTime(self._remaining_ns(record)))
 
-    def _release(self, worker: Worker, body: mappedleases.ReleaseLease, answer: Answer) -> None:
+    def _release(self, worker: WorkerId, body: mappedleases.ReleaseLease, answer: Answer) -> None:
         record = self._table.end(body.id, body.key, self._now_ms())
         logger.info("lease %s was released", show_id(record.id))
         # Don't wait for a stopped worker: it does not confirm, but it cannot read the memory either.
@@ -149,11 +149,11 @@ class MappedLeases:
         self._regions.after(LEASE_RELEASE_WAIT_S, finish)
         self._regions.destroy(self._forget(record), finish)
 
-    def _serve(self, worker: Worker, body: mappedleases.ServeLeases, answer: Answer) -> None:
+    def _serve(self, worker: WorkerId, body: mappedleases.ServeLeases, answer: Answer) -> None:
         self.servers.serve(worker)
         answer(meta.Finished())
 
-    def _map_done(self, worker: Worker, body: mappedleases.MapLeaseDone, answer: Answer) -> None:
+    def _map_done(self, worker: WorkerId, body: mappedleases.MapLeaseDone, answer: Answer) -> None:
         self.servers.done(worker, body)
         answer(meta.Finished())
 
@@ -189,7 +189,7 @@ class MappedLeases:
 
     # -- taking ------------------------------------------------------------------------------------------
 
-    def _create(self, worker: Worker, body: mappedleases.CreateLease, answer: Answer) -> None:
+    def _create(self, worker: WorkerId, body: mappedleases.CreateLease, answer: Answer) -> None:
         self._table.check_new(body.id, body.write_digest, body.read_digest, body.nbytes, body.duration_ms)
         if body.id in self._pending:
             raise UsageError(f"a lease with id {show_id(body.id)} exists already; use a new random id")
@@ -249,7 +249,7 @@ class MappedLeases:
 
     # -- opening -----------------------------------------------------------------------------------------
 
-    def _open(self, worker: Worker, body: mappedleases.OpenLease, answer: Answer) -> None:
+    def _open(self, worker: WorkerId, body: mappedleases.OpenLease, answer: Answer) -> None:
         if body.id in self._table or self._table.has_ended(body.id):
             self._open_known(body, answer)
             return
@@ -326,7 +326,7 @@ class MappedLeases:
             record = self._table.lose(identity, self._now_ms())
         self._forget(record)
 
-    def remove_workers(self, gone: Callable[[Worker], bool]) -> None:
+    def remove_workers(self, gone: Callable[[WorkerId], bool]) -> None:
         """Remove lease servers that have left, and abandon the unfinished leases of workers that have left.
 
         Leases that these workers have already taken remain valid.

@@ -19,7 +19,7 @@ from dsm.wire import control, mappedleases
 from dsm.wire import membership as meta
 
 #: Number of the node, and of the worker on it.
-Worker = tuple[int, int]
+WorkerId = tuple[int, int]
 #: Called at the end of a search, with the reason if a server has the lease but cannot map it.  Otherwise the
 #: argument is None, and the lease has been mapped unless no server has it.
 Then = Callable[[control.Failed | None], None]
@@ -47,10 +47,10 @@ class _Search:
     """A search for one id and key."""
 
     waiting: list[Then]
-    asked: set[Worker] = field(default_factory=set)
-    awaiting: set[Worker] = field(default_factory=set)
+    asked: set[WorkerId] = field(default_factory=set)
+    awaiting: set[WorkerId] = field(default_factory=set)
     #: A server that did not answer in time.
-    silent: Worker | None = None
+    silent: WorkerId | None = None
 
 
 class LeaseServers:
@@ -64,20 +64,20 @@ class LeaseServers:
 
     def __init__(self, timers: Timers) -> None:
         self._timers = timers
-        self._servers: dict[Worker, _Server] = {}
+        self._servers: dict[WorkerId, _Server] = {}
         #: By id and key.
         self._searches: dict[tuple[bytes, bytes], _Search] = {}
         #: The server and the search of each unanswered `MapLease`, by its number.
-        self._open: dict[int, tuple[Worker, tuple[bytes, bytes]]] = {}
+        self._open: dict[int, tuple[WorkerId, tuple[bytes, bytes]]] = {}
         self._count = 0
 
     # -- servers -----------------------------------------------------------------------------------------
 
-    def serve(self, worker: Worker) -> None:
+    def serve(self, worker: WorkerId) -> None:
         """Register a worker as a lease server."""
         self._servers.setdefault(worker, _Server())
 
-    def wait(self, worker: Worker, answer: Callable[[meta.Reply], None]) -> None:
+    def wait(self, worker: WorkerId, answer: Callable[[meta.Reply], None]) -> None:
         """Answer a server with its next `MapLease`, immediately or later."""
         server = self._servers.get(worker)
         if server is None:
@@ -89,7 +89,7 @@ class LeaseServers:
                 server.poll(control.Failed(Status.USAGE, "the server sent another AwaitMapLease"))
             server.poll = answer
 
-    def done(self, worker: Worker, body: mappedleases.MapLeaseDone) -> None:
+    def done(self, worker: WorkerId, body: mappedleases.MapLeaseDone) -> None:
         """Handle a server's answer to a `MapLease`.  Ignore it if the search is over."""
         found = self._open.get(body.number)
         if found is None:
@@ -105,7 +105,7 @@ class LeaseServers:
             status = body.status if body.status in set(Status) else Status.INTERNAL
             self._finish(found[1], control.Failed(status, body.message[:_MAX_MESSAGE]))
 
-    def remove_workers(self, gone: Callable[[Worker], bool]) -> None:
+    def remove_workers(self, gone: Callable[[WorkerId], bool]) -> None:
         """Forget workers that have left, and do not wait for their answers."""
         for worker in [worker for worker in self._servers if gone(worker)]:
             del self._servers[worker]
@@ -115,7 +115,7 @@ class LeaseServers:
 
     # -- searches ----------------------------------------------------------------------------------------
 
-    def search(self, worker: Worker, body: mappedleases.OpenLease, then: Then) -> None:
+    def search(self, worker: WorkerId, body: mappedleases.OpenLease, then: Then) -> None:
         """Ask every server for a lease, then call `then`, possibly before this method returns.
 
         A server that opens the lease itself is asked only if `body.own` is set.
@@ -132,7 +132,7 @@ class LeaseServers:
         elif fresh:
             self._watch(key, search)
 
-    def _ask(self, key: tuple[bytes, bytes], search: _Search, servers: Iterable[Worker]) -> None:
+    def _ask(self, key: tuple[bytes, bytes], search: _Search, servers: Iterable[WorkerId]) -> None:
         for worker in servers:
             if worker in search.asked:
                 continue
@@ -148,7 +148,7 @@ class LeaseServers:
                 poll, server.poll = server.poll, None
                 poll(request)
 
-    def _has_no_lease(self, worker: Worker, key: tuple[bytes, bytes]) -> None:
+    def _has_no_lease(self, worker: WorkerId, key: tuple[bytes, bytes]) -> None:
         search = self._searches.get(key)
         if search is None:
             return

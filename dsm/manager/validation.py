@@ -9,6 +9,9 @@ answers a request from this node.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
@@ -125,24 +128,40 @@ def from_coordinator(body: object, node: int) -> None:
     WireError
         A value of `body` is out of range.
     """
-    if isinstance(body, RegionInfo):
-        _check_region(body)
-    elif isinstance(body, meta.Welcome):
-        _check_nodes([*(member.node for member in body.members), body.node], body.node)
-        for region in body.regions:
-            _check_region(region)
-        if len(body.cluster) != 32 or not _is_hexadecimal(body.cluster):
-            raise WireError(f"invalid cluster id {body.cluster[:40]!r}")
-        _check_u32("epoch", body.epoch)
-    elif isinstance(body, meta.Members):
-        _check_nodes(body.nodes, node)
-        _check_u32("epoch", body.epoch)
-        if not 0 <= body.decided <= MAX_NODES:
-            raise WireError(f"invalid limit of decided node numbers: {body.decided}")
-    elif isinstance(body, meta.Ranks):
-        for rank, where in body.missing.items():
-            if not 0 <= rank <= MAX_RANK or not 0 <= where < MAX_NODES:
-                raise WireError(f"invalid missing rank: {rank} on node {where}")
+    check = _COORDINATOR_CHECKS.get(type(body))
+    if check is not None:
+        check(body, node)
+
+
+def _check_welcome(body: meta.Welcome, _node: int) -> None:
+    _check_nodes([*(member.node for member in body.members), body.node], body.node)
+    for region in body.regions:
+        _check_region(region)
+    if len(body.cluster) != 32 or not _is_hexadecimal(body.cluster):
+        raise WireError(f"invalid cluster id {body.cluster[:40]!r}")
+    _check_u32("epoch", body.epoch)
+
+
+def _check_members(body: meta.Members, node: int) -> None:
+    _check_nodes(body.nodes, node)
+    _check_u32("epoch", body.epoch)
+    if not 0 <= body.decided <= MAX_NODES:
+        raise WireError(f"invalid limit of decided node numbers: {body.decided}")
+
+
+def _check_ranks(body: meta.Ranks, _node: int) -> None:
+    for rank, where in body.missing.items():
+        if not 0 <= rank <= MAX_RANK or not 0 <= where < MAX_NODES:
+            raise WireError(f"invalid missing rank: {rank} on node {where}")
+
+
+#: ``check(body, node)`` by message type, where `node` is the number of this node.
+_COORDINATOR_CHECKS: dict[type, Callable[[Any, int], None]] = {
+    RegionInfo: lambda body, node: _check_region(body),
+    meta.Welcome: _check_welcome,
+    meta.Members: _check_members,
+    meta.Ranks: _check_ranks,
+}
 
 
 def question(ask: meta.WorkerQuestion) -> None:
