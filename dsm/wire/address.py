@@ -6,7 +6,7 @@ from typing import Final
 
 from dsm.errors import UsageError
 
-#: Port of a lease server.
+#: Default port of a lease server.
 DEFAULT_PORT: Final = 7412
 
 

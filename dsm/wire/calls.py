@@ -35,19 +35,19 @@ broken while a rank of the job has no process.
 
 A condition is part of its lock.  Its operations name the lock as their object, so that one vector time covers
 everything that threads write under the lock.  CONDITION_WAIT releases the lock and, like an acquire, ends
-when the thread holds the lock again.  After CANCELLED, the thread does not hold it.
+when the thread holds the lock again.  After CANCELLED, the thread does not hold the lock.
 
 *Memory order.*  An operation in `RELEASING` is performed only after the writes of its node have reached their
 homes.  After the reply to an operation in `ACQUIRING` (even if the status is OWNER_DIED or BROKEN), the node
-sees everything that was written before the operations that precede it.  A relaxed operation on an atomic does
-neither.  Operand c is used only by the thread's own manager.
+sees everything that was written before earlier `RELEASING` operations on the same object.  A relaxed
+operation on an atomic neither releases nor acquires.  Operand c is used only by the thread's own manager.
 
 ==========================================  =========  =========  ==========================================
 operation                                   RELEASING  ACQUIRING  why
 ==========================================  =========  =========  ==========================================
 LOCK_ACQUIRE, RW_READ, RW_WRITE             no         yes        sees what was written under the lock
 LOCK_RELEASE, RW_RELEASE                    yes        no         a reader may have written elsewhere
-BARRIER_WAIT                                yes        yes        all parties see the writes of all
+BARRIER_WAIT                                yes        yes        all parties see each other's writes
 BARRIER_RESET, BARRIER_ABORT                yes        no         threads that get BROKEN see earlier writes
 SEMAPHORE_ACQUIRE                           no         yes        follows earlier releases of units
 SEMAPHORE_RELEASE                           yes        no
@@ -65,8 +65,8 @@ For OWNER_DIED and BROKEN, the result contains the cause (`Cause`).
 
 Between nodes these calls are messages of the sync family: kind = operation, node, region = object, request =
 ticket, count = worker, page = a, value = b.  The payload is a vector time with write notices
-(`dsm.manager.ordering`), or empty.  The kinds in `SyncKind` are the replies of homes and the other messages
-between nodes.
+(`dsm.manager.ordering`), or empty.  `SyncKind` lists the remaining messages of this family, such as a home's
+reply.
 """
 
 from __future__ import annotations
@@ -140,10 +140,10 @@ LOCKING = frozenset({Op.LOCK_ACQUIRE, Op.RW_READ, Op.RW_WRITE, Op.CONDITION_WAIT
 #: not finish.
 RELEASE_TIMEOUT, ACQUIRE_TIMEOUT = 1, 2
 
-#: Operand b of CONDITION_NOTIFY contains the condition in the low 32 bits, and the number of threads above
-#: them.
+#: Operand b of CONDITION_NOTIFY contains the condition in the low 32 bits, and the number of threads in the
+#: high 32 bits.
 CONDITION_BITS = 32
-#: All waiting threads.
+#: The thread count that notifies all waiting threads.
 NOTIFY_ALL = 0xFFFF_FFFF
 
 
@@ -182,7 +182,7 @@ class SyncKind(IntEnum):
     REMOVE_WORKER = 2
     #: Home to the node that a lock is lent to: return the lock.
     RECALL = 3
-    #: That node to the home: count and page = worker and token of the holder, value = `returned_word`.
+    #: Borrowing node to home: count = the holder's worker, page = its token, value = `returned_word`.
     RETURN = 4
 
 
@@ -231,12 +231,12 @@ def cause_word(cause: Cause, node: int = 0, number: int = 0) -> int:
 
 
 def returned_word(state: int, cause: int) -> int:
-    """Return operand b of RETURN: the cause of the last death, with a `Returned` in its unused bits."""
+    """Return operand b of RETURN: how the last owner died, with the `Returned` flags in unused bits."""
     return cause | state << _RETURNED_SHIFT
 
 
 def returned_of(word: int) -> tuple[Returned, int]:
-    """Return the arguments of `returned_word`."""
+    """Decode operand b of RETURN into the lock's state and the cause."""
     state = Returned(word >> _RETURNED_SHIFT & 3)
     return state, word & ~(0xFF << _RETURNED_SHIFT)
 

@@ -18,8 +18,9 @@ returns the rest of this memory, so the kernel writes the remaining bytes direct
 `RECEIVED` follows when the payload is complete.  Until then, the caller may call `sink` again to redirect the
 rest, for example after the region was destroyed.
 
-The buffer is linear.  When it is empty, which is the case after almost every `recv`, the reader starts at the
-beginning again.  Otherwise, it moves the incomplete message to the front when the space after it runs short.
+The buffer does not wrap around.  When it is empty, which is the case after almost every `recv`, the reader
+starts at the beginning again.  If an incomplete message is too close to the end of the buffer, the reader
+moves it to the front.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ MESSAGE: Final = 1
 SINK: Final = 2
 RECEIVED: Final = 3
 
-# The order matters: in states up to _IN_PAYLOAD, bytes go to the buffer; from there up to _OWN, they bypass
+# The order matters: in states up to _IN_PAYLOAD, bytes go to the buffer; in _SINKING and _OWN, they bypass
 # it.
 _AT_HEADER: Final = 0
 _IN_PAYLOAD: Final = 1  # waiting until the buffer holds the whole payload
@@ -121,7 +122,7 @@ class FrameReader:
 
     @property
     def idle(self) -> bool:
-        """Whether the stream may end here, because no message is incomplete."""
+        """Whether the reader is between messages, where the stream can end cleanly."""
         return self._state == _AT_HEADER and self._start == self._end
 
     @property

@@ -13,9 +13,8 @@ nodes of a cluster, and `LeaseHandshake` between a client and a lease server::
 Every message has 40 bytes: ``magic 4s, version u8, type u8, reason u16, body 32s``.  Between nodes, HELLO and
 CHALLENGE are followed by the sender's identity.  A lease server without a secret answers HELLO with WELCOME.
 
-- The client proves itself first, so a stranger who connects to the port gets no MAC from which to guess the
-secret.
-- Labels bind a MAC to a role and a protocol, so a message that is sent back to its author proves nothing.
+- The client authenticates first, so an attacker who connects gets no MAC from which to guess the secret.
+- Labels bind a MAC to a role and a protocol, so a message reflected back to its sender proves nothing.
 - Each connection uses fresh nonces, which both MACs cover, so replayed messages prove nothing.
 - REFUSE is not authenticated.  It only improves the client's error message.
 
@@ -34,7 +33,7 @@ from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError,
 from dsm.limits import MAX_NODES
 from dsm.wire import leaseservice
 
-#: Version of all messages between nodes; raise it whenever a byte of them changes its meaning.
+#: Version of all messages between nodes; increment it whenever their format or meaning changes.
 VERSION: Final = 4
 
 NONCE_BYTES: Final = 32
@@ -218,7 +217,7 @@ class Handshake:
     # -- messages ----------------------------------------------------------------------------------------
 
     def _next_message(self) -> bytes:
-        """Return the next complete message, or no bytes; reject bytes that cannot become a valid message."""
+        """Return the next message, or empty bytes if it is incomplete.  Reject invalid input early."""
         data = self._received
         if data[:4] != self.magic[: len(data)]:
             raise WireError(
@@ -236,8 +235,8 @@ class Handshake:
         if len(data) > 5:
             if (self._state, data[5]) not in _STEPS:
                 raise WireError(
-                    f"the other side sent {_type_name(data[5])} instead of {self._state.name}. "
-                    "Check the address"
+                    f"malformed handshake: the other side sent {_type_name(data[5])} instead of "
+                    f"{self._state.name}. Check the address"
                 )
             if data[5] in (MessageType.HELLO, MessageType.CHALLENGE):
                 size += self.identity_bytes
@@ -249,7 +248,10 @@ class Handshake:
     def _handle(self, message: bytes) -> bytes:
         _, _, kind, reason, _ = _MESSAGE.unpack_from(message)
         if reason and kind != MessageType.REFUSE:
-            raise WireError(f"the other side sent {_type_name(kind)} with reason {reason}. Check the address")
+            raise WireError(
+                f"malformed handshake: {_type_name(kind)} has reason code {reason}, but only REFUSE may "
+                "have one. Check the address"
+            )
         return _STEPS[self._state, kind](self, message)
 
     def _message(self, kind: MessageType, body: bytes) -> bytes:
@@ -285,8 +287,8 @@ class Handshake:
     def _answer_challenge(self, challenge: bytes) -> bytes:
         if self._secret is None:
             raise AuthenticationError(
-                f"{self.server_name} asks for its secret. Pass secret= (in the shell --secret-file), or set "
-                "DSM_SECRET or DSM_SECRET_FILE"
+                f"{self.server_name} asks for its secret. Pass secret= (--secret-file on the command line), "
+                "or set DSM_SECRET or DSM_SECRET_FILE"
             )
         if challenge[8:40] == self._nonce:
             raise AuthenticationError("the other side sent our own challenge back. Check the address")
@@ -298,7 +300,7 @@ class Handshake:
     def _accept_open_server(self, welcome: bytes) -> bytes:
         if self._secret is not None:
             raise AuthenticationError(
-                f"{self.server_name} does not ask for a secret, so it could be anyone's. "
+                f"{self.server_name} does not ask for a secret, so its identity cannot be verified. "
                 "Start it with the secret, or pass secret=False to trust it"
             )
         self._finish()
@@ -314,17 +316,20 @@ class Handshake:
         reason = _MESSAGE.unpack(refuse)[3]
         error, text = _REFUSALS.get(
             reason,
-            (AuthenticationError, f"for an unknown reason ({reason}). Install the same dsm on both sides"),
+            (
+                AuthenticationError,
+                f"unknown reason ({reason}). Install the same version of dsm on both sides",
+            ),
         )
         raise error(f"{self.server_name} refused this connection: {text}")
 
     # -- rules of the protocol ---------------------------------------------------------------------------
 
     def _meet(self, identity: bytes) -> None:
-        """Check the identity that the other end claims.  None of it has been proven yet."""
+        """Check the identity that the other end claims.  That end is not authenticated yet."""
 
     def _admit(self) -> None:
-        """Check whether to refuse a client that knows the secret for another reason."""
+        """Run any further admission checks after a client has proven that it knows the secret."""
 
     def _finish(self) -> None:
         self.done = True
@@ -381,7 +386,7 @@ class NodeHandshake(Handshake):
     Parameters
     ----------
     secret, nonce
-        See `Handshake`.  The secret is that of the cluster.
+        See `Handshake`.  Pass the cluster's secret.
     node : int, default `NO_NODE`
         This node's number.
     epoch : int, default 0
@@ -390,7 +395,8 @@ class NodeHandshake(Handshake):
         Identity of the cluster.  A server must pass it.
     admits
         For servers only.  Returns the reason why a client that knows the secret cannot have the number that
-        it claims, or None.  Called after the proof, so that strangers learn nothing about members.
+        it claims, or None.  Called after the proof, so that unauthenticated clients learn nothing about
+        members.
 
     Attributes
     ----------

@@ -48,7 +48,7 @@ class Family(IntEnum):
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
 LOCAL_OPS = (Op.PREFETCH, Op.PIN, Op.UNPIN, Op.REHOME)
-#: Largest payload by ``family << 8 | kind``.  Other pairs are malformed.
+#: Largest payload by ``family << 8 | kind``.  A header with any other family and kind is malformed.
 LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
     Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
@@ -87,7 +87,7 @@ unpack: Callable[..., Fields] = _HEADER.unpack_from
 
 
 def check(fields: Fields) -> None:
-    """Refuse a header that no node of this version sends.
+    """Check that a header is valid in this version of the protocol.
 
     Raises
     ------

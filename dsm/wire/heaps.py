@@ -1,5 +1,4 @@
-"""Messages about heaps, which workers send to their manager, and managers to each other and to the
-coordinator.
+"""Messages about heaps, exchanged between workers, managers and the coordinator.
 
 This module defines their types, which `dsm.wire.control` and `dsm.wire.membership` include in their unions.
 A heap is identified by its number, and a pool by its heap and `node`.
@@ -20,7 +19,7 @@ MAX_PLACE = 400
 
 
 class OpenHeap(msgspec.Struct, frozen=True, tag=True):
-    """Create a heap, or open the existing one of that name.
+    """Create a heap, or open the existing one with that name.
 
     Answer: `HeapOpened`, with the descriptor of a block cache if the worker does not have one yet.
     """
@@ -73,7 +72,7 @@ class HeapTaken(msgspec.Struct, frozen=True, tag=True):
 class HeapReturn(msgspec.Struct, frozen=True, tag=True):
     """Return a batch from this worker's cache to the pools.  Answer: `HeapReturned`.
 
-    The manager also returns the freed blocks of other nodes that the cache has collected to their pools.
+    If the cache holds freed blocks that belong to other nodes, the manager sends them back too.
     """
 
     heap: int
@@ -105,7 +104,7 @@ class HeapAllocated(msgspec.Struct, frozen=True, tag=True):
 
     address: int
     usable: int
-    #: True if the memory has never been allocated before, so that it contains zeros.
+    #: True if the memory has never been allocated before and therefore contains zeros.
     fresh: bool
     extents: tuple[int, ...] = ()
     gone: tuple[int, ...] = ()
@@ -140,7 +139,7 @@ class HeapFreed(msgspec.Struct, frozen=True, tag=True):
     #: In debug mode: blocks that are leaving the quarantine.  The worker checks them, then sends
     #: `HeapRetire`.
     retiring: tuple[DebugBlock, ...] = ()
-    #: True if the block's node is lost, and its pool with it.
+    #: True if the block's pool was lost along with its node.
     lost: bool = False
 
 
@@ -181,8 +180,8 @@ class HeapGrown(msgspec.Struct, frozen=True, tag=True):
 class HeapUnrequested(msgspec.Struct, frozen=True, tag=True):
     """The number of bytes by which a direct block's pages exceed the requested size.  Answer: `Done`.
 
-    This is sent to the node that created the block.  Until then, that node counts all pages of the block as
-    requested.
+    This is sent to the node that created the block.  Until the message arrives, that node counts all pages of
+    the block as requested.
     """
 
     heap: int
@@ -261,12 +260,12 @@ class PoolFigures(msgspec.Struct, frozen=True):
 class PoolCount(PoolFigures, frozen=True):
     """Statistics of one node's pool, with counters of its blocks."""
 
-    #: Requested bytes of live blocks, minus the number of bytes by which the pages of direct blocks exceed
-    #: their requested size.  Adding the size of all direct blocks gives the total number of requested bytes.
+    #: Requested bytes of live blocks, minus the padding that rounds direct blocks up to whole pages.  Adding
+    #: the size of all direct blocks gives the total number of requested bytes.
     requested: int = 0
     allocations: int = 0
     frees: int = 0
-    #: Number of frees of blocks that were already free, and of blocks whose node is lost.
+    #: `refused` counts double frees.  `lost` counts freed blocks that belong to a lost node.
     refused: int = 0
     lost: int = 0
 
@@ -329,17 +328,16 @@ WorkerReply = (
 
 
 class HeapFlush(msgspec.Struct, frozen=True, tag=True):
-    """Between managers: return blocks that your workers have freed, but that belong to other nodes, to their
-    pools.
+    """Between managers: send freed blocks that belong to other nodes back to their pools.
 
-    Answer: `HeapDone`, once they are back.
+    Answer: `HeapDone`, once the pools have received the blocks.
     """
 
     heap: int
 
 
 class HeapFreeMany(msgspec.Struct, frozen=True, tag=True):
-    """Between managers: free these blocks of your pool.  Answer: `HeapReturned`."""
+    """Between managers: free these blocks in the receiver's pool.  Answer: `HeapReturned`."""
 
     heap: int
     #: Address and requested size of each block.

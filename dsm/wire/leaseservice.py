@@ -1,6 +1,6 @@
 """The binary messages that clients and lease servers exchange.
 
-This module defines how messages are encoded, and checks everything that can be checked from a header alone.
+This module defines how messages are encoded, and validates their headers.
 All integers are little-endian::
 
     request, 64 bytes                             reply, 32 bytes
@@ -18,12 +18,12 @@ payload is an error message in UTF-8.
 op       request                                          reply
 =======  ===============================================  =================================================
 LEASE    count: bytes; offset: duration in ms             payload: id, write key, read key; a: bytes; b: ms
-GET      offset, count (or `TO_THE_END`)                  payload: the bytes; a: their number; b: ms left
-SET      offset, payload = count: the bytes               a: their number; b: ms left
+GET      offset, count (or `TO_THE_END`)                  payload: the bytes; a: byte count; b: ms left
+SET      offset, payload = count: the bytes               a: byte count; b: ms left
 RENEW    offset: duration in ms from now                  a: bytes of the lease; b: ms left
 RELEASE                                                   a: bytes of the lease
 INFO                                                      a: bytes; b: ms left; payload: one row
-LIST     offset: rows to skip; count: most rows           payload: rows, earliest expiry first; a: total
+LIST     offset: rows to skip; count: row limit           payload: rows, earliest expiry first; a: total
 FIGURES                                                   payload: a u64 for each of `FIGURES`
 PING                                                      a: the protocol's version
 =======  ===============================================  =================================================
@@ -39,7 +39,7 @@ from dsm.errors import DSMError, Status, UsageError, WireError, error_for
 from dsm.limits import MAX_LEASE_ERROR_BYTES, MAX_LEASE_ROWS, MAX_LEASE_TRANSFER_BYTES
 from dsm.units import MAX_DURATION_MS
 
-#: Version of these messages; raise it whenever a byte of them changes its meaning.
+#: Version of these messages; increment it whenever their format or meaning changes.
 VERSION: Final = 1
 
 #: op, flags, zero, number, payload, offset, count, id and key together.
@@ -77,11 +77,11 @@ class LeaseOp(IntEnum):
 #: Flags of a row.
 WRITABLE: Final = 1
 MAPPED: Final = 2
-#: id, bytes, ms left, ms of age, flags, zero.
+#: id, bytes, ms left, age in ms, flags, zero.
 ROW: Final = struct.Struct("<16sQQQII")
 assert ROW.size == 48
 
-#: The numbers in the reply to FIGURES, in this order.  Later versions may append others.
+#: The numbers in the reply to FIGURES, in this order.  Later versions may append more.
 FIGURES: Final = (
     "size", "used", "free", "largest_free", "cleaning", "leases", "leased_bytes", "peak_used", "connections",
     "opened", "released", "expired", "moved", "refused", "gets", "sets", "bytes_out", "bytes_in",
@@ -183,9 +183,9 @@ def check_reply(
         most = MAX_LEASE_ERROR_BYTES
     if (op, number) != expected or zero or payload > most:
         raise WireError(
-            f"the lease server sent {payload} bytes in reply to op {op}, number {number}, but the next reply "
-            f"must be to op {expected[0]}, number {expected[1]}, with at most {most} bytes. Install the same "
-            "version of dsm on both sides"
+            f"unexpected reply: the lease server sent {payload} bytes in reply to op {op}, number {number}, "
+            f"but the next reply must be to op {expected[0]}, number {expected[1]}, with at most {most} "
+            "bytes. Install the same version of dsm on both sides"
         )
 
 
@@ -208,7 +208,9 @@ def rows(payload: bytes) -> list[LeaseEntry]:
         The payload is malformed.
     """
     if len(payload) % ROW.size:
-        raise WireError(f"malformed list of leases: {len(payload)} bytes are not a multiple of {ROW.size}")
+        raise WireError(
+            f"malformed list of leases: its size, {len(payload)} bytes, is not a multiple of {ROW.size}"
+        )
     return [
         LeaseEntry(identity, nbytes, remaining, age, bool(flags & WRITABLE), bool(flags & MAPPED))
         for identity, nbytes, remaining, age, flags, _ in ROW.iter_unpack(payload)
@@ -229,5 +231,8 @@ def unpack_figures(payload: bytes) -> dict[str, int]:
         The payload is too short.
     """
     if len(payload) < _FIGURES.size or len(payload) % 8:
-        raise WireError(f"{len(payload)} bytes are not the {len(FIGURES)} figures of a lease server")
+        raise WireError(
+            f"malformed FIGURES reply: expected at least {len(FIGURES)} figures of 8 bytes each, got "
+            f"{len(payload)} bytes"
+        )
     return dict(zip(FIGURES, _FIGURES.unpack_from(payload), strict=True))

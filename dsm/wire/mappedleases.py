@@ -2,8 +2,9 @@
 coordinator.
 
 This module defines their types, which `dsm.wire.control` and `dsm.wire.membership` include in their unions.
-Keys are sent only to the coordinator, never by it.  When a lease begins, the coordinator receives only their
-digests.  Times are sent as durations, because clocks on different hosts are never compared.
+When a lease is created, the coordinator receives only the digests of its keys.  Later requests carry a key,
+which the coordinator passes on only to lease servers, in `MapLease`.  Times are sent as durations, because
+clocks on different hosts are never compared.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class LeaseOpened(msgspec.Struct, frozen=True, tag=True):
 
 
 class RenewLease(msgspec.Struct, frozen=True, tag=True):
-    """Renew a lease so that it expires after the given duration from now.  Answer: `LeaseTime`."""
+    """Renew a lease so that it expires `duration_ms` from now.  Answer: `LeaseTime`."""
 
     id: bytes
     key: bytes
@@ -104,7 +105,7 @@ class LeaseList(msgspec.Struct, frozen=True, tag=True):
 
 
 class AwaitEnds(msgspec.Struct, frozen=True, tag=True):
-    """Wait until one or more leases that this worker has mapped end.  Answer: `LeasesEnded`."""
+    """Wait until at least one of this worker's mapped leases ends.  Answer: `LeasesEnded`."""
 
 
 class LeasesEnded(msgspec.Struct, frozen=True, tag=True):
@@ -118,7 +119,7 @@ class ServeLeases(msgspec.Struct, frozen=True, tag=True):
 
 
 class AwaitMapLease(msgspec.Struct, frozen=True, tag=True):
-    """Wait until a worker opens a lease that this lease server may have.  Answer: `MapLease`."""
+    """Wait until a worker opens a lease that might belong to this lease server.  Answer: `MapLease`."""
 
 
 class MapLease(msgspec.Struct, frozen=True, tag=True):

@@ -55,11 +55,11 @@ class MetaKind(IntEnum):
     LOST = 12
     #: Coordinator to members: `Ranks`, acknowledged.
     RANKS = 13
-    #: Node to node: what is your status, for `dsm status`?  Answered by STATUS.
+    #: Node to node: request the receiver's status for `dsm status`.  Answered by STATUS.
     ASK_STATUS = 20
     #: The answer: `NodeStatus`.
     STATUS = 21
-    #: Node to node: what do you know about these pages?  `PageTableQuestion`, answered by PAGES with the same
+    #: Node to node: request page table rows.  `PageTableQuestion`, answered by PAGES with the same
     #: number.
     ASK_PAGES = 22
     #: The answer: `PageTablePart`.
@@ -93,14 +93,14 @@ class Welcome(msgspec.Struct, frozen=True):
     node: int
     epoch: int
     cluster: str
-    #: Ranks of the job; 0 without a launcher.
+    #: Number of ranks in the job; 0 without a launcher.
     ranks: int
     members: list[Member]
     regions: list[RegionInfo]
 
 
 class Members(msgspec.Struct, frozen=True):
-    """The live nodes in ascending order.  All others are dead."""
+    """The live nodes in ascending order.  A former member that is not listed is dead."""
 
     epoch: int
     nodes: list[int]
@@ -130,7 +130,7 @@ class WorkerGone(msgspec.Struct, frozen=True, tag=True):
 
 
 class Ranks(msgspec.Struct, frozen=True):
-    """The ranks of the job whose processes have exited.  Until then, barriers of all ranks are broken."""
+    """The ranks whose processes have exited.  Job-wide barriers stay broken while any is missing."""
 
     #: Rank -> the node on which it ran.
     missing: dict[int, int]
@@ -240,7 +240,7 @@ def decode(kind: int, payload: memoryview) -> object:
     Raises
     ------
     msgspec.MsgspecError
-        The payload is not of the kind's type.
+        The payload does not match the type for this kind of message.
     """
     decoder = _decoders.get(kind)
     try:

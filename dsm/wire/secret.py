@@ -28,13 +28,14 @@ def load_secret(environ: Mapping[str, str]) -> bytes:
     Parameters
     ----------
     environ : mapping
-        ``DSM_SECRET`` is the secret.  If it is not set, ``DSM_SECRET_FILE`` names a file that contains it,
-        which must belong to this process's user and be private.  Leading and trailing white space is ignored.
+        ``DSM_SECRET`` is the secret.  If it is not set, ``DSM_SECRET_FILE`` names a file that contains the
+        secret.  The file must belong to this process's user and be private.  Leading and trailing white space
+        is ignored.
 
     Raises
     ------
     UsageError
-        Neither is set, the secret is too short, or the file cannot be read or is not private.
+        Neither variable is set, the secret is too short, or the file cannot be read or is not private.
     """
     value = environ.get("DSM_SECRET")
     if value:
@@ -74,7 +75,7 @@ def checked_secret(value: str | bytes, source: str) -> bytes:
     value
         The secret as the user wrote it.
     source
-        Where it comes from, for error messages.
+        Where the secret comes from, for error messages.
 
     Raises
     ------

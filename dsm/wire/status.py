@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-#: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the others.
+#: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
 MAX_ENTRIES = 1000
 #: State letters in ``/proc`` that explain why a process is doing nothing.
 STOPPED = {"T": "stopped (SIGSTOP)", "t": "stopped by a debugger", "Z": "dead (a zombie)", "X": "dead"}
@@ -27,12 +27,12 @@ class WaitStatus(msgspec.Struct, frozen=True):
     since_s: float
     #: The kernel's thread id.
     thread: int
-    #: The pages; 0 for an object.
+    #: First page and number of pages; both are 0 if the thread is waiting for an object.
     page: int = 0
     count: int = 0
     #: The thread's token for objects; 0 for pages.
     token: int = 0
-    #: Nodes that must reply: the directories of the pages, or the home of the object.
+    #: Nodes that must reply: the directory nodes of the pages, or the home of the object.
     asked: tuple[int, ...] = ()
     #: Whether the thread is waiting for its own node to release or acquire memory (`NodeStatus.fencing`).
     fenced: bool = False
@@ -96,9 +96,9 @@ class PinStatus(msgspec.Struct, frozen=True):
 
 
 class TransactionStatus(msgspec.Struct, frozen=True):
-    """A transaction at the directory of its pages.
+    """A page request that a directory node is serving.
 
-    While the directory is searching for copies after a node died, the requester is the dead node.
+    While the directory node is searching for copies after a node died, the requester is the dead node.
     """
 
     region: int
@@ -106,15 +106,15 @@ class TransactionStatus(msgspec.Struct, frozen=True):
     count: int
     write: bool
     requester: int
-    #: Nodes that it is waiting for: those that must invalidate their copies, or the owner that must send the
-    #: pages.
+    #: Nodes that the request is waiting for: those that must invalidate their copies, or the owner that must
+    #: send the pages.
     missing: tuple[int, ...]
     #: Nodes whose requests are queued behind this one, in order.
     queue: tuple[int, ...] = ()
 
 
 class RevocationStatus(msgspec.Struct, frozen=True):
-    """Pages that this node must invalidate or send to another one."""
+    """Pages that this node must invalidate or send to another node."""
 
     region: int
     page: int
@@ -126,15 +126,15 @@ class RevocationStatus(msgspec.Struct, frozen=True):
 
 
 class Fencing(msgspec.Struct, frozen=True):
-    """A memory release or acquire that a node is performing.  Calls from its workers are waiting for it."""
+    """A release or acquire fence in progress on a node.  Workers' calls wait until it completes."""
 
     #: Nodes that have not acknowledged the diffs.
     nodes: tuple[int, ...] = ()
     #: Workers of this node that have not acknowledged a revocation.
     workers: tuple[int, ...] = ()
-    #: Whether it is waiting for a worker of this node to unpin pages.
+    #: Whether the fence is waiting for a worker of this node to unpin pages.
     pinned: bool = False
-    #: Objects whose release is waiting for this.
+    #: Objects whose release is waiting for the fence.
     released: tuple[int, ...] = ()
 
 
@@ -196,7 +196,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     state: str
     uptime_s: float
     cpu_s: float
-    #: Ranks of the job; 0 without a launcher.
+    #: Number of ranks in the job; 0 without a launcher.
     ranks: int
     #: Live nodes, as far as this node knows.
     members: tuple[int, ...]
@@ -237,7 +237,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
 
     cluster: str
     epoch: int
-    #: Ascending.
+    #: The nodes that answered, in ascending order of node number.
     nodes: tuple[NodeStatus, ...]
     silent: tuple[SilentNode, ...] = ()
 
