@@ -41,14 +41,14 @@ class WorkerAccess:
     # -- regions -----------------------------------------------------------------------------------------
 
     def add_region(self, frames: Frames) -> None:
-        """Create the tables of a region."""
+        """Set up the wanted and applied tables of a region."""
         region = frames.region
         self.tables[region.region] = Tables(
             self._board, region.region, region.pages, frames.wanted_fd, frames.live
         )
 
     def drop_region(self, region: int) -> None:
-        """Close the tables of a region, after its workers have lost access."""
+        """Close a region's wanted and applied tables.  Access must already have been revoked."""
         tables = self.tables.pop(region, None)
         if tables is not None:
             tables.close()
@@ -65,7 +65,7 @@ class WorkerAccess:
         return region in self._mapped.get(worker, ())
 
     def unmap_region(self, region: int, worker: int) -> None:
-        """Detach the applied table of a worker that has closed a region, unless it never mapped it."""
+        """Detach a worker's applied table, if it has one, when the worker closes a region."""
         regions = self._mapped.get(worker)
         if regions is not None and region in regions:
             regions.remove(region)
@@ -81,11 +81,11 @@ class WorkerAccess:
     # -- revocations -------------------------------------------------------------------------------------
 
     def lower(self, region: int, page: int, count: int, level: int, token: int) -> None:
-        """Revoke access beyond `level`, then call `lowered(token)`, possibly before this method returns."""
+        """Lower the access to `level`, then call `lowered(token)`, possibly before this method returns."""
         self._await(self.tables[region].lower(page, count, level), token)
 
     def lower_runs(self, region: int, runs: Runs, level: int, token: int) -> None:
-        """Revoke access beyond `level` to several runs of pages, then call `lowered(token)` once."""
+        """Lower the access to several runs of pages to `level`, then call `lowered(token)` once."""
         self._await(self.tables[region].lower_runs(runs, level), token)
 
     def _await(self, commands: list[tuple[int, int]], token: int) -> None:
@@ -111,7 +111,7 @@ class WorkerAccess:
             self._lowered(token)
 
     def revoking(self) -> dict[int, tuple[int, ...]]:
-        """Return the workers that have yet to acknowledge each revocation, by its token."""
+        """Map the token of each pending revocation to the workers that have yet to acknowledge it."""
         found: dict[int, tuple[int, ...]] = {}
         for worker, commands in self._commanded.items():
             for _, token in commands:

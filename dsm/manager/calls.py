@@ -1,6 +1,6 @@
 """Tracks calls from this node's threads to synchronization objects, from the worker's slot to the reply.
 
-Keeps the ticket of each call and the stage that it has reached.  A call is *withdrawn* if its thread has
+Each call has a ticket, which identifies it, and a `Stage`.  A call is *withdrawn* if its thread has
 stopped waiting before the home replied.  If the home grants a withdrawn call after all, this node undoes it.
 """
 
@@ -22,10 +22,9 @@ _ACQUIRE = int(Op.LOCK_ACQUIRE)
 class Stage(Enum):
     """How far a call has progressed."""
 
-    #: It has not been sent yet: a memory release of this node, or an earlier call from the thread, is not
-    #: finished.
+    #: The call is waiting for this node's memory release, or for an earlier call from the same thread.
     UNSENT = 0
-    #: It has been sent to the home.
+    #: The call has been sent to the home.
     SENT = 1
     #: The home has replied, but this node's memory acquire is not finished.
     ACQUIRING = 2
@@ -36,7 +35,7 @@ class SlotCall(msgspec.Struct, gc=False):
 
     #: The slot whose thread is waiting.
     waiter: int
-    #: The object.
+    #: Number of the synchronization object.
     number: int
     worker: int
     op: int
@@ -51,7 +50,7 @@ class SlotCall(msgspec.Struct, gc=False):
     cancelled: bool = False
 
     def must_follow(self, other: SlotCall) -> bool:
-        """Whether `other` must finish first, because the same thread made it for the same lock."""
+        """Whether `other` must finish first, because both calls are from one thread and for one lock."""
         mine = (self.number, self.worker, self.a)
         both = self.op in LOCKING and other.op in LOCKING
         return both and mine == (other.number, other.worker, other.a)
@@ -88,7 +87,7 @@ class PendingCalls:
         return any(call.must_follow(other) for other in self.withdrawn.values())
 
     def followers(self, withdrawn: SlotCall) -> Iterator[tuple[int, SlotCall]]:
-        """Iterate over the calls that were waiting for a withdrawn call, with their tickets."""
+        """Iterate over (ticket, call) for each call that was queued behind `withdrawn`."""
         return ((t, call) for t, call in list(self.waiting.items()) if call.must_follow(withdrawn))
 
     def dropped_by_loan(self, number: int, granted: int) -> tuple[list[int], list[int]]:
@@ -114,7 +113,7 @@ class PendingCalls:
             if call is not None:
                 call.stage = stage
 
-    # -- the end of calls ----------------------------------------------------------------------------------
+    # -- ending calls --------------------------------------------------------------------------------------
 
     def finish(self, ticket: int) -> SlotCall | None:
         """Remove a call that has received its reply; return it if its thread is still waiting."""
@@ -136,7 +135,7 @@ class PendingCalls:
         """Remove and return the calls that have had no reply for `patience` invocations of this method.
 
         With `patience` 0, no call expires.  Calls that are waiting for other threads never expire here.  Each
-        call is paired with a result for its thread that shows what took too long.
+        call is paired with a result code that identifies the stage that timed out.
         """
         self.age += 1
         expired = []

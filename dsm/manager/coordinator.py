@@ -1,8 +1,8 @@
 """The coordinator: creates and destroys regions, heaps and synchronization objects, and assigns ranks.
 
 It runs in the manager that was started without ``--join``, and records its decisions in the metadata store.
-Creating a region succeeds only after every node has added it, and destroying one only after no worker can
-access its pages.
+A request to create a region completes once every node has added the region.  A request to destroy one
+completes once no worker can access its pages.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ class Coordinator:
     acceptor
         Accepts the connections of joining nodes.
     call_later
-        The loop's timer.
+        Schedules a callback on the event loop.
     ranks
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
     lease_bytes
-        Limit for the bytes of all mapped leases together; None for no limit.
+        Maximum total size of all mapped leases in bytes; None for no limit.
     lease_space
-        Limit for the bytes of one lease: the largest range of addresses.
+        Maximum size of one lease in bytes, which depends on the address range.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Coordinator:
         self._unready: dict[int, list[Answer]] = {}
         #: Regions that at least one node has yet to add.
         self._announcing: set[int] = set()
-        #: Region that is not filled yet -> the worker that created it and fills it.
+        #: Region that is not filled yet -> the worker that created it and is filling it.
         self._creators: dict[int, WorkerId] = {}
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
@@ -199,9 +199,9 @@ class Coordinator:
     # -- regions -----------------------------------------------------------------------------------------
 
     def _create(self, creator: WorkerId, options: RegionOptions, ready: bool, answer: Answer) -> None:
-        """Create a region, or open the existing region of that name.
+        """Create a region, or open the existing region with that name.
 
-        Unless `ready`, the creator fills the region before other workers can open it.
+        If `ready` is false, the creator must fill the region before other workers can open it.
         """
         region, created = self._store.create_region(options, tuple(self._members.nodes), ready)
         if not created:
@@ -273,7 +273,7 @@ class Coordinator:
         self._ranks.remove_workers(lambda each: each[0] == node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
-        """Destroy the regions that these workers were filling, and their own extents."""
+        """Destroy the regions that lost workers were filling, and the extents that they owned."""
         of_each = {**self._creators, **self._extent_owners}
         for number, worker in of_each.items():
             if lost(worker):

@@ -1,4 +1,4 @@
-"""Allocates the memory of eager heaps ahead of its use.
+"""Allocates the memory of eager heaps before it is first used.
 
 The system may take seconds to allocate and lock 1 GiB.  So each round of the loop allocates only a little,
 and a page fault waits for at most one such step.
@@ -16,7 +16,7 @@ from typing import Final
 from dsm.log import logger
 from dsm.manager.frames import Frames
 
-#: A step ends with the first piece that takes it past this time.
+#: Time budget of one step.  A step allocates pieces until it has used up this time.
 STEP_NS: Final = 2_000_000
 #: Size of a piece in bytes, or the region's page size if that is larger.
 PIECE_BYTES: Final = 512 * 1024
@@ -50,7 +50,7 @@ class Backing:
     claim
         ``claim(region, page, count)`` makes this node the owner of pages.
     call_later
-        The loop's timer.
+        Schedules a callback on the event loop.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class Backing:
             self._call_later(0, self._step)
 
     def _step(self) -> None:
-        """Allocate a few pieces of the next region in turn."""
+        """Allocate a few pieces of the first region in the queue, then requeue it if more remain."""
         job = self._jobs.popleft()
         end = time.monotonic_ns() + STEP_NS
         going = self._piece(job)
@@ -118,7 +118,7 @@ class Backing:
             os.posix_fallocate(frames.frames_fd, low, nbytes)
         except OSError as error:  # the rest is allocated page by page, when it is used
             logger.warning(
-                "region %d of heap %r: allocated only %d bytes ahead: %s",
+                "region %d of heap %r: allocated only %d bytes in advance: %s",
                 region.region,
                 region.options.heap,
                 low,

@@ -1,6 +1,6 @@
 """The manager's side of the cache in which a worker keeps free blocks of a heap.
 
-Both processes map the file of the cache.  A worker may overwrite the file by mistake, so a cache that cannot
+Both processes map the cache file.  A worker may overwrite the file by mistake, so a cache that cannot
 be read counts as empty.
 """
 
@@ -32,7 +32,7 @@ class WorkerCacheFile:
         self.batches = 0
         #: Number of the last batch received from the worker.
         self.received = 0
-        #: Extents of the heap that the worker knows, by region number.
+        #: Extents of the heap that the worker knows about, by region number.
         self.extents: set[int] = set()
 
     def send(self, addresses: tuple[int, ...]) -> int:
@@ -44,7 +44,7 @@ class WorkerCacheFile:
         return self.batches
 
     def held(self, classes: Collection[int] | None = None) -> list[int]:
-        """Return the blocks of some size classes (default: all) in the cache, and all blocks in flight."""
+        """Return the cached blocks in the size `classes` (default: all), plus all blocks in flight."""
         try:
             return self.cache.contents(self.sent, self.received, classes)
         except UsageError as error:
@@ -52,11 +52,11 @@ class WorkerCacheFile:
             return []
 
     def counted(self) -> tuple[int, int, int, int]:
-        """Return the numbers of blocks that the worker has allocated and freed, and the numbers of bytes."""
+        """Return the worker's counters: blocks allocated, blocks freed, bytes allocated and bytes freed."""
         return self.cache.counters()
 
     def away(self) -> dict[int, list[tuple[int, int]]]:
-        """Remove and return the freed blocks that belong to other nodes: addresses and bytes, by node."""
+        """Remove and return the freed blocks that belong to other nodes, as (address, size) by node."""
         try:
             return self.cache.take_returns()
         except UsageError as error:

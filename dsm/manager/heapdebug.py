@@ -1,9 +1,9 @@
 """Records where each block of a heap in debug mode was allocated and freed, and keeps freed blocks in
 quarantine.
 
-The memory of a freed block stays in quarantine for a while.  When the block leaves it, a worker checks
-whether the program has written to it after the free, and then allows the pool to use the memory again.  The
-manager cannot check the block itself, because its pages may be on another node.
+The memory of a freed block stays in quarantine for a while.  When the block leaves quarantine, a worker
+checks whether the program wrote to the block after freeing it, and then allows the pool to use the memory
+again.  The manager cannot check the block itself, because its pages may be on another node.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from dsm.wire.heaps import MAX_PLACE, DebugBlock
 #: Limits of the quarantine.
 MAX_BLOCKS = 256
 MAX_BYTES = 16 * 1024 * 1024
-#: Limit for the blocks that are waiting for a worker's check.  The worker may have died.
+#: Maximum number of blocks waiting to be checked.  A worker that dies never checks its blocks.
 MAX_RETIRING = 1024
-#: Limit for the blocks in one answer.
+#: Maximum number of blocks in one answer.
 LISTED = 64
 
 
@@ -60,7 +60,7 @@ class DebugBlocks:
         Raises
         ------
         HeapCorruptionError
-            The block was freed already.
+            The block has already been freed.
         UsageError
             No block begins at this address.
         """
@@ -116,7 +116,7 @@ class DebugBlocks:
         return [*self._freed.values(), *self._retiring.values()]
 
     def listed(self, after: int) -> tuple[tuple[DebugBlock, ...], bool]:
-        """Return the next blocks above an address that have complete guards, and whether there are more."""
+        """Return up to `LISTED` fully guarded blocks above address `after`, and whether more follow."""
         kept = {**self._freed, **self._live}
         addresses = sorted(address for address in kept if address > after and address not in self._open)
         return tuple(kept[address] for address in addresses[:LISTED]), len(addresses) > LISTED

@@ -35,7 +35,7 @@ class HeapExtents:
     check_room
         ``check_room(nbytes)`` raises `LimitError` if this node has no memory for an extent.
     trim_others
-        ``trim_others(then)`` lets the other nodes destroy their empty extents, to make room for this one.
+        ``trim_others(then)`` asks all nodes to destroy their empty extents, so that this pool can grow.
 
     Attributes
     ----------
@@ -60,7 +60,7 @@ class HeapExtents:
         self._check_room = check_room
         self._trim_others = trim_others
         self.closed = False
-        #: Region number -> its address, and its end.
+        #: Region number -> start address, and region number -> end address.
         self._extents: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         #: Region number -> end of the part whose memory has been used.
@@ -136,7 +136,7 @@ class HeapExtents:
         page = self._options.page_size
         needed = -(-needed // page) * page
         if reply.status in (Status.FULL, Status.TOO_LARGE, Status.LIMIT):
-            if self.pool.empty_extents():  # they use up the limit
+            if self.pool.empty_extents():  # empty extents count towards the limit
                 self.shrink(0, lambda: self._ask_extent(needed, trimmed))
                 return
             if needed < nbytes:
@@ -158,7 +158,7 @@ class HeapExtents:
         self._ends[region.region] = region.address + region.options.nbytes
         self.pool.add_extent(region.address, region.options.nbytes)
         waiting, self._waiting = self._waiting, deque()
-        for _, then in waiting:  # those that need more call `grow` again
+        for _, then in waiting:  # callers that need more room call `grow` again
             then(None)
 
     def shrink(self, keep: int, then: Callable[[], None] = lambda: None) -> None:

@@ -1,4 +1,4 @@
-"""The part of a heap whose memory lies on this node.
+"""The part of a heap whose memory is on this node.
 
 `NodePool` allocates blocks for this node's workers.  Small ones go to a worker's cache in batches
 (`heapcache`).  The pool grows and shrinks by whole regions (`heapextents`).  In debug mode, each block has
@@ -46,8 +46,8 @@ class NodePool:
         self._node = node
         self._pool = extents.pool
         self._extents = extents
-        #: Direct block -> how many of its bytes are locked in memory, and how many were added to fill its
-        #: pages.
+        #: Direct block -> how many of its bytes are locked in memory, and how many are padding up to the end
+        #: of its last page.
         self.locked_blocks: dict[int, int] = {}
         self.unrequested: dict[int, int] = {}
         self.caches: dict[int, WorkerCacheFile] = {}
@@ -65,7 +65,7 @@ class NodePool:
     # -- workers -----------------------------------------------------------------------------------------
 
     def open(self, worker: int) -> int | None:
-        """Return the descriptor of a new cache for a worker; None if it has one already."""
+        """Return the descriptor of a new cache for a worker; None if it already has one."""
         if worker in self.caches:
             return None
         cache = self.caches[worker] = WorkerCacheFile()
@@ -90,7 +90,7 @@ class NodePool:
         return tuple(sorted(gone))
 
     def remove_worker(self, worker: int) -> dict[int, list[tuple[int, int]]]:
-        """Empty the cache of a worker that has ended; return the freed blocks of other nodes, by node."""
+        """Empty the cache of a worker that has exited; return its freed remote blocks, by node."""
         cache = self.caches.pop(worker, None)
         if cache is None:
             return {}
@@ -109,8 +109,8 @@ class NodePool:
         """Send a batch of small blocks to a worker's cache; call ``then`` or ``fail`` once."""
         if not 0 <= size_class < CLASSES or not 0 < count <= 1024:
             raise UsageError(
-                f"cannot allocate {count} blocks of size class {size_class}: the maximum is 1024 blocks of "
-                f"class {CLASSES - 1}"
+                f"cannot allocate {count} blocks of size class {size_class}: the count must be from 1 to "
+                f"1024, and the class from 0 to {CLASSES - 1}"
             )
 
         cache = self.caches.get(worker)
@@ -149,7 +149,7 @@ class NodePool:
         for address in addresses:
             with contextlib.suppress(UsageError):
                 size = self._pool.usable_size(address)
-                if size <= MAX_SMALL_BYTES:  # caches have no larger ones
+                if size <= MAX_SMALL_BYTES:  # larger blocks are never cached
                     classes.add(class_of(size))
         if not classes:
             return set()
@@ -177,7 +177,7 @@ class NodePool:
         self._counted[3] += nbytes
 
     def put_back(self, addresses: Iterable[int]) -> list[int]:
-        """Return blocks to the pool; return the addresses of those that were not allocated."""
+        """Put blocks back into the pool; return the addresses of any that were not allocated."""
         if self.closed:
             return []
         refused = self._pool.free_batch(addresses)
@@ -287,7 +287,7 @@ class NodePool:
         self._extents.shrink(0, then)
 
     def close(self) -> None:
-        """Close the pool of a heap that was destroyed, and refuse its open requests."""
+        """Close the pool of a heap that was destroyed, and fail its pending requests."""
         for then in self._extents.close():
             then(closed(self.heap.options.name))
         for cache in self.caches.values():
@@ -363,13 +363,13 @@ class NodePool:
         return all(address in self.caches[worker].held() for _ in range(CHECKS) for worker in (first, second))
 
     def list_blocks(self, after: int) -> heaps.HeapListed:
-        """Return blocks of a heap in debug mode, live or in quarantine, by address."""
+        """In debug mode, list the next live and quarantined blocks above address `after`."""
         blocks, more = self._blocks.listed(after)
         return heaps.HeapListed(blocks, more, tuple(self._extents.regions))
 
 
 def _clamped(count: int) -> int:
-    """Return a count within the range of a message: a worker may have overwritten its counters."""
+    """Clamp a count so that it fits in a message, in case a worker has corrupted its counters."""
     return max(-(1 << 62), min(count, 1 << 62))
 
 

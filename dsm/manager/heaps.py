@@ -1,11 +1,11 @@
 """Answers requests about heaps from this node's workers, and requests from other nodes about this node's
 pools.
 
-Keeps the pools of this node (`dsm.manager.heappool`), one for each heap that a worker here has opened.
+This module keeps the node's pools (`dsm.manager.heappool`), one for each heap that a worker here has opened.
 
-Workers request memory from the pool of their own node.  A request about a block of another node is forwarded
-to the manager there.  When a worker frees small blocks of another node, they collect in the worker's cache,
-and this manager returns them to their pools in batches.
+Workers request memory from the pool of their own node.  A request about another node's block is forwarded to
+that node's manager.  When a worker frees small blocks that belong to another node, they accumulate in the
+worker's cache, and this manager returns them to their pools in batches.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class HeapRequests:
     def _attach(
         self, session: WorkerSession, number: int, cached: tuple[int, ...], found: heaps.FoundHeap
     ) -> None:
-        """Give a worker a cache for a heap, and an eager heap its first extent."""
+        """Give a worker a cache for a heap, and add the first extent if the heap is eager."""
         if session.closed:
             return
         heap = found.heap
@@ -245,7 +245,7 @@ class HeapRequests:
         self._return_foreign(pool, [worker], finish)
 
     def remove_worker(self, session: WorkerSession) -> None:
-        """Return everything in the caches of a worker that has left or died to the pools."""
+        """Return a worker's cached blocks to their pools after the worker has left or died."""
         for pool in list(self._pools.values()):
             self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
 
@@ -291,7 +291,7 @@ class HeapRequests:
     # -- requests about the blocks of one pool -----------------------------------------------------------
 
     def _forward(self, session: WorkerSession, number: int, body: Any) -> None:
-        """Pass a request on to the pool of a block, here or on another node."""
+        """Pass a request on to the pool that owns the block, here or on another node."""
         pool = self._pool(body.heap)
         if body.node == self._node:
             self._answer(pool, body, partial(self._relay, session, number, body))
@@ -327,7 +327,7 @@ class HeapRequests:
             session.fail(number, Status.PAGE_LOST, f"the block is lost, because node {body.node} is lost")
 
     def _ask_node(self, node: int, body: heaps.NodeRequest, then: OnReply) -> None:
-        """Send a request to another node; `then(None)` if the node is lost."""
+        """Send a request to another node; call `then(None)` if the node is lost."""
         self._requests.ask_one(node, heaps.PoolRequest(body), lambda reply: then(_body(reply)))
 
     def node_lost(self, node: int) -> None:
@@ -441,7 +441,7 @@ class HeapRequests:
 
 
 def _finishing(handler: Callable[[NodePool, Any], None]) -> PoolHandler:
-    """Return a handler that replies `HeapDone` after calling another one."""
+    """Return a handler that calls `handler` and then replies with `HeapDone`."""
 
     def handle(pool: NodePool, body: Any, then: Callable[[heaps.NodeReply], None]) -> None:
         handler(pool, body)

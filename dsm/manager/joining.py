@@ -1,8 +1,8 @@
-"""Both sides of a node joining the cluster, and how the coordinator declares nodes dead.
+"""Implements both sides of the join protocol, and lets the coordinator declare nodes dead.
 
 The new node (`Joining`) connects to the coordinator, receives its number and the list of members, connects to
-each member, and reports that it is ready.  The coordinator (`Admission`) then announces it to all members.
-It admits one node at a time, so that each new node knows every earlier one.
+each member, and reports that it is ready.  The coordinator (`Admission`) then announces the new node to all
+members.  The coordinator admits one node at a time, so that each new node knows every earlier one.
 
 The coordinator declares a node dead when its own link to the node closes, or when another member reports that
 it cannot reach the node.
@@ -38,7 +38,7 @@ _Body = TypeVar("_Body", meta.Welcome, meta.Members)
 
 
 class Joining:
-    """The new node's side.
+    """The new node's side of the join protocol.
 
     It may block, because it runs before the manager's loop and the node has no workers yet.
 
@@ -118,12 +118,14 @@ class Joining:
             if isinstance(body, expected) and not isinstance(body, meta.Members):
                 return body
             if isinstance(body, meta.Members) and self._members.node not in body.nodes:
-                continue  # about other nodes; the MEMBERS message that includes this node repeats it
+                continue  # a later MEMBERS message, which includes this node, supersedes it
             self._early.append((fields, bytes(payload)))
             if isinstance(body, expected):
                 return body
             if expected is meta.Welcome:
-                raise WireError(f"the coordinator answered a request to join with kind {kind}")
+                raise WireError(
+                    f"cannot join: expected WELCOME from the coordinator, got message kind {kind}"
+                )
 
     def _connect(self, text: str, node: int, claim: int) -> Link:
         """Connect to a node, and authenticate as node `claim`."""
@@ -152,7 +154,7 @@ class Joining:
         if client.peer is None or client.peer.node != node:
             found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
             raise AuthenticationError(
-                f"{found} answers at {text}, where node {node} should be; "
+                f"expected node {node} at {text}, but found {found}; "
                 + ("join the node that was started without --join" if node == 0 else "was it restarted?")
             )
         link = Link(self._loop, sock, self._inbox)
@@ -197,7 +199,7 @@ class Admission:
     acceptor
         Closes links of nodes that take too long to join.
     ranks
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
     missing
         Returns the ranks whose processes have exited, with the node on which each one ran.
     on_lost
@@ -260,7 +262,7 @@ class Admission:
         link.flush()
 
     def _ready(self, link: Link) -> None:
-        """Make the joining node a member, because it has connected to all others."""
+        """Make the joining node a member, now that it has connected to all existing members."""
         if link is not self._joining:
             raise WireError(f"node {link.node} reports that it is ready, but it is not joining")
         self._acceptor.cancel_deadline(link)
@@ -273,13 +275,15 @@ class Admission:
     def _unreachable(self, link: Link, node: int) -> None:
         """Drop a node that another member cannot reach, by closing the link to it."""
         if node in (0, link.node) or node > self._members.highest:
-            raise WireError(f"node {link.node} reports that it cannot reach node {node}")
+            raise WireError(
+                f"invalid LOST message: node {link.node} reports that it cannot reach node {node}"
+            )
         other = self._members.links.get(node)
         if other is not None:
             other.lose(f"node {link.node} cannot reach it")
 
     def _lost(self, link: Link, reason: str) -> None:
-        """Declare the node at the other end of a closed link dead."""
+        """Declare a node dead because the link to it has closed."""
         members, node = self._members, link.node
         was_member = members.remove(node)
         if was_member and not link.leaving:

@@ -1,7 +1,8 @@
 """Answers requests about leases from this node's workers.
 
-This module forwards them to the coordinator, which makes all decisions about leases (`dsm.manager.leases`).
-For each worker, it also keeps the list of mapped leases that have ended, until the worker requests the list.
+This module forwards the requests to the coordinator, which makes all decisions about leases
+(`dsm.manager.leases`).  For each worker, it also keeps the list of mapped leases that have ended, until the
+worker requests the list.
 """
 
 from __future__ import annotations
@@ -20,8 +21,8 @@ from dsm.wire import membership as meta
 #: Maximum number of leases in one `LeasesEnded`.
 MAX_REPORTED: Final = 4096
 #: Maximum number of ended leases to keep for a worker that does not request the list.  A process cannot map
-#: more regions than this at a time (vm.max_map_count is 65530 by default), so it has already closed any older
-#: ones.
+#: more regions than this at a time (vm.max_map_count is 65530 by default), so it has already closed the
+#: regions of any older leases.
 MAX_PENDING: Final = 65536
 
 
@@ -51,8 +52,8 @@ class LeaseRequests:
         self._coordinator = coordinator
         self._regions = regions
         self._pages = pages
-        #: The open `AwaitEnds` request of each worker, and the ended leases that have not been reported to it
-        #: yet.
+        #: The pending `AwaitEnds` request of each worker, and the ended leases that have not been reported to
+        #: it yet.
         self._waiting: dict[int, tuple[WorkerSession, int]] = {}
         self._ended: dict[int, deque[int]] = {}
         for question in get_args(mappedleases.CoordinatorRequest):
@@ -75,7 +76,7 @@ class LeaseRequests:
         else:
             session.refuse(number, reply)
 
-    # -- ends --------------------------------------------------------------------------------------------
+    # -- ended leases ------------------------------------------------------------------------------------
 
     def _wait(self, session: WorkerSession, number: int, _body: mappedleases.AwaitEnds) -> None:
         before = self._waiting.pop(session.worker, None)

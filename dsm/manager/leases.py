@@ -1,11 +1,12 @@
-"""The mapped leases of the cluster, as the coordinator keeps them.
+"""The coordinator's record of the cluster's mapped leases.
 
-This module keeps the table of leases, enforces the limit for their memory, and runs the timer that ends them.
-Each lease is a region of its own: zeroed pages at addresses that are never reused, so no process can read the
-data of another lease.  The node that took a lease is the home of its pages.  If a node is lost, only the
-leases that were taken there lose their memory.  When a lease expires or is released, its region is destroyed.
+This module keeps the table of leases, enforces their memory limit, and runs the timer that expires them.
+Each lease gets its own region, with zeroed pages at new addresses, so it cannot contain another lease's data.
+The node that took a lease is the home of its pages.  If a node is lost, only the leases that were taken there
+lose their memory.  When a lease expires or is released, its region is destroyed.
 
-A lease server keeps its own table until a worker maps one of its leases: see `dsm.manager.leaseservers`.
+A lease server keeps each of its leases in its own table until a worker maps that lease; see
+`dsm.manager.leaseservers`.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ class MappedLeases:
     regions
         Functions of the coordinator.
     max_bytes
-        Maximum size of all leases together in bytes, in whole pages (DSM_LEASE_BYTES); None: no limit.
+        Maximum total size of all leases in bytes (DSM_LEASE_BYTES), or None for no limit.  Each lease is
+        rounded up to whole pages.
     space
         Maximum size of one region in bytes, which depends on the range of addresses.
     clock_ns
@@ -144,7 +146,7 @@ class MappedLeases:
     def _release(self, worker: WorkerId, body: mappedleases.ReleaseLease, answer: Answer) -> None:
         record = self._table.end(body.id, body.key, self._now_ms())
         logger.info("lease %s was released", show_id(record.id))
-        # Don't wait for a stopped worker: it does not confirm, but it cannot read the memory either.
+        # Don't wait for a stopped worker: it cannot acknowledge, but it cannot read the memory either.
         finish = _once(lambda: answer(meta.Finished()))
         self._regions.after(LEASE_RELEASE_WAIT_S, finish)
         self._regions.destroy(self._forget(record), finish)
@@ -192,7 +194,7 @@ class MappedLeases:
     def _create(self, worker: WorkerId, body: mappedleases.CreateLease, answer: Answer) -> None:
         self._table.check_new(body.id, body.write_digest, body.read_digest, body.nbytes, body.duration_ms)
         if body.id in self._pending:
-            raise UsageError(f"a lease with id {show_id(body.id)} exists already; use a new random id")
+            raise UsageError(f"a lease with id {show_id(body.id)} already exists; use a new random id")
         options = RegionOptions(body.nbytes, home=worker[0], use="lease", heap=body.heap)
         size = RegionInfo(0, options, 0, ()).size
         self._check_room(size)
@@ -232,7 +234,7 @@ class MappedLeases:
         if size > self._space:
             raise TooLargeError(
                 f"cannot lease {show_bytes(size)}: the range of addresses has room for at most "
-                f"{show_bytes(self._space)}. Divide it among several leases"
+                f"{show_bytes(self._space)}. Divide the data among several leases"
             )
         limit = self._max_bytes
         if limit is None or self.used + size <= limit:

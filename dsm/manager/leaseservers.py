@@ -1,9 +1,9 @@
-"""How the coordinator finds a lease that only a lease server knows.
+"""Lets the coordinator find a lease that exists only on a lease server.
 
 A lease server is a worker that leases its own memory to clients on the network.  It always has one
-`AwaitMapLease` request open.  When a worker opens an unknown lease, the coordinator sends `MapLease` to every
-server.  The server that has the lease turns it into a mapped one (`CreateLease` with the same id), and each
-server replies `MapLeaseDone`.  The search does not wait for servers that have exited or are stopped.
+`AwaitMapLease` request pending.  When a worker opens an unknown lease, the coordinator sends `MapLease` to
+every server.  The server that has the lease turns it into a mapped one (`CreateLease` with the same id), and
+each server replies `MapLeaseDone`.  The search does not wait for servers that have exited or are stopped.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from dsm.limits import LEASE_SERVER_WAIT_S
 from dsm.wire import control, mappedleases
 from dsm.wire import membership as meta
 
-#: Number of the node, and of the worker on it.
+#: Identifies a worker in the cluster: (node number, worker number on that node).
 WorkerId = tuple[int, int]
 #: Called at the end of a search, with the reason if a server has the lease but cannot map it.  Otherwise the
-#: argument is None, and the lease has been mapped unless no server has it.
+#: argument is None, which means either that the lease is now mapped or that no server has it.
 Then = Callable[[control.Failed | None], None]
 _MAX_MESSAGE = 1000
 
@@ -36,9 +36,9 @@ class Timers(Protocol):
 class _Server:
     """A lease server."""
 
-    #: Answers its open `AwaitMapLease`.
+    #: Answers the server's pending `AwaitMapLease`.
     poll: Callable[[meta.Reply], None] | None = None
-    #: Requests that are waiting for its next `AwaitMapLease`.
+    #: Requests that are waiting for the server's next `AwaitMapLease`.
     queue: deque[mappedleases.MapLease] = field(default_factory=deque)
 
 
@@ -65,7 +65,7 @@ class LeaseServers:
     def __init__(self, timers: Timers) -> None:
         self._timers = timers
         self._servers: dict[WorkerId, _Server] = {}
-        #: By id and key.
+        #: Searches in progress, by lease id and key.
         self._searches: dict[tuple[bytes, bytes], _Search] = {}
         #: The server and the search of each unanswered `MapLease`, by its number.
         self._open: dict[int, tuple[WorkerId, tuple[bytes, bytes]]] = {}
@@ -118,7 +118,7 @@ class LeaseServers:
     def search(self, worker: WorkerId, body: mappedleases.OpenLease, then: Then) -> None:
         """Ask every server for a lease, then call `then`, possibly before this method returns.
 
-        A server that opens the lease itself is asked only if `body.own` is set.
+        If `worker` is itself a lease server, it is asked only if `body.own` is set.
         """
         key = body.id, body.key
         search = self._searches.get(key)
@@ -176,7 +176,7 @@ class LeaseServers:
                 then(refusal)
 
     def _watch(self, key: tuple[bytes, bytes], search: _Search) -> None:
-        """Regularly stop waiting for servers that have not sent their next `AwaitMapLease` for a while."""
+        """Check the search periodically, and stop waiting for servers with no pending `AwaitMapLease`."""
 
         def look() -> None:
             if self._searches.get(key) is not search:

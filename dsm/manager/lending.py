@@ -1,8 +1,8 @@
-"""Manages the locks that are lent to this node.  Until a lock's home recalls it, this manager serves the
-calls from its own threads.
+"""Manages the locks that are lent to this node.  Until a lock's home recalls it, this manager serves local
+threads' calls for that lock.
 
-Handles a lock's arrival with a grant, its return to the home, and calls that cross the lock in transit.
-`dsm.sync.lent` keeps the holder and the waiters of each lent lock.
+This module receives a lock when the home lends it, returns it on recall, and handles calls that were sent
+while the lock was in transit.  `dsm.sync.lent` keeps the holder and the waiters of each lent lock.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ class Lending:
     node
         Number of this node.
     calls
-        Pending calls of its threads.
+        Pending calls from this node's threads.
     ordering
         Performs memory releases.
     request
         Sends an operation to the home of its lock: ``request(op, number, ticket, worker, a, b)``.
     finish
-        Ends a call of this node: ``finish(ticket, status, result)``.
+        Ends a call from this node: ``finish(ticket, status, result)``.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Lending:
         return number in self._locks
 
     def may_lend(self, node: int) -> bool:
-        """Whether this home may lend a lock to a node; to its own node only to save memory releases."""
+        """Whether a lock may be lent to `node`.  A home lends to itself only to avoid memory releases."""
         return node != self._node or self._ordering.is_needed
 
     def defers_release(self, op: int, number: int) -> bool:
@@ -98,7 +98,7 @@ class Lending:
     # -- loans ---------------------------------------------------------------------------------------------
 
     def receive(self, number: int, ticket: int) -> None:
-        """Take a lock that its home has lent to this node with the grant for a call."""
+        """Accept a lock that its home lent to this node when it granted the call `ticket`."""
         calls, now = self._calls, time.monotonic_ns()
         call = calls.waiting.get(ticket)
         dropped, cancelled = calls.dropped_by_loan(number, ticket)
@@ -138,21 +138,21 @@ class Lending:
         self._locks.remove_waiters(worker)
 
     def remove_worker(self, worker: int, cause: int) -> None:
-        """Pass on the locks that a departed worker held.  Call this after a memory release of this node."""
+        """Pass a departed worker's locks to the next waiters.  A memory release must come first."""
         self._deliver(self._locks.remove_worker(worker, cause, time.monotonic_ns()))
 
     def return_free(self) -> None:
         """Return every lock that no thread holds.
 
-        This node may exit after its last worker, and each home would treat that as the death of the lock's
-        owner.
+        This node may exit once its last worker has left.  If it still had a lock then, the home would assume
+        that the lock's owner had died.
         """
         for number in self._locks:
             if self._locks.owner(number) is None:
                 self.recall(number)
 
     def drop(self, number: int) -> None:
-        """Forget a lock whose home died, if it was lent to this node."""
+        """Forget a lent lock whose home has died.  Do nothing if this node does not have the lock."""
         self._locks.remove(number)
 
     def describe(self, known: Mapping[int, SyncObject]) -> Iterator[Description]:

@@ -1,11 +1,11 @@
 """Orders memory accesses between nodes that synchronize.
 
 This module keeps the vector times of the objects whose home is this node, the times that other nodes are
-known to have acquired, and the order of each worker's calls.  A call that releases waits until its node's
-writes have reached their homes, and later calls from the same worker wait behind it.  A call carries the time
-of the calling node, and its reply carries the time of the object.  Both include any write notices that the
-receiver may lack.  Until a region of the cluster uses ``consistency="release"``, messages carry no times and
-no call waits.
+known to have acquired, and the order of each worker's calls.  A call with release semantics waits until its
+node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
+call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
+any write notices that the receiver may lack.  As long as no region in the cluster uses
+``consistency="release"``, messages carry no times and no call waits.
 
 A payload consists of a u16 count, that many u32 values (the time), and intervals (see
 `dsm.coherence.release.intervals`).
@@ -35,15 +35,15 @@ class Ordering:
     fence
         Orders this node's memory releases and acquires.
     driver
-        Performs them.
+        Performs the releases and acquires.
     """
 
     def __init__(self, fence: Fence, driver: ReleaseDriver) -> None:
         self._fence = fence
         self._driver = driver
         self.times = ObjectTimes()
-        #: By node: the time that the node has acquired, and the time up to which it has the write notices,
-        #: because this node sent them to it or received them from it.
+        #: For each other node: the vector time that it has acquired, and the vector time up to which it has
+        #: exchanged write notices with this node.
         self._acquired: dict[int, Time] = {}
         self._noticed: dict[int, Time] = {}
         #: Calls that are waiting behind a memory release, by worker.  Workers without a release in progress
@@ -123,7 +123,7 @@ class Ordering:
         return self._pack(node, self._fence.time)
 
     def reply_payload(self, node: int, number: int) -> bytes:
-        """Return the payload of a reply about an object; empty if the node has acquired its time."""
+        """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
         time = self.times.of(number)
         return b"" if covers(self._acquired.get(node, ()), time) else self._pack(node, time)
 

@@ -2,9 +2,9 @@
 returns.
 
 A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the board and reports it
-to the engine, whose `Send` effect puts a request on the link to the page's directory node.  When the answer
-arrives, `message` writes the page into its frame and reports this to the engine.  The engine then returns
-`Raise`, which grants access, and `Wake`, which ends the fault.
+to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's directory
+node.  When the answer arrives, `message` writes the page into its frame and reports this to the engine.  The
+engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
 
 `perform` carries out the effects strictly in the engine's order.
 """
@@ -54,7 +54,7 @@ _DATA, _CONFIRM, _DIFF = int(Kind.DATA), int(Kind.CONFIRM), int(Kind.DIFF)
 #: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
 SLOT_BITS = 16
 _SLOT_MASK = (1 << SLOT_BITS) - 1
-#: The waiter of requests that no thread is waiting for.
+#: Placeholder waiter for requests that no thread is waiting for.
 _NO_WAITER = 0xFFFF << SLOT_BITS
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
@@ -97,13 +97,13 @@ class PageDriver:
         #: number.
         self._drops: dict[int, Callable[[], None]] = {}
         self._performing = False
-        #: Handlers of the workers' calls by operation.  Other parts of the manager add theirs.
+        #: Handlers of the workers' calls by operation.  Other parts of the manager add their own handlers.
         self.calls: dict[int, CallHandler] = {}
         #: What to do when a waiter's call succeeds, just before its thread is woken.
         self.on_success: dict[int, Callable[[], None]] = {}
         self._past_invalidations = 0
         self.pages_in = self.pages_out = self.bytes_in = self.bytes_out = 0
-        #: How to carry out each type of effect.  `ReleaseDriver` adds those of release consistency.
+        #: How to carry out each type of effect.  `ReleaseDriver` adds the effects of release consistency.
         self.effects: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             SendPages: self._send_pages,
@@ -125,7 +125,7 @@ class PageDriver:
     # -- regions -----------------------------------------------------------------------------------------
 
     def add_region(self, region: RegionInfo) -> None:
-        """Start managing the pages of a region, unless this node manages them already.
+        """Start managing the pages of a region, unless this node already manages them.
 
         Raises
         ------
@@ -173,7 +173,7 @@ class PageDriver:
         self._drops[token] = free
         self.access.lower(number, 0, frames.region.pages, 0, token)
 
-    # -- events of workers -------------------------------------------------------------------------------
+    # -- events from workers -----------------------------------------------------------------------------
 
     def posted(self, words: list[int]) -> None:
         """Handle the faults and calls that threads of this node's workers have posted on the board."""
@@ -213,18 +213,18 @@ class PageDriver:
         self.perform()
 
     def cancel(self, waiter: int) -> None:
-        """Stop the wait of a thread that was interrupted."""
+        """Cancel the request of a thread that was interrupted while waiting."""
         self.engine.cancel(waiter, time.monotonic_ns())
         self.perform()
 
     def remove_worker(self, worker: int) -> None:
-        """Forget a worker that has ended: its waits, hold times and access."""
+        """Drop the pending requests, page holds and access rights of a worker that has exited."""
         self.on_success = {w: then for w, then in self.on_success.items() if w >> SLOT_BITS != worker}
         self.engine.worker_gone(lambda waiter: waiter >> SLOT_BITS == worker, worker, time.monotonic_ns())
         self.access.remove_worker(worker)
         self.perform()
 
-    # -- messages of other nodes -------------------------------------------------------------------------
+    # -- messages from other nodes -----------------------------------------------------------------------
 
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
@@ -262,7 +262,7 @@ class PageDriver:
             self._frames_of(message, fields[7])
         elif message.kind != _DIFF:
             raise WireError(
-                f"a message of kind {message.kind} has a payload: only DATA and DIFF may have one"
+                f"malformed message of kind {message.kind}: only DATA and DIFF may have a payload"
             )
         self._payloads.begin(link, message, fields[7])
 
@@ -299,7 +299,10 @@ class PageDriver:
         frames = self.frames.get(message.region)
         if frames is not None and length != message.count * frames.page_size:
             pages = message.count
-            raise WireError(f"{pages} pages take {pages * frames.page_size} bytes, not {length}")
+            raise WireError(
+                f"malformed DATA message: expected {pages * frames.page_size} bytes for {pages} pages, got "
+                f"{length}"
+            )
         return frames
 
     def link_lost(self, link: Link) -> None:
@@ -314,7 +317,7 @@ class PageDriver:
     # -- time --------------------------------------------------------------------------------------------
 
     def age(self) -> None:
-        """Let the engine count another fixed interval and end waits that have lasted too long."""
+        """Advance the engine's timeout counter, and fail the requests that have timed out."""
         self.engine.age(time.monotonic_ns())
         self.perform()
 
@@ -416,7 +419,7 @@ class PageDriver:
         self.wake(effect.waiter, effect.status, effect.peer + 1)
 
     def wake(self, waiter: int, status: int, result: int = 0) -> None:
-        """End the wait of a thread in a page fault or a call."""
+        """Wake a thread that is waiting in a page fault or a call."""
         self._board.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
 
     def _discard(self, effect: Discard) -> None:
@@ -442,10 +445,10 @@ class PageDriver:
 
 
 def _without_reply_first(words: list[int]) -> list[int]:
-    """Put calls without a reply before the others.
+    """Move the calls that expect no reply to the front.
 
-    Slots are not read in the order of posting, and a thread that does not wait for a reply may already have
-    posted its next call.
+    Slots are not read in the order in which they were posted, and a thread that does not wait for a reply may
+    already have posted its next call.
     """
     without_reply: list[int] = []
     others: list[int] = []

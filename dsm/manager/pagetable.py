@@ -23,7 +23,7 @@ from dsm.wire.status import SilentNode
 
 
 class PageTableRequests:
-    """Answers `GetPages` of workers and tools.
+    """Answers `GetPages` requests from workers and tools.
 
     Parameters
     ----------
@@ -73,7 +73,9 @@ class PageTableRequests:
 
         def check(answer: meta.PageTablePart) -> None:
             if answer.rows and parse(answer.rows, count) is None:
-                raise WireError(f"{len(answer.rows)} bytes cannot hold the rows of {count} pages")
+                raise WireError(
+                    f"malformed page table: {len(answer.rows)} bytes cannot hold the rows of {count} pages"
+                )
 
         def gathered(answers: dict[int, meta.PageTablePart], silent: tuple[SilentNode, ...]) -> None:
             rows = {node: answer.rows for node, answer in answers.items() if answer.rows}

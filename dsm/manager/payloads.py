@@ -43,9 +43,10 @@ class Payloads:
     def __init__(self, engine: Engine, frames: dict[int, Frames]) -> None:
         self._engine = engine
         self._frames = frames
-        #: By link.
+        #: The incomplete payload on each link.
         self.arriving: dict[Link, _Payload] = {}
-        #: Scratch memory of the last diff.  New memory would cost more than storing the diff.
+        #: The last diff's scratch memory, kept for reuse because allocating takes longer than applying a
+        #: diff.
         self._spare = bytearray()
 
     def begin(self, link: Link, message: Message, length: int) -> None:
@@ -72,7 +73,7 @@ class Payloads:
         message
             The message whose payload has arrived.
         diff
-            The payload of a diff; None for pages, and if the region was destroyed.
+            The payload of a diff; None if the message carries pages or the region was destroyed.
         """
         payload = self.arriving.pop(link)
         message, scratch = payload.message, payload.scratch
@@ -93,7 +94,7 @@ class Payloads:
         return message, None
 
     def divert(self) -> None:
-        """Send the rest of each payload to scratch memory if some of its pages are not wanted any more."""
+        """Send the rest of each payload to scratch memory if some of its pages are no longer wanted."""
         for link, payload in self.arriving.items():
             if payload.in_frames and not self._engine.accepts(payload.message):
                 payload.in_frames = False

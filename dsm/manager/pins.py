@@ -1,6 +1,6 @@
 """Handles calls from workers for ranges of pages: prefetch, pin, unpin, and moving homes to this node.
 
-Keeps the list of pins that each worker holds, so that they can be removed when the worker exits.
+This module records the pins that each worker holds, so that they can be removed when the worker exits.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class RangeCalls:
         )
 
     def _refuse(self, region: int, page: int, count: int, waiter: int) -> bool:
-        """End a call if its range contains pages that do not exist; return True if it was ended."""
+        """Fail the call and return True if its range contains pages that do not exist."""
         frames = self._pages.frames.get(region)
         if frames is not None and 1 <= count <= frames.region.pages - page:
             return False

@@ -1,6 +1,7 @@
 """Answers requests from workers to create, open, list and destroy regions.
 
-The coordinator decides; this node then passes the descriptors of the region's memory to the worker.
+This node forwards each request to the coordinator.  When a worker opens a region, the node then passes the
+descriptors of the region's memory to the worker.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dsm.types import RegionInfo
 from dsm.wire import control
 from dsm.wire import membership as meta
 
-#: Limit for the list of regions in one answer.  The worker requests the rest separately.
+#: Maximum size in bytes of the list of regions in one answer.  The worker requests the rest separately.
 _LIST_BYTES = MAX_CONTROL_BYTES // 2
 
 
@@ -71,7 +72,7 @@ class RegionRequests:
     def send_region(
         self, session: WorkerSession, number: int, region: RegionInfo, body: control.Reply
     ) -> bool:
-        """Answer with `body` and the descriptors of a region's memory; return False if it was destroyed."""
+        """Answer with `body` and the region's descriptors; return False if the region was destroyed."""
         frames = self._pages.frames.get(region.region)
         access = self._pages.access
         if session.closed:

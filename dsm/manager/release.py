@@ -1,7 +1,7 @@
-"""Carries out the effects of release consistency: makes twins, sends and stores diffs, and completes releases
-and acquires.
+"""Carries out the effects of release consistency: makes twins, sends and applies diffs, and completes
+releases and acquires.
 
-The shim compares and stores many pages in one call.
+The C shim computes and applies the diffs, for many pages in each call.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ReleaseDriver:
     Parameters
     ----------
     pages
-        Drives the coherence engine.  This class adds its effects there.
+        Drives the coherence engine.  This class registers its effect handlers with it.
     """
 
     def __init__(self, pages: PageDriver) -> None:
@@ -60,7 +60,7 @@ class ReleaseDriver:
         pages.on_diff = self._arrived
         pages.on_dropped = self._drop_region
 
-    # -- calls of synchronization ------------------------------------------------------------------------
+    # -- releases and acquires ---------------------------------------------------------------------------
 
     def release(self, then: Callable[[Time], None]) -> None:
         """Send the writes of this node to the homes of their pages, then call ``then(time)``."""
@@ -76,7 +76,7 @@ class ReleaseDriver:
         self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())
         self._pages.perform()
 
-    # -- diffs of other nodes ----------------------------------------------------------------------------
+    # -- diffs from other nodes --------------------------------------------------------------------------
 
     def _arrived(self, message: Message, payload: memoryview, frames: Frames) -> None:
         """Report a complete DIFF to the engine.

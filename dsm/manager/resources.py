@@ -10,9 +10,9 @@ from dsm import proc
 from dsm.errors import LimitError
 from dsm.types import RegionInfo
 
-#: Bytes of the manager's tables for each page.  Every consistency needs the page's state, owner, copyset,
-#: three counters and wanted level.  `release` adds its home, how it was used, and the state of its twin;
-#: `bounded` adds its expiry.
+#: Bytes of the manager's tables for each page.  Every consistency model needs the page's state, owner,
+#: copyset, three counters and wanted level.  `release` adds its home, how it was used, and the state of its
+#: twin; `bounded` adds its expiry.
 _PAGE_ENTRY_BYTES = {"sequential": 14, "release": 23, "bounded": 30}
 #: Page tables up to this size are allocated without checking the available memory.
 _SMALL_BYTES = 16 * 1024 * 1024
@@ -52,14 +52,14 @@ def region_shortage(region: RegionInfo, node: int, kept: int, error: OSError | M
     what = f"node {node} cannot add a region of {region.size} bytes to the {kept} it already has"
     if isinstance(error, OSError) and error.errno in _NO_DESCRIPTORS:
         return (
-            f"{what}: {error.strerror}. Each region needs three descriptors of the manager, whose limit is "
+            f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "
             f"{_descriptors()}. Destroy regions, or start the manager under a higher `ulimit -n`."
         )
     tables = _table_bytes(region)
     return (
-        f"{what}: {_reason(error)}. Its manager needs {region.size + tables} bytes of addresses for it, "
-        f"{tables} of them for page tables. Its limits are {_address_limits()}. Make the region smaller, "
-        "choose a larger page_size, or start the manager under a higher `ulimit -v` or `-d`."
+        f"{what}: {_reason(error)}. Its manager needs {region.size + tables} bytes of address space for the "
+        f"region, {tables} of them for page tables. Its limits are {_address_limits()}. Make the region "
+        "smaller, choose a larger page_size, or start the manager under a higher `ulimit -v` or `-d`."
     )
 
 

@@ -46,7 +46,7 @@ class CoordinatorClient:
         members.on(MetaKind.REPLY, self._replied, Sender.COORDINATOR)
 
     def ask(self, worker: int, question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
-        """Ask the coordinator on behalf of a worker, or of the node itself (-1).
+        """Ask the coordinator on behalf of a worker, or of the node itself if `worker` is -1.
 
         Calls ``then(reply)`` once, possibly before this returns.
         """
@@ -65,7 +65,7 @@ class CoordinatorClient:
     def _replied(self, _link: Link, request: int, told: meta.CoordinatorAnswer) -> None:
         then = self._waiting.pop(request, None)
         if then is None:
-            raise WireError(f"the coordinator answered question {request}, which was never asked")
+            raise WireError(f"the coordinator replied to request {request}, which was never sent")
         then(told.body)
 
 
@@ -99,11 +99,11 @@ class Fanout(Generic[T]):
     members
         Live nodes and the links to them.
     call_later
-        The loop's timer.
+        Schedules a callback on the event loop.
     question, reply
         The message kinds of a question and its answer.
     answer
-        Answers a question on this node, from any node: ``answer(body, reply)`` calls ``reply(answer)`` once,
+        Handles the questions that this node receives: ``answer(body, reply)`` calls ``reply(answer)`` once,
         immediately or later.
     """
 
@@ -194,10 +194,10 @@ class Fanout(Generic[T]):
         question = self._waiting.get(request)
         if question is None:
             if not 0 < request <= self._last_number:
-                raise WireError(f"node {node} answered question {request}, which was never asked")
+                raise WireError(f"node {node} replied to request {request}, which was never sent")
             return
         if node not in question.asked:
-            raise WireError(f"node {node} answered question {request}, which only other nodes were asked")
+            raise WireError(f"node {node} replied to request {request}, which was not sent to it")
         if node in question.missing:
             question.check(answer)
             self._answered(request, node, answer)
@@ -232,7 +232,7 @@ def _silent(node: int, link: Link | None) -> SilentNode:
     return SilentNode(node, show_address(*there[:2]), show_address(*here[:2]))
 
 
-# -- announcements of the coordinator --------------------------------------------------------------------
+# -- announcements from the coordinator ------------------------------------------------------------------
 
 #: A placeholder that stays in the set of missing nodes until all messages of an announcement have been sent.
 _SENDING = -1
@@ -262,7 +262,7 @@ class Announcer:
         number: int = 0,
         nodes: Iterable[int] | None = None,
     ) -> None:
-        """Let nodes carry out a change, starting with this one.
+        """Carry out a change on this node first, then tell the other nodes to carry it out.
 
         Parameters
         ----------

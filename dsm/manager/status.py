@@ -1,7 +1,7 @@
 """Answers `dsm status` with the status of this node and of all other nodes.
 
-The status comes from tables that exist anyway, so page faults do no extra work for it.  For example, each
-waiting thread's slot shows what the thread is waiting for, and since when.
+The status comes from state that the manager already keeps, so it adds no work to page faults.  For example,
+each waiting thread's slot shows what the thread is waiting for, and when the wait began.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ from dsm.wire.status import (
 
 T = TypeVar("T")
 
-#: Limit for the pages whose states are counted.  Counting them takes 10 ms, during which the node serves no
-#: page faults.
+#: Maximum number of pages whose states are counted.  Counting this many takes 10 ms, during which the node
+#: serves no page faults.
 COUNTED_PAGES = 1 << 22
 _CHUNK = 1 << 20
 
@@ -109,7 +109,7 @@ class StatusRequests:
     coordinator
         None unless this node is the coordinator.
     ranks
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
     """
 
     def __init__(
@@ -210,7 +210,7 @@ class _Part:
         self.left_out = 0
 
     def limited(self, entries: Iterable[T]) -> tuple[T, ...]:
-        """Return the first `MAX_ENTRIES` entries, and count the others in `left_out`."""
+        """Return the first `MAX_ENTRIES` entries, and count the rest in `left_out`."""
         entries = list(entries)
         self.left_out += max(0, len(entries) - MAX_ENTRIES)
         return tuple(entries[:MAX_ENTRIES])
@@ -231,7 +231,7 @@ class _Part:
             yield WorkerStatus(worker, session.rank, session.pid, state, cpu_s, known)
 
     def _questions(self, session: WorkerSession) -> Iterable[WaitStatus]:
-        """Yield a worker's open requests to create, open or destroy a region."""
+        """Yield a worker's pending requests to create, open or destroy a region."""
         for body, since in session.requests.values():
             if isinstance(body, (control.CreateRegion, control.OpenRegion)):
                 kind = "open"
@@ -340,7 +340,7 @@ class _Part:
                 yield TransactionStatus(number, each.page, each.count, write, asked.node, missing, queue)
 
     def demands(self) -> Iterable[RevocationStatus]:
-        """Yield the pages that other nodes are waiting for and that this node has yet to release."""
+        """Yield the pages that this node has yet to send or invalidate for other nodes."""
         for number, region in self._engine.sequential.items():
             workers = {
                 id(demand): self._revoking.get(token, ()) for token, demand in region.holder.lowering.items()
@@ -393,7 +393,7 @@ class _Part:
 
 
 def _directories(region: AnyRegion, low: int, high: int) -> tuple[int, ...]:
-    """Return the directory nodes that have yet to answer requests for some of these pages."""
+    """Return the directory nodes that have yet to answer requests for pages in [low, high)."""
     under_way = region.requester.requests.values()
     asked = (r.page for r in under_way if r.page < high and low < r.page + r.count)
     return tuple(sorted({region.placement.directory(page) for page in asked}))

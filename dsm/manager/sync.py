@@ -40,8 +40,8 @@ from dsm.wire.calls import (
 )
 from dsm.wire.header import Family, Fields, pack
 
-#: Seconds for which a cancelled call waits for its home's reply.  After that, the thread continues without
-#: it.
+#: Seconds for which a cancelled call waits for its home's reply.  After that, the thread continues without a
+#: reply.
 WITHDRAW_S = 0.5
 
 _SYNC = int(Family.SYNC)
@@ -63,7 +63,7 @@ class Sync:
     links
         Live links by node number; the cluster's membership updates them.
     wake
-        Ends the wait of a slot: ``wake(waiter, status, result)``.
+        Wakes the thread that is waiting at a slot: ``wake(waiter, status, result)``.
     call_later
         Timer: ``call_later(seconds, callback)``.
     ordering
@@ -107,13 +107,16 @@ class Sync:
     # -- objects -------------------------------------------------------------------------------------------
 
     def create(self, info: SyncObject) -> None:
-        """Become the home of an object; does nothing if this node is its home already."""
+        """Become the home of an object; do nothing if this node is already its home."""
         self.home.create(info)
 
     def create_announced(self, info: SyncObject) -> None:
         """Become the home of an object that the coordinator announced; raise `WireError` if it is invalid."""
         if info.home != self.node or not 0 < info.object < 1 << 32:
-            raise WireError(f"the home of object {info.object} is node {info.home}, not node {self.node}")
+            raise WireError(
+                f"invalid announcement: the home of object {info.object} is node {info.home}, not node "
+                f"{self.node}"
+            )
         try:
             check_sync(info.kind, info.name, info.value, info.bounded)
             self.home.create(info)
@@ -233,7 +236,7 @@ class Sync:
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
 
     def _deliver(self, replies: list[Reply]) -> None:
-        """Send this home's replies to other nodes, and finish the calls from this node."""
+        """Send this home's replies to other nodes, and deliver local replies directly."""
         for reply in replies:
             here = reply.node == self.node
             if reply.recall:
@@ -258,7 +261,7 @@ class Sync:
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
         if known is not None and known.stage is Stage.ACQUIRING:
-            return  # the reply to a CANCEL that crossed the result; the call is about to finish
+            return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
         if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
             call.stage = Stage.ACQUIRING
             self.ordering.acquire(object_time, lambda: self._finish(ticket, status, result))
@@ -292,7 +295,7 @@ class Sync:
     # -- departed workers and nodes ---------------------------------------------------------------------
 
     def remove_worker(self, worker: int, rank: int, died: bool) -> None:
-        """Remove a worker of this node at all homes; `rank` is -1 for a worker without a rank."""
+        """Tell all homes that a local worker has exited; `rank` is -1 for a worker without a rank."""
         self.calls.remove_worker(worker)
         self.lending.remove_waiters(worker)
         # The next owners of its locks must see its writes, which are still in this node's frames.
@@ -308,7 +311,7 @@ class Sync:
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:
-        """Remove the threads of a node that died, and end the calls for objects whose home it was."""
+        """Remove the threads of a node that died, and end the calls for objects that it was the home of."""
         self.ordering.remove_node(node)
         for number, info in self.objects.items():
             if info.home == node:

@@ -19,7 +19,7 @@ _KINDS = {int(kind): kind.name for kind in Kind}
 
 
 def trace(driver: PageDriver, inbox: Inbox) -> None:
-    """Log the faults of this node's workers, and the coherence messages that it sends and receives."""
+    """Log the faults of this node's workers, and the coherence messages that the node sends and receives."""
     fault, message, pages = driver.fault, inbox.families[Family.COHERENCE], inbox.pages
 
     def traced_fault(region: int, page: int, write: bool, waiter: int, worker: int, ip: int) -> None:

@@ -3,8 +3,8 @@
 A peer has proven that it knows the secret, but it may have a bug or run another build.  A message that no
 correct node sends raises `WireError`, which closes the link to that peer.  Without these checks, the message
 would put the coherence engine into an impossible state (`InternalError`), which shuts down this node.  The
-checks are cheap: whether this sender may send the message, whether the pages are valid, and whether it
-answers a request from this node.
+checks are cheap: whether this sender may send the message, whether the pages are valid, and whether the
+message answers a request from this node.
 """
 
 from __future__ import annotations
@@ -33,30 +33,30 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
 _HOME = int(Flag.HOME)
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
-#: Answers of holders and requesters to a directory node.
+#: Answers from holders and requesters to a directory node.
 _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.PRESENT, Kind.ABSENT))
 #: Answers to a requester.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
-#: Answers of a home, under release consistency.
+#: Answers from a home under release consistency.
 _FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
-    """Return the reason why `sender` cannot have sent a valid coherence message, or None if it can have."""
+    """Return the reason why a coherence message from `sender` is invalid, or None if it is valid."""
     if isinstance(region, ReleaseRegion):
         return _release(region, message, sender)
     return _sequential(region, message, sender)
 
 
 def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None:
-    """Check a message about pages that have homes.  Homes move, so a former home may have forwarded it."""
+    """Check a message under release consistency.  The sender can be a former home that is forwarding it."""
     page, count, node, kind = message.page, message.count, message.node, message.kind
     if kind in _REQUESTS:
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
     if kind in (_DIFF, _DROP):
-        return None if node == sender else f"node {sender} sent it in the name of node {node}"
+        return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind in _FROM_HOME:
         if node != region.node and kind != _LOST:  # LOST names the node that died
             return f"it answers a request from node {node}"
@@ -67,7 +67,7 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if kind == _DIFFED or (kind == _MOVED and message.value == region.node):
             return None
         return _answer_to_request(region, message)
-    return "this consistency does not use such messages"
+    return "the region's consistency model does not use such messages"
 
 
 def _sequential(region: SequentialRegion, message: Message, sender: int) -> str | None:
@@ -77,7 +77,7 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
         return f"pages {page}+{count} span more than one directory node or block"
     if kind in _REQUESTS or kind in _TO_DIRECTORY:
         if node != sender:
-            return f"node {sender} sent it in the name of node {node}"
+            return f"node {sender} sent it on behalf of node {node}"
         if placement.directory(page) != region.node:
             return f"the directory node of page {page} is node {placement.directory(page)}"
         return _answer_to_directory(region, message) if kind in _TO_DIRECTORY else None
@@ -98,7 +98,7 @@ def _answer_to_request(region: AnyRegion, message: Message) -> str | None:
     page, count = message.page, message.count
     request = region.requester.requests.get(message.request)
     if request is not None and not request.page <= page <= page + count <= request.page + request.count:
-        return f"pages {page}+{count} answer request {message.request}, which was for other pages"
+        return f"it covers pages {page}+{count}, but request {message.request} was for other pages"
     return None
 
 
@@ -146,7 +146,7 @@ def _check_members(body: meta.Members, node: int) -> None:
     _check_nodes(body.nodes, node)
     _check_u32("epoch", body.epoch)
     if not 0 <= body.decided <= MAX_NODES:
-        raise WireError(f"invalid limit of decided node numbers: {body.decided}")
+        raise WireError(f"invalid MEMBERS message: decided={body.decided} is not from 0 to {MAX_NODES}")
 
 
 def _check_ranks(body: meta.Ranks, _node: int) -> None:

@@ -179,7 +179,7 @@ def test_max_bytes_limits_all_nodes_together(workers):
     options = {**POOLED, "max_bytes": "6M", "min_system_alloc": "4M"}
     first = workers[0].call(programs.allocate, "bound", [3 * MIB], 1, options)
     second = workers[2].call(programs.allocate, "bound", [MIB], 1)  # of the 2 MiB that are left
-    with pytest.raises(Exception, match="it has") as caught:
+    with pytest.raises(Exception, match="it already uses") as caught:
         workers[2].call(programs.allocate, "bound", [3 * MIB])
     assert type(caught.value).__name__ == "FullError"
     with pytest.raises(Exception, match="its limit is") as caught:
@@ -386,7 +386,7 @@ def _destroy_as_an_array(node, name):
 
 def test_the_memory_of_a_heap_cannot_be_destroyed_as_an_array(workers):
     for said in workers[2].call(_destroy_as_an_array, "whole"):
-        assert said.startswith("UsageError") and "is memory of heap 'whole' and may hold other blocks" in said
+        assert said.startswith("UsageError") and "belongs to heap 'whole' and may hold other blocks" in said
     assert workers[0].call(programs.check, "whole") is None
 
 

@@ -197,7 +197,7 @@ def test_the_65th_node_is_refused_with_the_reason():
             assert joiner.join().node == number
             joiner.send(Family.METADATA, MetaKind.READY, node=number)
             joiner.close()
-        with pytest.raises(dsm.LimitError, match=f"at most {MAX_NODES} may.*start a new cluster"):
+        with pytest.raises(dsm.LimitError, match=f"{MAX_NODES} nodes have joined.*Start a new cluster"):
             cluster.add_node()
         cluster.works()
 
@@ -307,7 +307,9 @@ def test_invalid_rows_of_a_page_table_close_the_link(cluster, rows):
     assert body == meta.PageTableQuestion(REGION, 0, 8)
     stranger.tell(MetaKind.PAGES, meta.PageTablePart(rows), node=number, request=stranger.reader.fields[10])
     assert stranger.is_closed()
-    cluster.log.wait(f"node {number} is lost: {len(rows)} bytes cannot hold the rows of 8 pages")
+    cluster.log.wait(
+        f"node {number} is lost: malformed page table: {len(rows)} bytes cannot hold the rows of 8 pages"
+    )
     assert asking.result() == {0: 8, 1: 8}
 
 
@@ -316,7 +318,7 @@ def test_rows_of_a_page_table_without_a_request_close_the_link(cluster):
     stranger.tell(MetaKind.PAGES, meta.PageTablePart(b"x"), node=number, request=1 << 31)
     assert stranger.is_closed()
     cluster.log.wait(
-        f"node {number} is lost: node {number} answered question {1 << 31}, which was never asked"
+        f"node {number} is lost: node {number} replied to request {1 << 31}, which was never sent"
     )
 
 

@@ -86,7 +86,9 @@ def test_a_manager_without_addresses_refuses_a_region_and_continues(node):
         with limited(pid, resource.RLIMIT_AS, addresses(pid) + (64 << 20)):
             if node == 0:
                 for worker in cluster.workers:
-                    with pytest.raises(dsm.LimitError, match=r"needs \d+ bytes of addresses.*RLIMIT_AS \d+"):
+                    with pytest.raises(
+                        dsm.LimitError, match=r"needs \d+ bytes of address space.*RLIMIT_AS \d+"
+                    ):
                         worker.call(_array, "large", 1 << 30)
                 assert cluster.workers[1].call(_array, "small", 100) == 100
             else:

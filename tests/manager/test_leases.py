@@ -285,7 +285,7 @@ def test_time_starts_when_the_region_exists_on_all_nodes(world):
     answers = world.create(1, duration_ms=100)
     world.advance(500)
     assert answers == [] and world.listed() == []
-    with pytest.raises(UsageError, match="exists already"):
+    with pytest.raises(UsageError, match="already exists"):
         world.create(1)
     world.announced.pop()()
     assert answers[0].remaining_ns >= 100e6

@@ -158,7 +158,7 @@ def test_a_question_to_this_node_or_a_dead_one_has_no_answer(node, other):
 @pytest.mark.parametrize("number", [0, 2, 1 << 31])
 def test_an_answer_without_a_question_is_refused(node, number):
     node.ask([0])
-    with pytest.raises(WireError, match="which was never asked"):
+    with pytest.raises(WireError, match="which was never sent"):
         node.answer(0, number, "a")
 
 
@@ -166,9 +166,7 @@ def test_an_answer_of_a_node_that_was_not_asked_is_refused(node):
     node.ask([0])
     node.fanout.ask_one(3, "what", node.results.append)
     for number in (1, 2):
-        with pytest.raises(
-            WireError, match=f"node 2 answered question {number}, which only other nodes were asked"
-        ):
+        with pytest.raises(WireError, match=f"node 2 replied to request {number}, which was not sent to it"):
             node.answer(2, number, "a")
     node.answer(0, 1, "a")
     node.answer(2, 1, "late")

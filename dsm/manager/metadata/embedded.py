@@ -71,7 +71,7 @@ class EmbeddedStore:
     Parameters
     ----------
     ranks : int, default 0
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
     address_low, address_high : int
         Range of addresses for regions (DSM_ADDRESS_LOW, DSM_ADDRESS_HIGH).
     """
@@ -109,7 +109,7 @@ class EmbeddedStore:
         return node
 
     def remove_member(self, node: int) -> None:
-        """Remove a node, if it is a member, which begins a new epoch."""
+        """Remove a node and begin a new epoch.  Do nothing if the node is not a member."""
         with self._transaction() as database:
             if database.execute("DELETE FROM members WHERE node = ?", (node,)).rowcount:
                 database.execute("UPDATE cluster SET epoch = epoch + 1")
@@ -226,7 +226,7 @@ class EmbeddedStore:
         return None if row is None else HeapRecord(row[0], _decode_heap(row[1]))
 
     def _room(self, name: str, size: int) -> int:
-        """Return the number of a heap if it may grow by `size` bytes."""
+        """Check that a heap may grow by `size` bytes, and return the heap's number."""
         heap = self.find_heap(name)
         most = heap.options.max_bytes
         if most and size > most:
@@ -243,8 +243,8 @@ class EmbeddedStore:
             ).fetchone()[0]
             if used + size > most:
                 raise FullError(
-                    f"cannot add {size} bytes to heap {name!r}: it has {used} of its max_bytes of {most} "
-                    f"({show_bytes(most)}). Free blocks, or create a heap with a larger max_bytes."
+                    f"cannot add {size} bytes to heap {name!r}: it already uses {used} of its max_bytes of "
+                    f"{most} ({show_bytes(most)}). Free blocks, or create a heap with a larger max_bytes."
                 )
         return heap.number
 
@@ -294,8 +294,8 @@ class EmbeddedStore:
             if row[0] not in members:
                 raise _lost("lock", row[1], row[0])
             return int(row[0])
-        # The coordinator is the home of objects that all workers need, because the cluster cannot run without
-        # it.
+        # The coordinator is the home of objects that all workers need, because it is the only node that lives
+        # as long as the cluster.
         is_common = name.startswith(JOB_BARRIER) or name == FENCE
         return members[0 if is_common else zlib.crc32(f"{kind}:{name}".encode()) % len(members)]
 
@@ -327,11 +327,11 @@ class EmbeddedStore:
             size = self._ranks or self._number("SELECT max(rank) + 1 FROM ranks")
         return rank, size
 
-    # -- inside ------------------------------------------------------------------------------------------
+    # -- helpers -----------------------------------------------------------------------------------------
 
     @contextmanager
     def _transaction(self) -> Iterator[sqlite3.Connection]:
-        """Commit the changes of the block together, or none of them if it raises an error."""
+        """Run the `with` body in one transaction; roll back if it raises."""
         database = self._database
         database.execute("BEGIN IMMEDIATE")
         try:
@@ -371,7 +371,7 @@ def _inserted(cursor: sqlite3.Cursor) -> int:
 
 def _lost(kind: str, name: str, home: int) -> BrokenBarrierError | PageLostError:
     lost = BrokenBarrierError if kind == "barrier" else PageLostError
-    return lost(f'{kind} "{name}" was lost with node {home}, its home, which has died. Use another name.')
+    return lost(f'{kind} "{name}" was lost with node {home}, which was its home. Use another name.')
 
 
 def _object_of(row: tuple[int, str, str, int, int, int]) -> SyncObject:

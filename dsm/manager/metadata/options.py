@@ -33,7 +33,7 @@ from dsm.types import (
 )
 
 SYNC_KINDS = ("lock", "rwlock", "semaphore", "condition", "event", "barrier", "atomic")
-#: Highest number of a synchronization object, for which headers have 32 bits.
+#: Highest number of a synchronization object; it must fit in a 32-bit header field.
 MAX_OBJECT = 2**32 - 1
 MAX_RANK = 2**31 - 1
 #: Maximum number of characters of a value that error messages show.
@@ -41,13 +41,13 @@ _SHOWN = 80
 
 
 def check_name(what: str, name: str) -> None:
-    """Raise `UsageError` unless `name` can be the name of a `what`."""
+    """Raise `UsageError` unless `name` is valid.  `what` is the kind of object, for the error message."""
     if not name:
         raise UsageError(f"the {what} name is empty; use at least one character")
     if not name.isprintable():
         raise UsageError(
             f"the {what} name {_short(name)} contains characters that cannot be printed, such as line "
-            "breaks. Use letters, digits, blanks and punctuation."
+            "breaks. Use letters, digits, spaces and punctuation."
         )
     size = len(name.encode())
     if size > MAX_NAME_BYTES:
@@ -58,7 +58,7 @@ def check_name(what: str, name: str) -> None:
 
 
 def check_options(options: RegionOptions, members: tuple[int, ...]) -> RegionOptions:
-    """Return normalized options, in which a fill of zeros is empty, or raise `UsageError`.
+    """Return the options with an all-zero `fill` made empty; raise `UsageError` if they are invalid.
 
     Parameters
     ----------
@@ -157,7 +157,7 @@ def differences(existing: RegionOptions, asked: RegionOptions) -> list[str]:
 
 
 def check_same(existing: RegionOptions, asked: RegionOptions) -> None:
-    """Raise `UsageError` with all differences unless the options are the same."""
+    """Raise `UsageError` if the options differ, listing every difference."""
     found = differences(existing, asked)
     if found:
         name = existing.name or ""
@@ -193,7 +193,7 @@ def check_heap(options: HeapOptions) -> None:
 
 
 def check_same_heap(existing: HeapOptions, asked: HeapOptions, given: tuple[str, ...]) -> None:
-    """Raise `UsageError` with all differences unless the `given` options are those of the heap."""
+    """Raise `UsageError` if the `given` options differ from the heap's, listing every difference."""
     fields = ("kind", "manager", "min_system_alloc", "max_bytes", "page_size", "consistency", "debug")
     pairs = [(field, getattr(existing, field), getattr(asked, field)) for field in fields if field in given]
     found = [f"{field} is {_short(a)}, not {_short(b)}" for field, a, b in pairs if a != b]
@@ -248,7 +248,7 @@ def check_same_sync(existing: SyncObject, value: int, bounded: bool) -> None:
 
 
 def check_rank(rank: int, ranks: int) -> None:
-    """Raise `UsageError` unless a job of `ranks` ranks has this one; 0 means that no launcher limits them."""
+    """Raise `UsageError` if `rank` is out of range.  `ranks` is the job's size, or 0 without a launcher."""
     highest = ranks - 1 if ranks else MAX_RANK
     if not 0 <= rank <= highest:
         raise UsageError(

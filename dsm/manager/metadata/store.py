@@ -1,7 +1,8 @@
-"""The interface of stores for a cluster's metadata.
+"""The interface that every metadata store implements.
 
-`EmbeddedStore` keeps the metadata in the memory of one node.  A store that survives this node, such as etcd,
-can implement the same methods.  A store only records decisions; the coordinator announces them to the nodes.
+`EmbeddedStore` keeps the metadata in the memory of one node.  A store that survives the loss of that node,
+such as etcd, can implement the same methods.  A store only records decisions; the coordinator announces them
+to the nodes.
 
 Every method is atomic: it either succeeds completely, or raises an error and changes nothing.  The numbers of
 nodes, regions and objects are never reused.
@@ -43,11 +44,11 @@ class MetadataStore(Protocol):
         Raises
         ------
         LimitError
-            All numbers of nodes have been used.
+            All node numbers have been used.
         """
 
     def remove_member(self, node: int) -> None:
-        """Remove a node, if it is a member, which begins a new epoch."""
+        """Remove a node and begin a new epoch.  Do nothing if the node is not a member."""
 
     def members(self) -> list[MemberRecord]:
         """Return the live nodes in ascending order."""
@@ -57,7 +58,7 @@ class MetadataStore(Protocol):
     def create_region(
         self, options: RegionOptions, members: tuple[int, ...], ready: bool = True
     ) -> tuple[RegionInfo, bool]:
-        """Create a region, or find the existing one of this name.
+        """Create a region, or find the existing one with this name.
 
         Parameters
         ----------
@@ -66,7 +67,7 @@ class MetadataStore(Protocol):
         members
             Live nodes, which become the directory nodes of the region.
         ready
-            False if the creator has yet to fill the region.  It then calls `mark_ready`.
+            False if the creator has yet to fill the region.  Call `mark_ready` once the region is filled.
 
         Returns
         -------
@@ -99,18 +100,18 @@ class MetadataStore(Protocol):
         """Return whether the creator of a region has filled it."""
 
     def destroy_region(self, key: str | int) -> RegionInfo:
-        """Delete a region and return it.  Its name can be used again, but not its addresses."""
+        """Delete a region and return it.  Its name can be reused, but its addresses cannot."""
 
     def list_regions(self, named_only: bool = True) -> list[RegionInfo]:
         """Return the regions in the order of their creation.
 
-        With `named_only`, return only regions that a user can open: those with a name that are ready.
+        With `named_only`, return only regions that a user can open: those that are named and ready.
         """
 
     # -- heaps -------------------------------------------------------------------------------------------
 
     def open_heap(self, options: HeapOptions, given: tuple[str, ...]) -> tuple[HeapRecord, bool]:
-        """Create a heap, or find the existing one of this name; return it, and whether it is new.
+        """Create a heap, or find the existing one with this name; return it, and whether it is new.
 
         Parameters
         ----------
@@ -130,14 +131,14 @@ class MetadataStore(Protocol):
         """Return a heap by name or number; raise `UnknownNameError` if there is none."""
 
     def destroy_heap(self, number: int) -> list[RegionInfo]:
-        """Delete a heap and return its regions, which still exist.  The name can be used again."""
+        """Delete a heap and return its regions, which the caller must destroy.  The name can be reused."""
 
     # -- synchronization objects, ranks ------------------------------------------------------------------
 
     def open_sync(
         self, kind: str, name: str, value: int, members: tuple[int, ...], bounded: bool = False
     ) -> SyncObject:
-        """Create a synchronization object, or find the existing one of this kind and name.
+        """Create a synchronization object, or find the existing one with this kind and name.
 
         Parameters
         ----------
@@ -159,7 +160,7 @@ class MetadataStore(Protocol):
         UsageError
             An argument is invalid, or the object exists with another value.
         PageLostError, BrokenBarrierError
-            The home of the existing object has died, and the object's state with it.
+            The home of the existing object has died, so the object's state is lost.
         """
 
     def list_sync(self) -> list[SyncObject]:

@@ -94,7 +94,7 @@ def test_invalid_layouts():
 @pytest.mark.parametrize(
     ("kind", "value", "match"),
     [
-        ("latch", 0, 'kind "latch" is unknown; use one of "lock", "rwlock", "semaphore", "condition"'),
+        ("latch", 0, 'unknown kind .* "latch"; use one of "lock", "rwlock", "semaphore", "condition"'),
         ("semaphore", -1, "value=-1; pass the number of units, from 0 to"),
         ("semaphore", 2**63, f"value={2**63}"),
         ("condition", 0, "lock number 0"),

@@ -112,7 +112,7 @@ class TestHeaps:
         first, _ = store.create_region(_extent(60_000), MEMBERS)
         store.create_region(_extent(10_000_000, heap="other"), MEMBERS)
         store.create_region(RegionOptions(10_000_000), MEMBERS)
-        with pytest.raises(FullError, match="cannot add 61440 bytes to heap 'work': it has 61440 of its"):
+        with pytest.raises(FullError, match="cannot add 61440 bytes to heap 'work': it already uses 61440"):
             store.create_region(_extent(60_000, home=1), MEMBERS)
         store.create_region(RegionOptions(30_000, use="lease", heap="work"), MEMBERS)
         with pytest.raises(FullError):
