@@ -371,7 +371,7 @@ def test_a_region_may_be_larger_than_memory_but_not_a_prefetch():
 
 OPTIONS = {
     "page_size": [np.array([1, 2]), np.array(4096), 4097, 0, -4096, 1 << 22, "4096", None, True, 4096.0],
-    "consistency": [np.array([1, 2]), "weak", None, 1],
+    "consistency": [np.array([1, 2]), "weak", 1],
     "home": [np.array([1, 2]), "moon", None, 64, -1, 1.5],
     "order": [np.array([1, 2]), "A", None],
     "fill": [np.array([1, 2]), "x", 2.5, None],
