@@ -36,6 +36,8 @@ T = TypeVar("T")
 _SLICE_NS = 100_000_000
 #: How long to wait before trying again when all slots are in use.
 _RETRY_S = 0.001
+#: How long to wait for the effect of a CANCEL before sending another one.
+_CANCEL_NS = 20_000_000
 
 #: How many threads of a process can wait in long calls at the same time.  The other slots are reserved for
 #: page faults and for calls that let waiting threads continue, such as releasing a lock.
@@ -78,6 +80,7 @@ def ask(
     op: Op, number: int, a: int = 0, b: int = 0, c: int = 0, *, what: str, timeout: float | None = None,
     brief: bool = False, granted: Callable[[int], None] | None = None,
     undo: Callable[[int], Request | None] | None = None, meaning: Meaning | None = None,
+    stop: Cancellation | None = None,
 ) -> int:  # fmt: skip
     """Send a call to the manager and wait for the answer.
 
@@ -100,6 +103,8 @@ def ask(
         what was granted.
     meaning
         Explains statuses that have a special meaning for this call.
+    stop
+        Lets another thread end the wait, as if the timeout had expired.
 
     Returns
     -------
@@ -113,11 +118,8 @@ def ask(
     DSMError
         The manager answered with an error.
     """
-    if op in ACQUIRING and _pins.held:
-        raise UsageError(
-            f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
-            "while they are pinned. Leave the `with node.pin(...)` block first"
-        )
+    if op in ACQUIRING:
+        check_unpinned(what)
     if not brief:
         threads.check_may_wait()
     deadline = None if timeout is None else time.monotonic_ns() + int(timeout * 1e9)
@@ -131,7 +133,7 @@ def ask(
                     "the maximum. Let fewer threads wait at the same time"
                 )
         call.begin()
-        if not call.wait(deadline):
+        if not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
             _in_thread(call.withdraw)
         call.end()
         if granted is not None and call.answer is not None and call.answer[0] in _GRANTED:
@@ -149,6 +151,15 @@ def ask(
         raise WaitTimeoutError(f"{what}: timed out after {timeout} s")
     reason = meaning(status, result) if meaning is not None else None
     raise failure(status, what) if reason is None else error_for(status, f"{what}: {reason}")
+
+
+def check_unpinned(what: str) -> None:
+    """Raise `UsageError` if the calling thread holds a pin that forbids it to acquire anything."""
+    if _pins.held:
+        raise UsageError(
+            f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
+            "while they are pinned. Leave the `with node.pin(...)` block first"
+        )
 
 
 def count_release_pins(more: int) -> None:
@@ -233,17 +244,62 @@ class _Call:
             if not self.slots or self.slots[0] < 0:
                 return
             if not self.brief and not self.wait(0):
-                self._cancel()
+                self.cancel()
             self.wait(None)
             self.end()
 
-    def _cancel(self) -> None:
-        slot = self.slots[0] % limits.SLOTS_PER_WORKER
-        cancel = _Call((Op.CANCEL, self.request[1], slot, 0, 0), f"withdrawing {self.what}", True)
+    def cancel(self) -> None:
+        """Make the manager end the call, which must keep its slot until this returns.
+
+        The manager reads slots in the order of their numbers.  It can therefore see a CANCEL before the call
+        itself, and then ignores it.  So send CANCEL until the call has an answer; duplicates have no effect.
+        """
+        request = (Op.CANCEL, self.request[1], self.slots[0] % limits.SLOTS_PER_WORKER, 0, 0)
         with contextlib.suppress(ClosedError):  # closing the node has already ended every call
-            cancel.begin()
-            cancel.wait(None)
-            cancel.end()
+            while True:
+                cancel = _Call(request, f"withdrawing {self.what}", True)
+                cancel.begin()
+                cancel.wait(None)
+                cancel.end()
+                if _native.call_wait(self.slots[0], _CANCEL_NS) is not None:
+                    return
+
+
+class Cancellation:
+    """Lets one thread cancel the call for which another thread is waiting."""
+
+    def __init__(self) -> None:
+        #: Held while the call is being cancelled, so that its slot is not reused meanwhile.
+        self._lock = threading.Lock()
+        self._cancelled = False
+        self._call: _Call | None = None
+        self._ended = False
+
+    @property
+    def answered(self) -> bool:
+        """Whether the manager has answered, even if the waiting thread has not noticed yet."""
+        slots = self._call.slots[:] if self._call is not None else []
+        # Read `_ended` last: once it is true, the slot may belong to another call.
+        return any(_native.call_wait(slot, 0) is not None for slot in slots) or self._ended
+
+    def wait(self, call: _Call, deadline: int | None) -> bool:
+        """Wait for the answer; return False if the caller has to withdraw the call."""
+        try:
+            with self._lock:
+                if self._cancelled:
+                    return False
+                self._call = call
+            return call.wait(deadline)
+        finally:
+            with self._lock:
+                self._ended = True
+
+    def cancel(self) -> None:
+        """End the wait, now or as soon as it begins."""
+        with self._lock:
+            self._cancelled = True
+            if self._call is not None and not self.answered:
+                self._call.cancel()
 
 
 def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:

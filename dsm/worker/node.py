@@ -19,7 +19,7 @@ from dsm.errors import UsageError
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS
 from dsm.wire import control
-from dsm.worker import arguments, layouts, pagetable, paging
+from dsm.worker import arguments, current, layouts, pagetable, paging
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.heap import Heap, HeapTable
 from dsm.worker.heapmemory import HeapContext
@@ -38,7 +38,8 @@ from dsm.worker.threads import finishes_elsewhere
 class Node:
     """This process's connection to its node.  `dsm.attach` creates it.
 
-    Call `close` to close it, or use it in a ``with`` statement.
+    Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
+    process receives its own `Node` in the same cluster.
 
     Arrays are normal `numpy.ndarray` objects whose memory is shared by all workers in the cluster.  If an
     access to an array fails, the thread gets `ClosedError`, `NodeLostError`, `PageLostError` or
@@ -497,10 +498,11 @@ class Node:
         Returns
         -------
         Lock
-            A context manager that holds the lock.  The thread that acquires the lock must also release it.
+            A context manager for ``with`` and ``async with`` that holds the lock.  The thread or task that
+            acquires the lock must also release it.
         """
         arguments.check_timeout(timeout)
-        return Lock(self._objects.get("lock", name), self._held, timeout)
+        return Lock(self.cluster, self._objects.get("lock", name), self._held, timeout)
 
     def barrier(
         self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None
@@ -536,6 +538,13 @@ class Node:
         seconds = arguments.check_timeout(timeout)
         return self._barrier(name, parties).wait(seconds)
 
+    async def barrier_async(
+        self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Like `barrier`, for coroutines.  Cancelling the task breaks the barrier, as a timeout does."""
+        seconds = arguments.check_timeout(timeout)
+        return await Barrier.wait_async(lambda: self._barrier(name, parties), seconds)
+
     def reset_barrier(self, name: str | None = None, parties: SupportsIndex | None = None) -> None:
         """Repair a broken barrier immediately.  Threads that are waiting at it get `BrokenBarrierError`.
 
@@ -560,7 +569,9 @@ class Node:
             and statistics: with ``consistency="release"``, it avoids the cost of an acquire or release.
         """
         return Atomic(
-            self._objects.get("atomic", name, arguments.check_int64(initial, "initial")), bool(relaxed)
+            self.cluster,
+            self._objects.get("atomic", name, arguments.check_int64(initial, "initial")),
+            bool(relaxed),
         )
 
     def rwlock(self, name: str) -> RWLock:
@@ -578,7 +589,7 @@ class Node:
         RWLock
             The lock.  Use it in the form ``with rw.read():`` or ``with rw.write():``.
         """
-        return RWLock(self._objects.get("rwlock", name), self._held, None)
+        return RWLock(self.cluster, self._objects.get("rwlock", name), self._held, None)
 
     def semaphore(
         self, name: str, value: SupportsIndex = 1, bounded: bool = False, timeout: float | None = None
@@ -607,7 +618,7 @@ class Node:
         """
         arguments.check_timeout(timeout)
         units = arguments.check_count(value, "value", int(bool(bounded)), MAX_UNITS)
-        return Semaphore(self._objects.get("semaphore", name, units, bool(bounded)), timeout)
+        return Semaphore(self.cluster, self._objects.get("semaphore", name, units, bool(bounded)), timeout)
 
     def event(self, name: str) -> Event:
         """Return the event with that name, creating it if it does not exist.
@@ -619,7 +630,7 @@ class Node:
         name
             Name of the event.  All workers that use the same name share the flag.
         """
-        return Event(self._objects.get("event", name))
+        return Event(self.cluster, self._objects.get("event", name))
 
     def condition(self, name: str, lock: Lock | None = None) -> Condition:
         """Return the condition variable with that name, creating it if it does not exist.
@@ -644,7 +655,7 @@ class Node:
             raise UsageError(f"lock is a {type(lock).__name__}; pass a lock from node.lock(), or None")
         own = lock is None
         lock = self.lock(f"{CONDITION_LOCK}{name}") if lock is None else self.lock(lock.name, lock._timeout)
-        return Condition(self._objects.get("condition", name, lock._number), lock, own)
+        return Condition(self.cluster, self._objects.get("condition", name, lock._number), lock, own)
 
     def acquire(self) -> None:
         """Make the writes that other nodes have released visible to this node.
@@ -865,6 +876,9 @@ class Node:
         rank = f"rank {self.rank}" + (f" of {size}" if size is not None else "")
         state = "closed" if self.closed else "lost" if self.lost else rank
         return f"<dsm.Node {self.node_id} at {self._attachment.address}: {state}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return current.attach_to, (self.cluster, "this node")
 
     def _renew(self) -> None:
         """After a fork, attach the child as a separate worker, and map all regions at the same addresses."""

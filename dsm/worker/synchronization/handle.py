@@ -1,14 +1,12 @@
 """The common parts of the handles of all synchronization objects.
 
-Has the table of objects that this process has opened, the tokens that identify its threads, and the messages
-for failed calls.  The home of an object decides which thread gets it and when (`dsm.sync`).
+Has the table of objects that this process has opened, and the messages for failed calls.  The home of an
+object decides which thread gets it and when (`dsm.sync`).
 """
 
 from __future__ import annotations
 
 import functools
-import itertools
-import threading
 from typing import Any
 
 from dsm.errors import Status, UsageError
@@ -18,28 +16,18 @@ from dsm.wire.calls import ACQUIRE_TIMEOUT, NO_RANK, RELEASE_TIMEOUT, Cause, cau
 from dsm.worker import arguments, current
 from dsm.worker.attachment import Attachment
 
-_tokens = itertools.count(1)
-_thread = threading.local()
-
-
-def owner_token() -> int:
-    """Return the token that identifies this thread as an owner; it is never reused in this process."""
-    token: int | None = getattr(_thread, "token", None)
-    if token is None:
-        token = _thread.token = next(_tokens)
-    return token
-
 
 class SyncHandle:
     """A handle of this process for a synchronization object of the cluster.
 
     Parameters
     ----------
-    info
-        The object.
+    cluster, info
+        Id of the cluster, and the object.
     """
 
-    def __init__(self, info: SyncObject) -> None:
+    def __init__(self, cluster: str, info: SyncObject) -> None:
+        self._cluster = cluster
         self._info = info
         self._number = info.object
         self._explain = functools.partial(explain, info)
@@ -54,10 +42,13 @@ class SyncHandle:
         """Kind and name of the object, for messages."""
         return f"{self._info.kind} {self.name!r}"
 
+    def _reference(self, *options: Any) -> tuple[Any, ...]:
+        """Return the result of ``__reduce__``; `options` follow the name in the method of `Node`."""
+        return _reopen, (self._cluster, self._info.kind, self.name, *options)
 
-def reopen(method: str, *arguments: Any) -> Any:
-    """Call a method of this process's node.  Pickled handles are calls of this function."""
-    return getattr(current.attach(), method)(*arguments)
+
+def _reopen(cluster: str, kind: str, name: str, *options: Any) -> Any:
+    return getattr(current.attach_to(cluster, f"{kind} {name!r}"), kind)(name, *options)
 
 
 class ObjectTable:

@@ -1,6 +1,6 @@
-"""Locks, readers-writer locks and conditions: objects that belong to the thread that acquired them.
+"""Locks, readers-writer locks and conditions: objects that belong to the thread or task that acquired them.
 
-Records which locks each thread of this process holds.  If a process dies while it holds a lock, the next
+Records which locks each owner in this process holds.  If a process dies while it holds a lock, the next
 owner gets the lock together with `OwnerDiedError`.  It repairs the data and then calls `consistent`.
 """
 
@@ -18,6 +18,7 @@ from typing import Any, ClassVar, SupportsIndex, TypeVar
 from dsm import _native
 from dsm.errors import (
     ClosedError,
+    LimitError,
     NodeLostError,
     NotOwnerError,
     OwnerDiedError,
@@ -29,7 +30,8 @@ from dsm.errors import (
 from dsm.types import SyncObject
 from dsm.wire.calls import NOTIFY_ALL, Op, notify_word
 from dsm.worker import arguments, calls
-from dsm.worker.synchronization.handle import SyncHandle, owner_token, reopen
+from dsm.worker.synchronization import owners
+from dsm.worker.synchronization.handle import SyncHandle
 
 T = TypeVar("T")
 
@@ -64,6 +66,21 @@ class HeldLocks:
         """Return how a thread holds a lock; None if it does not."""
         return self._holds.get((number, token))
 
+    def find(self, number: int) -> tuple[int, LockHold] | None:
+        """Return the token and hold through which the caller may use a lock; None if there is none.
+
+        `asyncio.to_thread` and `asyncio.wait_for` acquire on behalf of a task that dsm cannot identify.  So
+        once a task or call has ended, any caller may use its hold.
+        """
+        for token in owners.own_tokens():
+            hold = self._holds.get((number, token))
+            if hold is not None:
+                return token, hold
+        for (held, token), hold in self._holds.copy().items():
+            if held == number and isinstance(token, owners.TaskToken) and token.finished:
+                return token, hold
+        return None
+
     def add(self, number: int, token: int, hold: LockHold) -> None:
         """Record that a thread holds a lock in this way."""
         self._holds[number, token] = hold
@@ -73,9 +90,9 @@ class HeldLocks:
         if hold is LockHold.SHARED or all(number != held for held, _ in list(self._holds)):
             self._holds[number, token] = hold
 
-    def remove(self, number: int, token: int) -> None:
-        """Record that a thread no longer holds a lock."""
-        self._holds.pop((number, token), None)
+    def remove(self, number: int, token: int) -> LockHold | None:
+        """Record that a thread no longer holds a lock; return how it held it."""
+        return self._holds.pop((number, token), None)
 
 
 class RobustLock(SyncHandle):
@@ -83,8 +100,8 @@ class RobustLock(SyncHandle):
 
     Parameters
     ----------
-    info
-        The lock.
+    cluster, info
+        Id of the cluster, and the lock.
     held
         The locks that this process holds.
     timeout
@@ -93,14 +110,23 @@ class RobustLock(SyncHandle):
 
     _release_op: ClassVar[Op]
 
-    def __init__(self, info: SyncObject, held: HeldLocks, timeout: float | None) -> None:
-        super().__init__(info)
+    def __init__(self, cluster: str, info: SyncObject, held: HeldLocks, timeout: float | None) -> None:
+        super().__init__(cluster, info)
         self._held = held
         self._timeout = timeout
 
     def _acquire(self, op: Op, timeout: float | None) -> bool:
         """Wait for the lock; return False after the timeout."""
-        seconds, token = arguments.check_timeout(timeout), owner_token()
+        seconds, token = arguments.check_timeout(timeout), owners.blocking_token()
+        return self._resume(op, token) or self._request(op, token, seconds)
+
+    async def _acquire_async(self, op: Op, timeout: float | None) -> bool:
+        seconds, token = arguments.check_timeout(timeout), owners.task_token()
+        calls.check_unpinned(f"acquiring {self._what}")
+        return self._resume(op, token) or await self._request_async(op, token, seconds)
+
+    def _resume(self, op: Op, token: int) -> bool:
+        """Return True if the owner keeps a lock that it has repaired; refuse any other second acquire."""
         hold = self._held.of(self._number, token)
         if hold is LockHold.REPAIRED:
             self._held.add(self._number, token, LockHold.NORMAL)
@@ -112,12 +138,23 @@ class RobustLock(SyncHandle):
             )
         if hold is not None:
             raise UsageError(f"cannot acquire {self._what}: {self._why_not_again(op, hold)}")
-        return self._request(op, token, seconds)
+        return False
 
     def _why_not_again(self, op: Op, hold: LockHold) -> str:
         return "this thread holds it already, and a dsm lock is not reentrant. Release it first"
 
-    def _request(self, op: Op, token: int, seconds: float | None) -> bool:
+    async def _request_async(self, op: Op, token: int, seconds: float | None) -> bool:
+        from dsm.worker.synchronization import coroutines
+
+        def undo(_: bool) -> None:
+            self._release(token)
+
+        attempt = functools.partial(self._request, op, token)
+        return await coroutines.wait_in_line(self._number, op, seconds, attempt, undo)
+
+    def _request(
+        self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None = None
+    ) -> bool:
         """Ask the home for the lock; return False after the timeout."""
 
         def undo(status: int) -> calls.Request:
@@ -128,14 +165,14 @@ class RobustLock(SyncHandle):
             calls.ask(
                 op, self._number, token, what=f"acquiring {self._what}", timeout=seconds,
                 granted=functools.partial(self._granted, op, token), undo=undo, meaning=self._explain,
+                stop=stop,
             )  # fmt: skip
         except WaitTimeoutError:
             return False
         except OwnerDiedError:
             raise
         except BaseException:  # interrupted after the grant
-            if self._held.of(self._number, token) is not None:
-                self.release()
+            self._release(token)
             raise
         return True
 
@@ -159,10 +196,10 @@ class RobustLock(SyncHandle):
         UsageError
             If this thread got the lock without `OwnerDiedError`, or has already called `consistent`.
         """
-        token = owner_token()
-        hold = self._held.of(self._number, token)
-        if hold is None:
+        found = self._held.find(self._number)
+        if found is None:
             raise self._not_owner("call consistent() for", "Call it in the thread that got OwnerDiedError")
+        token, hold = found
         if hold is not LockHold.INCONSISTENT:
             raise UsageError(
                 f"cannot call consistent() for {self._what}: it is consistent already. Call it once, after "
@@ -180,12 +217,17 @@ class RobustLock(SyncHandle):
         NotOwnerError
             If this thread does not hold the lock.
         """
-        token = owner_token()
+        while found := self._held.find(self._number):
+            if self._release(found[0]):  # otherwise, another thread has released that hold first
+                return
+        raise self._not_owner("release", "Release it in the thread or task that acquired it")
+
+    def _release(self, token: int) -> bool:
+        """Release the hold of `token`; return False if it has none."""
         hold = self._held.of(self._number, token)
-        if hold is None:
-            raise self._not_owner("release", "Release it in the thread that acquired it")
         inconsistent = int(hold is LockHold.INCONSISTENT)
-        self._held.remove(self._number, token)
+        if hold is None or self._held.remove(self._number, token) is None:
+            return False
         try:
             calls.post(self._release_op, self._number, token, inconsistent, what=f"releasing {self._what}")
         except ClosedError:
@@ -193,6 +235,7 @@ class RobustLock(SyncHandle):
         except BaseException:  # interrupted: if the release was sent, its home ignores a second one
             self._held.restore(self._number, token, hold)
             raise
+        return True
 
     def _not_owner(self, verb: str, advice: str) -> NotOwnerError:
         thread = threading.current_thread().name
@@ -200,7 +243,7 @@ class RobustLock(SyncHandle):
 
     def _exit(self, error: BaseException | None) -> None:
         """Leave a ``with`` block; do not replace its exception by a `NotOwnerError` that results from it."""
-        if error is None or self._held.of(self._number, owner_token()) is not None:
+        if error is None or self._held.find(self._number) is not None:
             self.release()
 
 
@@ -254,8 +297,18 @@ class Lock(RobustLock):
         """
         return self._acquire(Op.LOCK_ACQUIRE, timeout)
 
+    async def acquire_async(self, timeout: float | None = None) -> bool:
+        """Like `acquire`, for coroutines: the task owns the lock.  A cancelled task does not acquire it."""
+        return await self._acquire_async(Op.LOCK_ACQUIRE, timeout)
+
     def __enter__(self) -> Lock:
-        if not self.acquire(self._timeout):
+        return self._entered(self.acquire(self._timeout))
+
+    async def __aenter__(self) -> Lock:
+        return self._entered(await self.acquire_async(self._timeout))
+
+    def _entered(self, acquired: bool) -> Lock:
+        if not acquired:
             raise WaitTimeoutError(
                 f"cannot acquire {self._what}: it was not free within {self._timeout} s. `dsm status` shows "
                 "its owner"
@@ -267,11 +320,16 @@ class Lock(RobustLock):
     ) -> None:
         self._exit(error)
 
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._exit(error)
+
     def __repr__(self) -> str:
         return f"<dsm.Lock {self.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("lock", self.name, self._timeout)
+        return self._reference(self._timeout)
 
 
 class RWLock(RobustLock):
@@ -324,16 +382,24 @@ class RWLock(RobustLock):
         """Wait until the lock is free, and hold it exclusively; otherwise as `acquire_read`."""
         return self._acquire(Op.RW_WRITE, timeout)
 
+    async def acquire_read_async(self, timeout: float | None = None) -> bool:
+        """Like `acquire_read`, for coroutines."""
+        return await self._acquire_async(Op.RW_READ, timeout)
+
+    async def acquire_write_async(self, timeout: float | None = None) -> bool:
+        """Like `acquire_write`, for coroutines."""
+        return await self._acquire_async(Op.RW_WRITE, timeout)
+
     def read(self, timeout: float | None = None) -> RWLockSection:
-        """Return a context manager that holds the lock for reading.
+        """Return a context manager that holds the lock for reading, in ``with`` or ``async with``.
 
         It raises `WaitTimeoutError` if it cannot enter its block within `timeout` seconds.
         """
-        return RWLockSection(self, self.acquire_read, timeout, "for reading")
+        return RWLockSection(self, Op.RW_READ, timeout, "for reading")
 
     def write(self, timeout: float | None = None) -> RWLockSection:
         """Return a context manager that holds the lock exclusively; otherwise as `read`."""
-        return RWLockSection(self, self.acquire_write, timeout, "for writing")
+        return RWLockSection(self, Op.RW_WRITE, timeout, "for writing")
 
     def _why_not_again(self, op: Op, hold: LockHold) -> str:
         if hold is not LockHold.SHARED:
@@ -355,23 +421,27 @@ class RWLock(RobustLock):
         return f"<dsm.RWLock {self.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("rwlock", self.name)
+        return self._reference()
 
 
 class RWLockSection:
     """The context manager that `RWLock.read` and `RWLock.write` return."""
 
-    def __init__(
-        self, lock: RWLock, acquire: Callable[[float | None], bool], timeout: float | None, purpose: str
-    ) -> None:
+    def __init__(self, lock: RWLock, op: Op, timeout: float | None, purpose: str) -> None:
         arguments.check_timeout(timeout)
         self._lock = lock
-        self._acquire = acquire
+        self._op = op
         self._timeout = timeout
         self._purpose = purpose
 
     def __enter__(self) -> RWLock:
-        if not self._acquire(self._timeout):
+        return self._entered(self._lock._acquire(self._op, self._timeout))
+
+    async def __aenter__(self) -> RWLock:
+        return self._entered(await self._lock._acquire_async(self._op, self._timeout))
+
+    def _entered(self, acquired: bool) -> RWLock:
+        if not acquired:
             raise WaitTimeoutError(
                 f"cannot acquire {self._lock._what} {self._purpose}: it was not free within {self._timeout} "
                 "s. `dsm status` shows its owners"
@@ -379,6 +449,11 @@ class RWLockSection:
         return self._lock
 
     def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._lock._exit(error)
+
+    async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._lock._exit(error)
@@ -402,8 +477,8 @@ class Condition(SyncHandle):
     ...     filled.notify()
     """
 
-    def __init__(self, info: SyncObject, lock: Lock, own: bool) -> None:
-        super().__init__(info)
+    def __init__(self, cluster: str, info: SyncObject, lock: Lock, own: bool) -> None:
+        super().__init__(cluster, info)
         self._lock = lock
         #: True if the lock was created for this condition; then it is not pickled with it.
         self._own = own
@@ -416,6 +491,10 @@ class Condition(SyncHandle):
     def acquire(self, timeout: float | None = None) -> bool:
         """Acquire the lock, as `Lock.acquire` does."""
         return self._lock.acquire(timeout)
+
+    async def acquire_async(self, timeout: float | None = None) -> bool:
+        """Acquire the lock, as `Lock.acquire_async` does."""
+        return await self._lock.acquire_async(timeout)
 
     def release(self) -> None:
         """Release the lock, as `Lock.release` does."""
@@ -454,17 +533,57 @@ class Condition(SyncHandle):
         PageLostError, NodeLostError, ClosedError
             If the lock is lost; then this thread does not hold it.
         """
-        seconds, lock = arguments.check_timeout(timeout), self._lock
-        if self._check_held("wait for") is LockHold.INCONSISTENT:
-            raise UsageError(
-                f"cannot wait for {self._what}: this thread got {lock._what} with OwnerDiedError. Repair "
-                "the data and call consistent() first"
-            )
-        return self._wait(seconds, owner_token())
+        return self._wait(arguments.check_timeout(timeout), self._waiter())
 
-    def _check_held(self, verb: str) -> LockHold:
-        """Return how this thread holds the lock; raise `NotOwnerError` if it does not."""
-        hold = self._lock._held.of(self._lock._number, owner_token())
+    async def wait_async(self, timeout: float | None = None) -> bool:
+        """Like `wait`, for coroutines.  A cancelled task also acquires the lock before it continues.
+
+        When many tasks are waiting, this can return True without a notification.  Check the data again, or
+        use `wait_for_async`.
+        """
+        from dsm.worker.synchronization import coroutines
+
+        seconds, token, lock = arguments.check_timeout(timeout), self._waiter(), self._lock
+        calls.check_unpinned(f"waiting for {self._what}")
+
+        def pass_on(_: bool) -> None:
+            if lock._held.of(lock._number, token) is not None:
+                self._notify(1, token)
+
+        async def reacquire() -> None:
+            try:
+                if lock._held.of(lock._number, token) is None:
+                    await lock._request_async(Op.LOCK_ACQUIRE, token, None)
+            except UsageError:  # as in `_reacquire`
+                lock._held.add(lock._number, token, LockHold.NORMAL)
+
+        attempt = functools.partial(self._request, token)
+        try:
+            woken = await coroutines.wait_for_notification(
+                self._number, seconds, attempt, lock.release, pass_on
+            )
+        except (GeneratorExit, *_LOCK_LOST):
+            raise
+        except BaseException:
+            with contextlib.suppress(OwnerDiedError):  # the next owner gets it when this task releases
+                await coroutines.despite_cancellation(reacquire)
+            raise
+        await coroutines.despite_cancellation(reacquire)
+        return woken
+
+    def _waiter(self) -> int:
+        """Return the token with which the caller holds the lock, after checking that it may wait."""
+        token, hold = self._check_held("wait for")
+        if hold is LockHold.INCONSISTENT:
+            raise UsageError(
+                f"cannot wait for {self._what}: this thread got {self._lock._what} with OwnerDiedError. "
+                "Repair the data and call consistent() first"
+            )
+        return token
+
+    def _check_held(self, verb: str) -> tuple[int, LockHold]:
+        """Return the caller's token and hold; raise `NotOwnerError` if it does not hold the lock."""
+        hold = self._lock._held.find(self._lock._number)
         if hold is None:
             thread = threading.current_thread().name
             raise NotOwnerError(
@@ -473,7 +592,8 @@ class Condition(SyncHandle):
             )
         return hold
 
-    def _wait(self, seconds: float | None, token: int) -> bool:
+    def _request(self, token: int, seconds: float | None, stop: calls.Cancellation | None = None) -> bool:
+        """Release the lock and wait; return True with the lock, or False without it after the timeout."""
         lock = self._lock
         granted = functools.partial(lock._granted, Op.LOCK_ACQUIRE, token)
         try:
@@ -481,23 +601,31 @@ class Condition(SyncHandle):
             calls.ask(
                 Op.CONDITION_WAIT, lock._number, token, self._number,
                 what=f"waiting for {self._what}", timeout=seconds, granted=granted, undo=granted,
-                meaning=self._explain,
+                meaning=self._explain, stop=stop,
             )  # fmt: skip
         except WaitTimeoutError:
-            self._reacquire(token)
             return False
-        except OwnerDiedError:
+        except LimitError:  # the request was not sent
+            lock._held.add(lock._number, token, LockHold.NORMAL)
             raise
-        except _LOCK_LOST:
+        return True
+
+    def _wait(self, seconds: float | None, token: int) -> bool:
+        lock = self._lock
+        try:
+            if self._request(token, seconds):
+                return True
+        except (OwnerDiedError, LimitError, *_LOCK_LOST):
             raise
         except BaseException:  # interrupted, or the request was never sent
             with contextlib.suppress(OwnerDiedError):  # the next owner gets it when this thread releases
                 if lock._held.of(lock._number, token) is None:
                     self._reacquire(token)
                 else:
-                    self._notify(1)  # this thread was notified, but does not return normally
+                    self._notify(1, token)  # this thread was notified, but does not return normally
             raise
-        return True
+        self._reacquire(token)
+        return False
 
     def _reacquire(self, token: int) -> None:
         """Acquire the lock again; its home replies USAGE if the lock was never released."""
@@ -527,17 +655,23 @@ class Condition(SyncHandle):
         OwnerDiedError, NotOwnerError, UsageError, PageLostError, NodeLostError, ClosedError
             As `wait`.
         """
-        seconds = arguments.check_timeout(timeout)
-        self._check_held("wait for")
-        deadline = None if seconds is None else time.monotonic() + seconds
-        result = predicate()
-        while not result:
-            left = None if deadline is None else deadline - time.monotonic()
-            if left is not None and left <= 0:
-                break
+        remaining = self._countdown(timeout)
+        while not (result := predicate()) and (left := remaining()) != 0:
             self.wait(left)
-            result = predicate()
         return result
+
+    async def wait_for_async(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+        """Like `wait_for`, for coroutines.  `predicate` is an ordinary function."""
+        remaining = self._countdown(timeout)
+        while not (result := predicate()) and (left := remaining()) != 0:
+            await self.wait_async(left)
+        return result
+
+    def _countdown(self, timeout: float | None) -> Callable[[], float | None]:
+        """Check that the caller holds the lock; return a function that tells how many seconds are left."""
+        seconds, began = arguments.check_timeout(timeout), time.monotonic()
+        self._check_held("wait for")
+        return lambda: None if seconds is None else max(0, began + seconds - time.monotonic())
 
     def notify(self, n: SupportsIndex = 1) -> None:
         """Wake up to `n` waiting threads, in the order in which they began to wait.
@@ -549,16 +683,15 @@ class Condition(SyncHandle):
         NotOwnerError
             If this thread does not hold the lock.
         """
-        self._notify(arguments.check_count(n, "n", 1, NOTIFY_ALL))
+        self._notify(arguments.check_count(n, "n", 1, NOTIFY_ALL), self._check_held("notify")[0])
 
     def notify_all(self) -> None:
         """Wake all waiting threads; otherwise as `notify`."""
-        self._notify(NOTIFY_ALL)
+        self._notify(NOTIFY_ALL, self._check_held("notify")[0])
 
-    def _notify(self, count: int) -> None:
-        self._check_held("notify")
+    def _notify(self, count: int, token: int) -> None:
         calls.ask(
-            Op.CONDITION_NOTIFY, self._lock._number, owner_token(),
+            Op.CONDITION_NOTIFY, self._lock._number, token,
             notify_word(self._number, count), what=f"notifying {self._what}",
             brief=True, meaning=self._explain,
         )  # fmt: skip
@@ -567,7 +700,16 @@ class Condition(SyncHandle):
         self._lock.__enter__()
         return self
 
+    async def __aenter__(self) -> Condition:
+        await self._lock.__aenter__()
+        return self
+
     def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._lock._exit(error)
+
+    async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._lock._exit(error)
@@ -576,4 +718,4 @@ class Condition(SyncHandle):
         return f"<dsm.Condition {self.name!r} of {self._lock!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("condition", self.name, None if self._own else self._lock)
+        return self._reference(None if self._own else self._lock)

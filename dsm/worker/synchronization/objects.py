@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from types import TracebackType
 from typing import Any, SupportsIndex
 
@@ -11,13 +12,8 @@ from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.wire.calls import WORD_MASK, Op, to_signed
 from dsm.worker import arguments, calls
 from dsm.worker.attachment import HOW_TO_START, Attachment
-from dsm.worker.synchronization.handle import (
-    ObjectTable,
-    SyncHandle,
-    explain,
-    owner_token,
-    reopen,
-)
+from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
+from dsm.worker.synchronization.owners import task_token, thread_token
 
 
 class Semaphore(SyncHandle):
@@ -35,8 +31,8 @@ class Semaphore(SyncHandle):
     this to limit how many processes do something at the same time.
     """
 
-    def __init__(self, info: SyncObject, timeout: float | None) -> None:
-        super().__init__(info)
+    def __init__(self, cluster: str, info: SyncObject, timeout: float | None) -> None:
+        super().__init__(cluster, info)
         self._timeout = timeout
 
     @property
@@ -66,11 +62,33 @@ class Semaphore(SyncHandle):
         PageLostError
             If the node that kept the semaphore has died.
         """
-        units, seconds, token = self._units(n), arguments.check_timeout(timeout), owner_token()
+        return self._request(self._wanted(n), thread_token(), arguments.check_timeout(timeout))
+
+    async def acquire_async(self, n: SupportsIndex = 1, timeout: float | None = None) -> bool:
+        """Like `acquire`, for coroutines.  A task that is cancelled acquires no units."""
+        from dsm.worker.synchronization import coroutines
+
+        units, seconds = self._wanted(n), arguments.check_timeout(timeout)
+        calls.check_unpinned(f"acquiring {self._what}")
+
+        def undo(acquired: bool) -> None:
+            if acquired:
+                self.release(units)
+
+        attempt = functools.partial(self._request, units, task_token())
+        return await coroutines.wait_in_line(self._number, Op.SEMAPHORE_ACQUIRE, seconds, attempt, undo)
+
+    def _wanted(self, n: SupportsIndex) -> int:
+        units = self._units(n)
         if self.bounded and units > self._info.value:
             raise UsageError(
                 f"cannot acquire {units} units of {self._what}: it has {self._info.value}. Ask for fewer"
             )
+        return units
+
+    def _request(
+        self, units: int, token: int, seconds: float | None, stop: calls.Cancellation | None = None
+    ) -> bool:
         acquired: list[int] = []
 
         def undo(status: int) -> calls.Request:
@@ -80,7 +98,7 @@ class Semaphore(SyncHandle):
         try:
             calls.ask(
                 Op.SEMAPHORE_ACQUIRE, self._number, token, units, what=f"acquiring {self._what}",
-                timeout=seconds, granted=acquired.append, undo=undo, meaning=self._explain,
+                timeout=seconds, granted=acquired.append, undo=undo, meaning=self._explain, stop=stop,
             )  # fmt: skip
         except WaitTimeoutError:
             return False
@@ -102,15 +120,27 @@ class Semaphore(SyncHandle):
         """
         units = self._units(n)
         calls.ask(
-            Op.SEMAPHORE_RELEASE, self._number, owner_token(), units,
+            Op.SEMAPHORE_RELEASE, self._number, thread_token(), units,
             what=f"releasing {units} of {self._what}", brief=True, meaning=self._explain,
         )  # fmt: skip
+
+    async def release_async(self, n: SupportsIndex = 1) -> None:
+        """Like `release`, for coroutines.  The units are released even if the task is cancelled meanwhile."""
+        from dsm.worker.synchronization import coroutines
+
+        await coroutines.complete(lambda: self.release(n))
 
     def _units(self, n: SupportsIndex) -> int:
         return arguments.check_count(n, "n", 1, MAX_UNITS)
 
     def __enter__(self) -> Semaphore:
-        if not self.acquire(1, self._timeout):
+        return self._entered(self.acquire(1, self._timeout))
+
+    async def __aenter__(self) -> Semaphore:
+        return self._entered(await self.acquire_async(1, self._timeout))
+
+    def _entered(self, acquired: bool) -> Semaphore:
+        if not acquired:
             raise WaitTimeoutError(
                 f"cannot acquire {self._what}: no unit was free within {self._timeout} s. Try again or "
                 "raise timeout="
@@ -122,11 +152,16 @@ class Semaphore(SyncHandle):
     ) -> None:
         self.release()
 
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.release_async()
+
     def __repr__(self) -> str:
         return f"<dsm.Semaphore {self.name!r}{', bounded' * self.bounded}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("semaphore", self.name, self._info.value, self.bounded, self._timeout)
+        return self._reference(self._info.value, self.bounded, self._timeout)
 
 
 class Event(SyncHandle):
@@ -167,10 +202,21 @@ class Event(SyncHandle):
         PageLostError
             If the node that kept the event has died.
         """
+        return self._wait(thread_token(), arguments.check_timeout(timeout))
+
+    async def wait_async(self, timeout: float | None = None) -> bool:
+        """Like `wait`, for coroutines."""
+        from dsm.worker.synchronization import coroutines
+
+        calls.check_unpinned(f"waiting for {self._what}")
+        seconds, attempt = arguments.check_timeout(timeout), functools.partial(self._wait, task_token())
+        return await coroutines.wait_in_line(self._number, Op.EVENT_WAIT, seconds, attempt)
+
+    def _wait(self, token: int, seconds: float | None, stop: calls.Cancellation | None = None) -> bool:
         try:
             calls.ask(
-                Op.EVENT_WAIT, self._number, owner_token(), what=f"waiting for {self._what}",
-                timeout=arguments.check_timeout(timeout), meaning=self._explain,
+                Op.EVENT_WAIT, self._number, token, what=f"waiting for {self._what}", timeout=seconds,
+                meaning=self._explain, stop=stop,
             )  # fmt: skip
         except WaitTimeoutError:
             return False
@@ -178,13 +224,13 @@ class Event(SyncHandle):
 
     def _call(self, op: Op, doing: str) -> int:
         what = f"{doing} {self._what}"
-        return calls.ask(op, self._number, owner_token(), what=what, brief=True, meaning=self._explain)
+        return calls.ask(op, self._number, thread_token(), what=what, brief=True, meaning=self._explain)
 
     def __repr__(self) -> str:
         return f"<dsm.Event {self.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("event", self.name)
+        return self._reference()
 
 
 class Atomic(SyncHandle):
@@ -195,8 +241,8 @@ class Atomic(SyncHandle):
     the value sees everything that was written before that change.
     """
 
-    def __init__(self, info: SyncObject, relaxed: bool = False) -> None:
-        super().__init__(info)
+    def __init__(self, cluster: str, info: SyncObject, relaxed: bool = False) -> None:
+        super().__init__(cluster, info)
         self._relaxed = relaxed
 
     @property
@@ -244,7 +290,7 @@ class Atomic(SyncHandle):
         return f"<dsm.Atomic {self.name!r}{', relaxed' * self._relaxed}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reopen, ("atomic", self.name, 0, self._relaxed)
+        return self._reference(0, self._relaxed)
 
 
 def acquire_memory(fence: SyncObject) -> None:
@@ -264,14 +310,14 @@ class Barrier(SyncHandle):
 
     Parameters
     ----------
-    info
-        The barrier.
+    cluster, info
+        Id of the cluster, and the barrier.
     of_ranks
         True if its parties are the ranks of the job: it is broken while one of them has no process.
     """
 
-    def __init__(self, info: SyncObject, of_ranks: bool) -> None:
-        super().__init__(info)
+    def __init__(self, cluster: str, info: SyncObject, of_ranks: bool) -> None:
+        super().__init__(cluster, info)
         self._of_ranks = of_ranks
 
     @classmethod
@@ -295,20 +341,34 @@ class Barrier(SyncHandle):
                 "number in every worker, or choose another name"
             )
         is_job_barrier = launched and info.name == JOB_BARRIER and count == size
-        return cls(info, of_ranks or is_job_barrier)
+        return cls(attachment.cluster, info, of_ranks or is_job_barrier)
 
     def wait(self, timeout: float | None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
+        return self._wait(thread_token(), timeout)
+
+    @staticmethod
+    async def wait_async(opening: Callable[[], Barrier], timeout: float | None) -> int:
+        """Open a barrier and wait at it, both in a helper thread."""
+        from dsm.worker.synchronization import coroutines
+
+        calls.check_unpinned("waiting at a barrier")
+        token, stop = task_token(), calls.Cancellation()
+        return await coroutines.in_thread(lambda: opening()._wait(token, timeout, stop), stop)
+
+    def _wait(self, token: int, timeout: float | None, stop: calls.Cancellation | None = None) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         return calls.ask(
-            Op.BARRIER_WAIT, self._number, owner_token(), int(self._of_ranks), what=what, timeout=timeout,
-            meaning=self._explain,
+            Op.BARRIER_WAIT, self._number, token, int(self._of_ranks), what=what, timeout=timeout,
+            meaning=self._explain, stop=stop,
         )  # fmt: skip
 
     def reset(self) -> None:
         """Make the barrier usable again; threads that wait now get `BrokenBarrierError`."""
         what = f"resetting {self._what}"
-        calls.ask(Op.BARRIER_RESET, self._number, owner_token(), what=what, brief=True, meaning=self._explain)
+        calls.ask(
+            Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
+        )
 
 
 def _lone_worker(attachment: Attachment) -> int:
