@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import uuid
 import warnings
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, SupportsIndex
 
@@ -19,7 +20,7 @@ from dsm.errors import UsageError
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS
 from dsm.wire import control
-from dsm.worker import arguments, current, layouts, pagetable, paging
+from dsm.worker import arguments, current, layouts, numpyhook, numpymemory, pagetable, paging
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.heap import Heap, HeapTable
 from dsm.worker.heapmemory import HeapContext
@@ -203,7 +204,8 @@ class Node:
         UsageError, LimitError, AddressRangeError
             For the same reasons as in `array`.
         """
-        source = np.asarray(array)
+        with numpyhook.private():
+            source = np.asarray(array)
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
             order="F" if source.flags.fnc else "C", max_staleness=max_staleness,
@@ -372,7 +374,8 @@ class Node:
         if not table.size:
             return np.empty(0, np.int16)
         first = table["page"][0]
-        homes = np.full(table["page"][-1] - first + 1, -1, np.int16)
+        with numpyhook.private():
+            homes = np.full(table["page"][-1] - first + 1, -1, np.int16)
         own = table[table["home"] == table["node"]]
         homes[own["page"] - first] = own["node"]
         return homes
@@ -467,7 +470,8 @@ class Node:
         if pages is None:
             return np.empty(0, pagetable.COLUMNS)
         paging.check_table(pages, len(asked))
-        table, silent = pagetable.gather(self._ask_pages, *pages, asked)
+        with numpyhook.private():
+            table, silent = pagetable.gather(self._ask_pages, *pages, asked)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)
             warnings.warn(
@@ -824,6 +828,30 @@ class Node:
         }  # fmt: skip
         return self._heaps.open(*heap_options(name, given, os.environ))
 
+    def numpy_memory(self) -> AbstractContextManager[Heap]:
+        """Return a context manager in which numpy places new arrays in shared memory.
+
+        It applies to the calling thread or task, including the libraries that it calls.  The arrays stay
+        valid after the block, until the node is closed.  Their memory is freed with them, so keep them
+        while others use them.  Arrays that contain Python objects stay private; docs/heaps.md lists the
+        other exceptions.  If the heap has no room, numpy raises `MemoryError`.
+
+        Returns
+        -------
+        context manager
+            ``with node.numpy_memory() as heap:`` sets ``heap`` to the `Heap` that holds the arrays.
+
+        Examples
+        --------
+        >>> with node.numpy_memory():  # doctest: +SKIP
+        ...     a = np.load("input.npy")
+        >>> pool.map(work, map(dsm.ref, np.array_split(a, 8)))  # doctest: +SKIP
+        """
+        name, consistency = numpymemory.HEAP_NAME, layouts.default_consistency()
+        return numpymemory.sharing(
+            lambda: self.heap(name, manager="pooled", consistency=consistency, debug=False)
+        )
+
     # -- the node itself ---------------------------------------------------------------------------------
 
     def statistics(self) -> Statistics:
@@ -856,6 +884,7 @@ class Node:
         """Detach from the node.  If `failed` is true, other workers are told that this one has died."""
         if not self._attachment.claim_close():
             return
+        numpymemory.stop()
         self._attachment.close(failed)
         self._heaps.close()
         self._regions.clear()
