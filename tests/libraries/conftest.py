@@ -8,6 +8,9 @@ import textwrap
 
 import pytest
 
+#: Libraries in the dev extra, whose tests belong to the default suite.
+DEV_PACKAGES = {"joblib", "mpi4py"}
+
 #: The start of every program.  `check_map` takes a function that works like `map` but uses other processes.
 PRELUDE = """
 import copy, io, os, pickle, sys
@@ -42,6 +45,8 @@ def run(tmp_path):
 
     def run(source, needs="", launcher=(sys.executable,), **environment):
         for package in needs.split():
+            if package not in DEV_PACKAGES and not os.environ.get("DSM_LIBRARIES"):
+                pytest.skip("takes too long for the default suite; run `make libraries`")
             if importlib.util.find_spec(package) is None:
                 pytest.skip(f"{package} is not installed; run `make libraries`")
         main = textwrap.indent(textwrap.dedent(source), "    ")
