@@ -16,14 +16,14 @@ import numpy as np
 
 from dsm import _native
 from dsm.errors import UsageError
-from dsm.worker import libraries
+from dsm.worker import libraries, numpymemory
 from dsm.worker.block import Block, BlockRef
 from dsm.worker.current import attach_to, current_node
 from dsm.worker.heldleases import HeldLease
 from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
-from dsm.worker.regions import array_in
+from dsm.worker.regions import Region, array_in
 
 
 @dataclass(frozen=True)
@@ -172,12 +172,18 @@ def _reduce(what: Any) -> Any:
     return NotImplemented
 
 
+def _region_to_share(address: int) -> Region | None:
+    """Return the open region at `address`, unless numpy may free the memory while a message is in flight."""
+    node: Node | None = current_node()
+    found = _native.region_find(address)
+    region = node._regions.get(found[0]) if node is not None and found else None
+    return None if region is None or region.options.heap == numpymemory.HEAP_NAME else region
+
+
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
-    owner = array
-    while isinstance(owner.base, np.ndarray):
-        owner = owner.base
-    # If numpy owns the memory, it may free it while a reference is in flight.
-    found = None if owner.flags.owndata or array.dtype.hasobject else _reference(array)
+    if array.flags.owndata or array.dtype.hasobject or _region_to_share(array.ctypes.data) is None:
+        return NotImplemented
+    found = _reference(array)
     return NotImplemented if found is None else (_rebuild, (found, type(array)))
 
 
@@ -189,14 +195,10 @@ def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray
 def _reduce_storage(storage: Any) -> Any:
     """Reduce the memory of a tensor.  PyTorch itself pickles its shape, strides and flags."""
     untyped = getattr(storage, "_untyped_storage", storage)
-    node: Node | None = current_node()
-    if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
+    region = _region_to_share(untyped.data_ptr()) if untyped.device.type == "cpu" else None
+    if region is None or not untyped.nbytes():
         return NotImplemented
-    found = _native.region_find(untyped.data_ptr())
-    region = node._regions.get(found[0]) if found else None
-    if found is None or region is None:
-        return NotImplemented
-    memory = region.array(untyped.nbytes(), "u1", found[1])
+    memory = region.array(untyped.nbytes(), "u1", untyped.data_ptr() - region.address)
     return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)
 
 
