@@ -832,8 +832,8 @@ class Node:
         """Return a context manager in which numpy places new arrays in shared memory.
 
         It applies to the calling thread or task, including the libraries that it calls.  The arrays stay
-        valid after the block, until the node is closed.  Their memory is freed with them, so keep them
-        while others use them.  Arrays that contain Python objects stay private; docs/heaps.md lists the
+        valid after the block, until the node is closed.  Their memory is freed with them, unless they have
+        been sent as references.  Arrays that contain Python objects stay private; docs/heaps.md lists the
         other exceptions.  If the heap has no room, numpy raises `MemoryError`.
 
         Returns
@@ -845,7 +845,7 @@ class Node:
         --------
         >>> with node.numpy_memory():  # doctest: +SKIP
         ...     a = np.load("input.npy")
-        >>> pool.map(work, map(dsm.ref, np.array_split(a, 8)))  # doctest: +SKIP
+        >>> pool.map(work, np.array_split(a, 8))  # sends references  # doctest: +SKIP
         """
         name, consistency = numpymemory.HEAP_NAME, layouts.default_consistency()
         return numpymemory.sharing(

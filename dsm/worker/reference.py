@@ -16,14 +16,14 @@ import numpy as np
 
 from dsm import _native
 from dsm.errors import UsageError
-from dsm.worker import libraries, numpymemory
+from dsm.worker import libraries, numpyhook
 from dsm.worker.block import Block, BlockRef
 from dsm.worker.current import attach_to, current_node
 from dsm.worker.heldleases import HeldLease
 from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
-from dsm.worker.regions import Region, array_in
+from dsm.worker.regions import array_in
 
 
 @dataclass(frozen=True)
@@ -132,6 +132,7 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
     if node is None or found is None:
         return None
     region, _ = found
+    numpyhook.keep(array)
     held = node._leases.find(region.number)
     lease = None if held is None else _lease_of(node, held, array.flags.writeable)
     offset = array.__array_interface__["data"][0] - region.address
@@ -172,18 +173,8 @@ def _reduce(what: Any) -> Any:
     return NotImplemented
 
 
-def _region_to_share(address: int) -> Region | None:
-    """Return the open region at `address`, unless numpy may free the memory while a message is in flight."""
-    node: Node | None = current_node()
-    found = _native.region_find(address)
-    region = node._regions.get(found[0]) if node is not None and found else None
-    return None if region is None or region.options.heap == numpymemory.HEAP_NAME else region
-
-
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
-    if array.flags.owndata or array.dtype.hasobject or _region_to_share(array.ctypes.data) is None:
-        return NotImplemented
-    found = _reference(array)
+    found = None if array.dtype.hasobject else _reference(array)
     return NotImplemented if found is None else (_rebuild, (found, type(array)))
 
 
@@ -195,10 +186,14 @@ def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray
 def _reduce_storage(storage: Any) -> Any:
     """Reduce the memory of a tensor.  PyTorch itself pickles its shape, strides and flags."""
     untyped = getattr(storage, "_untyped_storage", storage)
-    region = _region_to_share(untyped.data_ptr()) if untyped.device.type == "cpu" else None
-    if region is None or not untyped.nbytes():
+    node: Node | None = current_node()
+    if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
         return NotImplemented
-    memory = region.array(untyped.nbytes(), "u1", untyped.data_ptr() - region.address)
+    found = _native.region_find(untyped.data_ptr())
+    region = node._regions.get(found[0]) if found else None
+    if found is None or region is None:
+        return NotImplemented
+    memory = region.array(untyped.nbytes(), "u1", found[1])
     return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)
 
 

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.reduction import ForkingPickler
 
 import numpy as np
 import pytest
@@ -114,6 +115,24 @@ def wait_until_freed(node):
 def test_that(two, function):
     two.workers[0].call(function)
     two.workers[0].call(wait_until_freed)
+
+
+def send(node):
+    with node.numpy_memory():
+        references = [bytes(ForkingPickler.dumps(np.ones(size)[1:])) for size in SIZES]
+        for size in SIZES:
+            np.zeros(size)
+    return references
+
+
+def receive(node, references):
+    sums = [a.sum() for a in map(ForkingPickler.loads, references) if shared(a)]
+    node.heap("dsm.numpy").destroy()
+    return sums
+
+
+def test_a_reference_outlives_its_array(two):
+    assert two.workers[1].call(receive, two.workers[0].call(send)) == [size - 1 for size in SIZES]
 
 
 OUTLIVES = """

@@ -77,10 +77,3 @@ def test_heaps_blocks_regions_and_leases_are_pool_arguments(run):
                 pool.submit(methodcaller("array", 8, "u1"), memory).result()[0] = 7
                 assert memory.buffer[0] == 7
     """)
-
-
-def test_memory_that_numpy_frees_is_sent_as_a_copy(node):
-    with node.numpy_memory():
-        array = np.ones(6)
-    for view in (array, array[1:], np.lib.stride_tricks.sliding_window_view(array, 2)):
-        assert not np.shares_memory(pickle.loads(ForkingPickler.dumps(view)), array)

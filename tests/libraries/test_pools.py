@@ -66,9 +66,6 @@ def test_torch_multiprocessing(run, first):
             parameter = pool.apply(copy.copy, [torch.nn.Parameter(tensor.view(torch.bfloat16))])
             assert parameter.requires_grad and parameter.dtype == torch.bfloat16
             assert parameter.data_ptr() == tensor.data_ptr() == shared[1:].ctypes.data
-            with dsm.attach().numpy_memory():
-                temporary = torch.from_numpy(np.zeros(3))
-            assert pool.apply(increment, [temporary]).is_shared(), "it refers to memory that numpy frees"
             ordinary = torch.zeros(3)
             pool.apply(increment, [ordinary])
             assert ordinary.is_shared() and ordinary.tolist() == [1, 1, 1]
