@@ -134,12 +134,11 @@ def _on_processors(cpus: set[int] | None) -> Iterator[None]:
 @contextlib.contextmanager
 def _lease_server(size: str = "512M") -> Iterator[str]:
     """Run ``dsm serve`` on a free loopback port; yield its address."""
-    environment = {key: value for key, value in os.environ.items() if key != "DSM_NODE"}
     server = subprocess.Popen(
         module_command("dsm", "serve", "--listen", "127.0.0.1:0", "--size", size, "--json"),
         stdout=subprocess.PIPE,
         text=True,
-        env={**environment, "PYTHONPATH": search_path()},
+        env={**os.environ, "DSM_PRIVATE": "1", "PYTHONPATH": search_path()},
     )
     try:
         assert server.stdout is not None

@@ -24,7 +24,7 @@ from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
 #: The trial ignores these variables, because other checks report invalid values.
-_SETTINGS = ("DSM_NODE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES")
+_SETTINGS = ("DSM_NODE", "DSM_PRIVATE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -211,6 +211,7 @@ def _listenable(host: str, port: int, name: str) -> Finding:
 def _trial() -> Iterator[Finding]:
     """Start a private node, let a page fault, and pass an absent page to a system call."""
     kept = {name: os.environ.pop(name, None) for name in _SETTINGS}
+    os.environ["DSM_PRIVATE"] = "1"
     try:
         import dsm
 
@@ -224,7 +225,8 @@ def _trial() -> Iterator[Finding]:
         yield Finding(BAD, text, command_in(str(error)))
         return
     finally:
-        os.environ.pop("DSM_NODE", None)
+        for name in _SETTINGS:
+            os.environ.pop(name, None)
         os.environ.update({name: value for name, value in kept.items() if value is not None})
     expected = 7 * (3 * limits.OS_PAGE_BYTES) - 6
     if total == expected:

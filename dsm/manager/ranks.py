@@ -9,13 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dsm.manager.leaseservers import WorkerId
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.rpc import Announcer
 from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
-
-#: Node and number of a worker.
-Worker = tuple[int, int]
 
 
 class JobRanks:
@@ -35,14 +33,14 @@ class JobRanks:
         self._store = store
         self._announcer = announcer
         self._count = count
-        self._holders: dict[int, Worker] = {}
+        self._holders: dict[int, WorkerId] = {}
         #: All attached workers, with and without a rank of their own.
-        self.workers: set[Worker] = set()
+        self.workers: set[WorkerId] = set()
         #: Rank whose process has exited -> the node on which it ran.
         self.missing: dict[int, int] = {}
 
     def take(
-        self, wanted: int | None, worker: Worker, forked: bool, answer: Callable[[meta.RankTaken], None]
+        self, wanted: int | None, worker: WorkerId, forked: bool, answer: Callable[[meta.RankTaken], None]
     ) -> None:
         """Give a new worker its rank; answer once every node knows that the rank has a process.
 
@@ -68,7 +66,7 @@ class JobRanks:
                 return
         answer(meta.RankTaken(rank, size))
 
-    def remove_workers(self, lost: Callable[[Worker], bool]) -> None:
+    def remove_workers(self, lost: Callable[[WorkerId], bool]) -> None:
         """Announce that the ranks of workers that have exited are missing."""
         self.workers = {worker for worker in self.workers if not lost(worker)}
         ranks = [rank for rank, holder in self._holders.items() if lost(holder)]

@@ -53,11 +53,11 @@ def test_importing_the_launcher_does_not_import_numpy():
     assert done.stdout == "False False\n"
 
 
-def test_doctor_tries_a_node_and_explains_pinning():
+def test_doctor_tries_a_node_and_a_system_call():
     done = _dsm("doctor")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "a private node starts and serves pages" in done.stdout
-    assert "with node.pin(a):" in done.stdout
+    assert "system calls fetch absent pages" in done.stdout
     assert "vm.max_map_count" in done.stdout
 
 

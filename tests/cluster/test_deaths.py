@@ -245,12 +245,12 @@ def test_a_barrier_is_broken_for_good_after_its_home_has_died():
         second.call(home_of, "barrier", name, 2)
         wait_until(lambda: waits(first))
         kill(cluster.managers[2])
-        lost = "node 2, which kept it, has died. Use another name"
+        lost = "node 2, its home, has died. Use another name"
         assert lost in waiting.result(SOON_S)
         for worker in (first, second):
             assert lost in worker.call(meet_or_say, name, 2)
             assert lost in worker.call(reset_or_say, name, 2)
-        assert "was lost with node 2, which kept it" in first.call(open_anew, name, 2)
+        assert "was lost with node 2, its home" in first.call(open_anew, name, 2)
 
 
 def reset_or_say(node, name, parties):

@@ -136,7 +136,7 @@ def test_a_block_is_freed_once_and_not_used_afterwards(heap, size):
         ((True,), "nbytes is True; pass the number of bytes as an integer"),
         ((1.5,), "nbytes is 1.5; pass the number of bytes as an integer"),
         (("1X",), "nbytes is '1X'; give a number of bytes, or a number with the suffix K, M, G or T"),
-        ((None,), "nbytes is None; pass bytes"),
+        ((None,), "nbytes is None; pass the number of bytes"),
         ((10, 3), "align is 3; it must be a power of two up to 2097152"),
         ((10, 0), "align is 0; it must be"),
         ((10, 1 << 22), "align is 4194304; it must be"),

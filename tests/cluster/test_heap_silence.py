@@ -27,7 +27,7 @@ def test_a_stopped_node_is_named():
         figures = first.call(programs.figures, "stopped")
         assert (figures.silent, figures.in_use) == ((1,), 1)
         name, said = first.call(programs.check, "stopped")
-        assert name == "PageTimeoutError" and "on node 1: it did not answer" in said
+        assert name == "PageTimeoutError" and "on node 1, which did not answer" in said
         first.call(programs.free, refs)
         cluster.managers[1].process.send_signal(signal.SIGCONT)
         whole = wait_value(lambda: _if_whole(first.call(programs.figures, "stopped")))
@@ -77,4 +77,4 @@ def test_a_node_that_stops_after_its_pool_was_verified_is_named():
         process = cluster.managers[1].process
         kind, said = first.call(_check_while_it_stops, "stops", process.pid)
         process.send_signal(signal.SIGCONT)
-        assert kind == "PageTimeoutError" and "on node 1: it did not answer" in said
+        assert kind == "PageTimeoutError" and "on node 1, which did not answer" in said

@@ -82,7 +82,7 @@ def test_processes_with_rank_and_size_form_a_job(nodes, size):
 def test_a_second_program_without_ranks_gets_an_error_that_explains_how_to_start_it(nodes, attached):
     assert (attached.rank, attached.size) == (0, 1)
     said = run(SLICES, nodes[1])
-    assert said.startswith("dsm.errors.UsageError: the size of this job is not known")
+    assert said.startswith("dsm.errors.UsageError: the size of this job is unknown")
     assert "dsm run -n N" in said and "DSM_RANK and DSM_SIZE" in said
 
 
@@ -94,7 +94,7 @@ def test_programs_without_ranks_get_different_ranks(nodes, attached):
 
 def test_a_rank_without_a_size_leaves_the_size_unknown(nodes):
     assert run("import dsm; print(dsm.attach().rank)", nodes[0], DSM_RANK="5") == "5"
-    assert "the size of this job is not known" in run(SLICES, nodes[0], DSM_RANK="0")
+    assert "the size of this job is unknown" in run(SLICES, nodes[0], DSM_RANK="0")
 
 
 def test_a_barrier_without_parties_needs_a_job_or_a_lone_process(nodes, attached):

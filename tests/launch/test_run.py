@@ -118,7 +118,7 @@ def test_a_full_disk_ends_the_run_and_is_named(launch):
     with open("/dev/full", "wb") as full:
         run = launch("-n", 1, program="print('x', flush=True)\nwait()", stdout=full)
         assert run.status() == 1
-    assert "cannot write the output of the program: No space left on device" in run.stderr
+    assert "cannot write the program's output: No space left on device" in run.stderr
 
 
 def test_a_slow_reader_loses_nothing(launch):
