@@ -32,6 +32,7 @@ from dsm.errors import (
     AuthenticationError,
     BrokenBarrierError,
     ClosedError,
+    ConflictError,
     DSMError,
     FullError,
     HeapCorruptionError,
@@ -62,6 +63,9 @@ if TYPE_CHECKING:
         connect,
         connect_async,
     )
+    from dsm.depotclient.asyncpages import AsyncPageLock, AsyncTransaction, AsyncVersionedPages
+    from dsm.depotclient.pages import PageLock, Transaction, VersionedPages
+    from dsm.depotclient.pagesteps import TableInfo
     from dsm.server import Server
     from dsm.worker.attach import attach
     from dsm.worker.block import Block, BlockRef
@@ -85,6 +89,13 @@ _HOMES = {
     "RemoteLease": "dsm.client",
     "connect": "dsm.client",
     "connect_async": "dsm.client",
+    "PageLock": "dsm.depotclient.pages",
+    "Transaction": "dsm.depotclient.pages",
+    "VersionedPages": "dsm.depotclient.pages",
+    "AsyncPageLock": "dsm.depotclient.asyncpages",
+    "AsyncTransaction": "dsm.depotclient.asyncpages",
+    "AsyncVersionedPages": "dsm.depotclient.asyncpages",
+    "TableInfo": "dsm.depotclient.pagesteps",
     "Server": "dsm.server",
     "attach": "dsm.worker.attach",
     "ArrayInfo": "dsm.worker.layouts",
@@ -115,7 +126,10 @@ __all__ = [
     "ArrayInfo",
     "ArrayRef",
     "AsyncLeaseClient",
+    "AsyncPageLock",
     "AsyncRemoteLease",
+    "AsyncTransaction",
+    "AsyncVersionedPages",
     "Atomic",
     "AuthenticationError",
     "Block",
@@ -123,6 +137,7 @@ __all__ = [
     "BrokenBarrierError",
     "ClosedError",
     "Condition",
+    "ConflictError",
     "DSMError",
     "Event",
     "FullError",
@@ -142,6 +157,7 @@ __all__ = [
     "NotOwnerError",
     "NotPermittedError",
     "OwnerDiedError",
+    "PageLock",
     "PageLostError",
     "PageTimeoutError",
     "PeerError",
@@ -153,10 +169,13 @@ __all__ = [
     "Semaphore",
     "Server",
     "Statistics",
+    "TableInfo",
     "TooLargeError",
+    "Transaction",
     "UnknownLeaseError",
     "UnknownNameError",
     "UsageError",
+    "VersionedPages",
     "WaitTimeoutError",
     "WireError",
     "__version__",

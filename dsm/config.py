@@ -3,6 +3,7 @@
 ===================================  =====================================================================
 ``DSM_ADDRESS_LOW``, ``…_HIGH``      range of addresses for regions, in hexadecimal; set on the first node
 ``DSM_LEASE_BYTES``                  maximum total size of all mapped leases; set on the first node
+``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_LOG``                          log level, or level:file
@@ -14,6 +15,7 @@ Variables that connect a process to its node, such as DSM_NODE and DSM_SECRET, a
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Mapping
 
 from dsm.errors import UsageError
@@ -72,6 +74,19 @@ def lease_bytes(environ: Mapping[str, str]) -> int | None:
     """
     text = environ.get("DSM_LEASE_BYTES")
     return bytes_of(text, "DSM_LEASE_BYTES") if text else None
+
+
+def table_bytes(environ: Mapping[str, str]) -> int:
+    """Return the maximum total size of all tables of versioned pages; by default, half of this host's memory.
+
+    Raises
+    ------
+    UsageError
+        DSM_TABLE_BYTES is not a size.
+    """
+    text = environ.get("DSM_TABLE_BYTES")
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return bytes_of(text, "DSM_TABLE_BYTES") if text else memory // 2
 
 
 def syscalls(environ: Mapping[str, str]) -> bool:

@@ -8,6 +8,7 @@ the calling program    `UsageError`, `ClosedError`, `NotOwnerError`, `UnknownNam
                        `NotPermittedError`, `HeapCorruptionError`
 another process        `PeerError`: `NodeLostError`, `PageLostError`, `PageTimeoutError`,
                        `AuthenticationError`, `WireError`, `OwnerDiedError`, `BrokenBarrierError`
+a lost race            `ConflictError`
 a limit                `LimitError`, `AddressRangeError`, `FullError`, `TooLargeError`
 a bug in dsm           `InternalError`
 =====================  ==========================================================
@@ -66,6 +67,12 @@ class HeapCorruptionError(UsageError):
 
 class WaitTimeoutError(DSMError, TimeoutError):
     """The caller's timeout expired.  The request was cancelled, so nothing was acquired."""
+
+
+class ConflictError(DSMError):
+    """A versioned page was changed by another writer, or waiting for it would be a deadlock.  Nothing was
+    written.
+    """
 
 
 class PeerError(DSMError):
@@ -158,6 +165,7 @@ class Status(IntEnum):
     FULL = 19
     TOO_LARGE = 20
     HEAP_CORRUPTION = 21
+    CONFLICT = 22
 
 
 _BY_STATUS: dict[int, type[DSMError]] = {
@@ -180,6 +188,7 @@ _BY_STATUS: dict[int, type[DSMError]] = {
     Status.FULL: FullError,
     Status.TOO_LARGE: TooLargeError,
     Status.HEAP_CORRUPTION: HeapCorruptionError,
+    Status.CONFLICT: ConflictError,
 }
 
 

@@ -138,6 +138,28 @@ MAX_FOREIGN_LEASES = 256
 MAX_FOREIGN_TRANSFER_BYTES = 256 * 1024 * 1024
 MAX_FOREIGN_BYTES = 2 * MAX_FOREIGN_TRANSFER_BYTES
 
+#: Versioned pages: the default and the largest length of a page, and what bookkeeping adds to each page.
+DEFAULT_PAGE_LENGTH = 4096
+MAX_PAGE_LENGTH = 4 * 1024 * 1024
+PAGE_OVERHEAD_BYTES = 256
+#: Default size of a client's cache for one table.
+PAGE_CACHE_BYTES = 64 * 1024 * 1024
+#: How long a client may use a cached page without asking.  A stopped client can delay a writer this long.
+COPY_EXPIRY_S = 0.5
+#: Defaults for how long a thread waits for a locked page, and how long it may keep others waiting.
+PAGE_LOCK_TIMEOUT_S = 30.0
+PAGE_LOCK_DURATION_S = 10.0
+#: How many pages a transaction can read and write, how many bytes it can write, and how often it is tried.
+MAX_TRANSACTION_PAGES = 4096
+MAX_TRANSACTION_BYTES = 16 * 1024 * 1024
+TRANSACTION_ATTEMPTS = 64
+#: The depot: its largest message, its number of connections, how often it checks deadlines, and how long a
+#: worker waits while it is silent.
+MAX_DEPOT_FRAME_BYTES = MAX_TRANSACTION_BYTES + 64 * MAX_TRANSACTION_PAGES
+MAX_DEPOT_CONNECTIONS = 16384
+DEPOT_TICK_S = 0.01
+DEPOT_TIMEOUT_S = 30.0
+
 assert MAX_PAGE_BYTES % OS_PAGE_BYTES == 0
 assert DIRECTORY_BLOCK_BYTES <= MAX_DATA_BYTES
 assert READ_AHEAD_MAX_BYTES <= DIRECTORY_BLOCK_BYTES

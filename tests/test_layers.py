@@ -22,10 +22,13 @@ FLOORS = {
     "dsm.units": 0,
     "dsm.vector_time": 0,
     "dsm.properties": 0,
+    "dsm.arguments": 0.5,
     "dsm.wire": 1,
     "dsm.coherence": 1,
     "dsm.sync": 1,
     "dsm.memory": 1,
+    "dsm.depot": 1,
+    "dsm.sockets": 2,
     "dsm._native": 2,
     "dsm.log": 2,
     "dsm.manager_process": 2,
@@ -34,6 +37,7 @@ FLOORS = {
     "dsm.inspection": 2,
     "dsm.callbacks": 2.5,
     "dsm.manager": 3,
+    "dsm.depotclient": 3,
     "dsm.worker": 4,
     "dsm.client": 4,
     "dsm": 4.5,
@@ -65,6 +69,7 @@ SIDEWAYS = {
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
     "dsm.sync": ("dsm.wire.calls",),
+    "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages"),
     # A benchmark measures clusters, and starts them as the users' own tests do.
     "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),
     # A signal has the name by which `dsm run` calls it.

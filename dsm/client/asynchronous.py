@@ -21,6 +21,7 @@ from typing import Any, Self
 
 from dsm.callbacks import Callback, check_callback
 from dsm.client import lease as leases
+from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
 from dsm.client.lease import ClientLease, ServerLeaseInfo
 from dsm.client.options import Secret, checked_timeout, server_address, server_secret
@@ -33,6 +34,9 @@ from dsm.client.protocol import (
     failure_of,
     fixed,
 )
+from dsm.depotclient.asynchronous import AsyncDepotClient
+from dsm.depotclient.asyncpages import AsyncPageCalls
+from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
 from dsm.log import logger
 from dsm.wire.address import show_address
@@ -200,7 +204,7 @@ def _copy_of(error: Exception) -> Exception:
     return type(error)(*error.args)
 
 
-class AsyncLeaseClient:
+class AsyncLeaseClient(AsyncPageCalls):
     """A persistent connection to a lease server, as returned by `connect_async`.
 
     Any number of tasks may use it at the same time, without waiting for each other's replies.  A broken
@@ -211,6 +215,9 @@ class AsyncLeaseClient:
         self._address = address
         self._secret = secret
         self._timeout = timeout
+        self._depot = AsyncDepotClient(
+            DepotClient(ServerConnection(address, secret, timeout).dial_depot, timeout)
+        )
         self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._connecting = asyncio.Lock()
@@ -270,11 +277,13 @@ class AsyncLeaseClient:
         """Return a client of the same server with its own connection."""
         client = AsyncLeaseClient(self._address, self._secret, self._timeout)
         await client._connected()
+        client._depot = AsyncDepotClient(self._depot.client)
         return client
 
     async def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
         self._closed = True
+        self._depot.close()
         self._expiries.clear()
         for task in {self._watcher, *self._callbacks} - {None, asyncio.current_task()}:
             assert task is not None

@@ -22,6 +22,8 @@ from dsm.client.lease import ClientLease, ServerLeaseInfo
 from dsm.client.options import Secret, checked_timeout, server_address, server_secret
 from dsm.client.pipeline import Pipeline
 from dsm.client.protocol import Buffer, Reply, closed_error
+from dsm.depotclient.pages import PageCalls
+from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError
 from dsm.wire.address import show_address
 from dsm.wire.leaseservice import unpack_figures
@@ -74,13 +76,13 @@ def connect(
     )
 
 
-def _connected(connection: ServerConnection) -> LeaseClient:
+def _connected(connection: ServerConnection, depot: DepotClient | None = None) -> LeaseClient:
     with connection.lock:
         connection.connect()
-    return LeaseClient(connection)
+    return LeaseClient(connection, depot)
 
 
-class LeaseClient:
+class LeaseClient(PageCalls):
     """A persistent connection to a lease server, as returned by `connect`.
 
     Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  Code
@@ -93,8 +95,9 @@ class LeaseClient:
     effect.
     """
 
-    def __init__(self, connection: ServerConnection) -> None:
+    def __init__(self, connection: ServerConnection, depot: DepotClient | None = None) -> None:
         self._connection = connection
+        self._depot = (depot or DepotClient(connection.dial_depot, connection.timeout)).used_by(self)
         self._expiry_thread: ExpiryThread | None = None
         self._mutex = threading.RLock()  # a signal handler may close the client
         _clients.add(self)
@@ -178,10 +181,11 @@ class LeaseClient:
 
     def clone(self) -> LeaseClient:
         """Return a client of the same server with its own connection, for another thread."""
-        return _connected(self._connection.clone())
+        return _connected(self._connection.clone(), self._depot)
 
     def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
+        self._depot.close(self)
         self._connection.close()  # no expiry thread can start after this
         with self._mutex:
             thread, self._expiry_thread = self._expiry_thread, None

@@ -7,12 +7,10 @@ arrives in that time, it skips polling for the next few requests.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import select
 import socket
-import struct
 import threading
 import time
 from collections.abc import Sequence
@@ -29,10 +27,11 @@ from dsm.client.protocol import (
     failure_of,
     fixed,
 )
-from dsm.errors import DSMError, NodeLostError, UsageError, WireError
+from dsm.errors import DSMError, UsageError, WireError
+from dsm.sockets import authenticate, hang_up, limit_waits, shut_down, tune
 from dsm.wire.address import show_address
 from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
-from dsm.wire.leaseservice import REPLY_BYTES, LeaseOp
+from dsm.wire.leaseservice import NO_TOKEN, REPLY_BYTES, LeaseOp
 
 #: Requests and replies up to this size are sent or received with a single call.
 _AT_ONCE: Final = COPY_BYTES
@@ -235,13 +234,9 @@ class ServerConnection:
             # Store the socket right away, so that `close` can interrupt the handshake.
             sock = self._sock = socket.create_connection(self.address, self.timeout)
             self._check_open()
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            self._authenticate(sock)
-            sock.settimeout(None)
-            # With Python's own timeouts, every call that may wait would need a second system call.
-            for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                sock.setsockopt(socket.SOL_SOCKET, option, _timeval(self.timeout))
+            tune(sock)
+            authenticate(sock, LeaseHandshake(self.secret, os.urandom(NONCE_BYTES)))
+            limit_waits(sock, self.timeout)
             self._check_open()
         except (OSError, ValueError, DSMError) as error:
             self.drop()
@@ -254,15 +249,16 @@ class ServerConnection:
         self._used_ns = time.monotonic_ns()
         return sock
 
-    def _authenticate(self, sock: socket.socket) -> None:
-        handshake = LeaseHandshake(self.secret, os.urandom(NONCE_BYTES))
-        sock.sendall(handshake.start())
-        while not handshake.done:
-            data = sock.recv(4096)
-            if not data:
-                raise NodeLostError("it closed the connection in the handshake, so it is not a lease server")
-            if out := handshake.feed(data):
-                sock.sendall(out)
+    def dial_depot(self) -> socket.socket:
+        """Return a new connection that leads to the depot of the server's cluster."""
+        other = self.clone()
+        try:
+            other.ask(LeaseOp.DEPOT, NO_TOKEN, 0, 0, b"", 0)
+        except BaseException:
+            other.drop()
+            raise
+        assert other._sock is not None
+        return other._sock
 
     def _check_open(self) -> None:
         if self.closed:
@@ -287,17 +283,14 @@ class ServerConnection:
         """Close the socket.  The next request connects again."""
         sock, self._sock = self._sock, None
         if sock is not None:
-            with contextlib.suppress(OSError):  # a forked child may also have the socket open
-                sock.shutdown(socket.SHUT_RDWR)
-            sock.close()
+            hang_up(sock)
 
     def close(self) -> None:
         """Close the connection for good.  A thread that is waiting for a reply gets an error."""
         self.closed = True
         sock = self._sock
         if sock is not None:
-            with contextlib.suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
+            shut_down(sock)
         # If `close` interrupted a call in this thread, that call drops the socket when it resumes.
         interrupts = self.lock._is_owned()  # type: ignore[attr-defined]
         if not interrupts and self.lock.acquire(timeout=_CLOSE_S):
@@ -339,9 +332,3 @@ def _send_all(sock: socket.socket, data: Buffer) -> None:
                 raise
             sent = sock.send(bytes(rest[:COPY_BYTES]))  # fetches a node's absent pages, or raises an error
         rest = rest[sent:]
-
-
-def _timeval(seconds: float | None) -> bytes:
-    """Return a struct timeval, in which zeros mean no timeout."""
-    whole = 0.0 if seconds is None else max(seconds, 0.001)
-    return struct.pack("@ll", int(whole), int(whole % 1 * 1_000_000))

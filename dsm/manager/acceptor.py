@@ -13,18 +13,20 @@ from __future__ import annotations
 import contextlib
 import secrets
 import socket
+from collections.abc import Callable
 
 from dsm.errors import DSMError, Status, UsageError, WireError
 from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING
 from dsm.log import LimitedLog
 from dsm.loop import Loop
+from dsm.manager.depot import depot_key
 from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership
 from dsm.wire import address
 from dsm.wire import membership as meta
 from dsm.wire.address import show_address
 from dsm.wire.control import Failed
-from dsm.wire.handshake import NO_NODE, NONCE_BYTES, NodeHandshake
+from dsm.wire.handshake import NO_NODE, NONCE_BYTES, DepotHandshake, NodeHandshake
 from dsm.wire.membership import MetaKind
 
 _BACKLOG = 128
@@ -35,7 +37,8 @@ class _HalfOpen:
 
     def __init__(self, sock: socket.socket, engine: NodeHandshake) -> None:
         self.sock = sock
-        self.engine = engine
+        self.engine: NodeHandshake | DepotHandshake = engine
+        self.silent = True
         try:
             self.name = show_address(*sock.getpeername()[:2])
         except OSError:  # it was reset
@@ -72,6 +75,8 @@ class PeerAcceptor:
         #: Link with a deadline for its next step -> the number of the deadline.
         self._deadlines: dict[Link, int] = {}
         self._deadline_count = 0
+        #: On the first node: takes the connections of workers that want the depot.
+        self.to_depot: Callable[[socket.socket], object] | None = None
 
     def listen(self, text: str) -> None:
         """Bind ``host:port``; port 0 picks a free one.
@@ -158,6 +163,9 @@ class PeerAcceptor:
             if not data:
                 self._refuse(half, "it closed the connection before it was authenticated")
                 return
+            if half.silent and self.to_depot and data.startswith(DepotHandshake.magic):
+                half.engine = DepotHandshake(depot_key(self._secret), secrets.token_bytes(NONCE_BYTES))
+            half.silent = False
             reply = half.engine.feed(data)
             if reply:
                 half.sock.send(reply)  # a few hundred bytes into an empty buffer
@@ -185,6 +193,10 @@ class PeerAcceptor:
     # -- nodes without a number --------------------------------------------------------------------------
 
     def _authenticated(self, half: _HalfOpen) -> None:
+        if isinstance(half.engine, DepotHandshake):
+            assert self.to_depot is not None
+            self.to_depot(half.sock)
+            return
         assert half.engine.peer is not None
         node = half.engine.peer.node
         link = Link(self._loop, half.sock, self._inbox)

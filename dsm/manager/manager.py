@@ -22,6 +22,7 @@ from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.coordinator import Coordinator
+from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
@@ -76,7 +77,7 @@ class Manager:
         self.loop = Loop(SPIN_NS, self.board.wait)
         self._ranks = ranks
         inbox = self._inbox = Inbox()
-        limited = LimitedLog(log.logger.warning, self.loop.call_later)
+        limited = self._limited = LimitedLog(log.logger.warning, self.loop.call_later)
         secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
         self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
@@ -84,6 +85,8 @@ class Manager:
         self.sessions = Sessions(self.loop, self.board, name, limited, listener)
         self._client = CoordinatorClient(self.members)
         self.coordinator: Coordinator | None = None
+        self.depot: DepotDriver | None = None
+        self._depot_key = depot_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
         #: Called when the last worker has left or died.
@@ -104,6 +107,8 @@ class Manager:
         if welcome is None:
             self._coordinate()
         else:
+            route = control.DepotRoute(join or "", self._depot_key)
+            self.sessions.on(control.OpenDepot, lambda session, number, _: session.answer(number, route))
             for dead in set(range(self.members.node)) - set(self.members.nodes):
                 self.pages.node_lost(dead)
             for region in welcome.regions:
@@ -194,6 +199,9 @@ class Manager:
             largest_region(low, high),
         )
         self._client.local = self.coordinator.ask
+        self.depot = DepotDriver(self.loop, self._limited)
+        self._acceptor.to_depot = self.depot.adopt
+        self.sessions.on(control.OpenDepot, self.depot.open_pair)
 
     def run(self) -> None:
         """Serve until `stop`."""
@@ -209,6 +217,8 @@ class Manager:
             self.sessions.close()
             if self.coordinator is not None:
                 self.coordinator.close()
+            if self.depot is not None:
+                self.depot.close()
             log.logger.info("ended")
 
     def stop(self) -> None:
@@ -247,6 +257,8 @@ class Manager:
         self.pages.node_lost(node)
         self.sync.remove_node(node)
         self._heaps.node_lost(node)
+        if self.depot is not None:
+            self.depot.node_lost(node)
 
     def _add_region(self, region: RegionInfo, done: Callable[[], None]) -> None:
         self.pages.add_region(region)

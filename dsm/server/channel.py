@@ -22,9 +22,11 @@ from dsm.log import logger
 from dsm.loop import HANGUP, IN, OUT, Loop
 from dsm.memory.leasetoken import show_id
 from dsm.server.clusterleases import ClusterLeases
+from dsm.server.gateway import DepotGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.memory import ServerMemory
 from dsm.server.quota import BufferQuota
+from dsm.sockets import hang_up
 from dsm.wire.handshake import LeaseHandshake
 from dsm.wire.leaseservice import REQUEST_BYTES
 
@@ -53,6 +55,7 @@ class ServerContext:
         self.memory = memory
         #: None if the server has no access to a cluster's leases.
         self.cluster: ClusterLeases | None = None
+        self.gateway: DepotGateway | None = None
         #: Open connections by descriptor.
         self.connections: dict[int, Channel] = {}
         #: Connections that are in the middle of a SET into a lease of the server.
@@ -263,9 +266,7 @@ class Channel:
         context.receiving.discard(self)
         if context.cluster is not None:
             context.cluster.forget(self)
-        with contextlib.suppress(OSError):  # a forked child may also have the socket open
-            self.sock.shutdown(socket.SHUT_RDWR)
-        self.sock.close()
+        hang_up(self.sock)
 
     # -- buffers for leases of the cluster ---------------------------------------------------------------
 

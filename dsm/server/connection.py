@@ -161,6 +161,10 @@ class ClientConnection(Channel):
                 return self._set(request, payload, now)
             if op == _GET:
                 self._get(request, now)
+            elif op == LeaseOp.DEPOT and context.gateway is not None:
+                sock = socket.socket(fileno=self.sock.detach())
+                self.close("")
+                context.gateway.take(sock, request.number)
             elif op == LeaseOp.LIST and context.cluster is not None:
                 listing = context.cluster.list_leases
                 number, skip, most = request.number, request.offset, request.count

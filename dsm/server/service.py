@@ -19,11 +19,14 @@ from dsm.loop import Loop
 from dsm.server.channel import ServerContext
 from dsm.server.clusterleases import ClusterLeases
 from dsm.server.connection import ClientConnection
+from dsm.server.gateway import DepotGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.loopcalls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
+from dsm.sockets import tune
 from dsm.wire.address import show_address
 from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason
+from dsm.worker.depot import dial_depot
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node
@@ -32,8 +35,6 @@ if TYPE_CHECKING:
 _EXPIRE_NS: Final = 2_000_000
 #: How often to check that the node that provides the memory is still alive.
 _NODE_CHECK_S: Final = 1.0
-#: With these options, the system closes the connection to a host that has not answered for about two minutes.
-_KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
 
 
 class Service:
@@ -68,6 +69,7 @@ class Service:
     def join(self, node: Node) -> None:
         """Let clients use leases of the node's cluster, and let the cluster map leases of this server."""
         self.context.cluster = ClusterLeases(node, self.calls, self.leases, self.memory, self._receives_into)
+        self.context.gateway = DepotGateway(lambda: dial_depot(node._attachment, for_client=True))
 
     # -- running -----------------------------------------------------------------------------------------
 
@@ -105,6 +107,8 @@ class Service:
         self._close_descriptors(forked=True)
 
     def _close_descriptors(self, forked: bool) -> None:
+        if self.context.gateway is not None:
+            self.context.gateway.close(forked)
         self._loop.close()
         self.calls.close(forked=forked)
         for listener in self._listeners:
@@ -118,14 +122,11 @@ class Service:
     # -- accepting clients -------------------------------------------------------------------------------
 
     def _accept(self, sock: socket.socket) -> None:
-        if len(self.context.connections) >= MAX_LEASE_CONNECTIONS:
+        if len(self.context.connections) + len(self.context.gateway or ()) >= MAX_LEASE_CONNECTIONS:
             _turn_away(sock)
             return
         try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in _KEEPALIVE:
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+            tune(sock)
             self.begin(sock, show_address(*sock.getpeername()[:2]))
         except OSError as error:  # the client has disconnected, or the system cannot watch another descriptor
             logger.warning("cannot accept a lease client: %s", error.strerror)

@@ -138,6 +138,20 @@ class ListNodes(msgspec.Struct, frozen=True, tag=True):
     """Answer: `NodeList`."""
 
 
+class OpenDepot(msgspec.Struct, frozen=True, tag=True):
+    """Answer: `DepotRoute`."""
+
+    #: True in a lease server.  If it gets a socket, it sends its client's socket through that one.
+    for_client: bool
+
+
+class DepotRoute(msgspec.Struct, frozen=True, tag=True):
+    """The coordinator's address and the depot's key.  On the first node, a socket is attached instead."""
+
+    address: str = ""
+    key: bytes = b""
+
+
 class CountWorkers(msgspec.Struct, frozen=True, tag=True):
     """Answer: `WorkerCount`."""
 
@@ -224,12 +238,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
-    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor
+    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
     | mappedleases.Request | heaps.WorkerRequest
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | Done | Failed | mappedleases.Reply | heaps.WorkerReply
+    | PageTableRows | Ancestor | DepotRoute | Done | Failed | mappedleases.Reply | heaps.WorkerReply
 )  # fmt: skip
 
 

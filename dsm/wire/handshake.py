@@ -369,6 +369,17 @@ class LeaseHandshake(Handshake):
     server_name = "the lease server"
 
 
+class DepotHandshake(Handshake):
+    """One end of a connection between a worker and the depot; see `Handshake`."""
+
+    magic = b"DSMD"
+    version = VERSION
+    client_label = b"dsm depot: client\0"
+    server_label = b"dsm depot: server\0"
+    protocol = "dsm's depot protocol"
+    server_name = "the depot"
+
+
 class Peer(NamedTuple):
     """Identity of the node at the other end."""
 

@@ -14,9 +14,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from dsm import arguments
 from dsm.errors import UsageError
 from dsm.memory.sizeclasses import SIZES
-from dsm.worker import arguments, current, layouts
+from dsm.worker import current, layouts
 from dsm.worker.heapmemory import HeapMemory
 from dsm.worker.regions import Region, array_in
 

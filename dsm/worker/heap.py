@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from dsm import _native
+from dsm import _native, arguments
 from dsm.errors import (
     ClosedError,
     HeapCorruptionError,
@@ -35,7 +35,7 @@ from dsm.memory.sizeclasses import BY_STEP, MAX_SMALL_BYTES, class_of
 from dsm.types import HEAP_MANAGERS, HeapOptions
 from dsm.units import bytes_of
 from dsm.wire import control, heaps
-from dsm.worker import arguments, current, heapdebug, layouts
+from dsm.worker import current, heapdebug, layouts
 from dsm.worker.block import NO_CLASS, Block, BlockRef, PoolBlock
 from dsm.worker.directblocks import DirectBlock, DirectBlocks
 from dsm.worker.heapmemory import HeapContext, HeapMemory

@@ -21,9 +21,9 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm import limits
+from dsm.arguments import as_integer, check_name, short_repr
 from dsm.errors import LimitError, UsageError
 from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionInfo, RegionOptions
-from dsm.worker.arguments import as_integer, check_name, short_repr
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from dsm import units
+from dsm import arguments, units
 from dsm.callbacks import check_callback
 from dsm.errors import ClosedError, LeaseExpiredError, TooLargeError, UsageError
 from dsm.limits import MAX_REGION_BYTES
@@ -31,7 +31,7 @@ from dsm.memory.leasehandle import LeaseHandle
 from dsm.memory.leasetable import digest
 from dsm.memory.leasetoken import ID_BYTES, KEY_BYTES, parse_token, random_id, show_id
 from dsm.wire import control, mappedleases
-from dsm.worker import arguments, current, layouts, paging, threads
+from dsm.worker import current, layouts, paging, threads
 from dsm.worker.attachment import Attachment
 from dsm.worker.heldleases import HeldLease, HeldLeases
 from dsm.worker.regionlabels import LEASE_IS_OVER

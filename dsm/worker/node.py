@@ -6,6 +6,7 @@ This module documents the methods of `Node`; other modules in this package imple
 
 from __future__ import annotations
 
+import functools
 import os
 import uuid
 import warnings
@@ -16,12 +17,17 @@ from typing import Any, SupportsIndex
 import numpy as np
 import numpy.typing as npt
 
+from dsm import arguments
+from dsm.depotclient.pages import PageCalls
+from dsm.depotclient.session import DepotClient
 from dsm.errors import UsageError
+from dsm.limits import DEPOT_TIMEOUT_S
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS
 from dsm.wire import control
-from dsm.worker import arguments, current, layouts, numpyhook, numpymemory, pagetable, paging
+from dsm.worker import current, layouts, numpyhook, numpymemory, pagetable, paging
 from dsm.worker.attachment import HOW_TO_START, Attachment
+from dsm.worker.depot import dial_depot
 from dsm.worker.heap import Heap, HeapTable
 from dsm.worker.heapmemory import HeapContext
 from dsm.worker.heldleases import HeldLeases
@@ -36,7 +42,7 @@ from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_
 from dsm.worker.threads import finishes_elsewhere
 
 
-class Node:
+class Node(PageCalls):
     """This process's connection to its node.  `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
@@ -49,6 +55,10 @@ class Node:
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
+        self._depot = DepotClient(
+            functools.partial(dial_depot, attachment), DEPOT_TIMEOUT_S, attachment.node_id
+        )
+        self._depot.used_by(self)
         self._regions = RegionTable(attachment)
         self._pins = paging.PinTable(self._regions)
         self._objects = ObjectTable(attachment)
@@ -885,6 +895,7 @@ class Node:
         if not self._attachment.claim_close():
             return
         numpymemory.stop()
+        self._depot.close(self)
         self._attachment.close(failed)
         self._heaps.close()
         self._regions.clear()

@@ -9,11 +9,12 @@ from __future__ import annotations
 import functools
 from typing import Any
 
+from dsm import arguments
 from dsm.errors import Status, UsageError
 from dsm.types import FENCE, SyncObject
 from dsm.wire import control
 from dsm.wire.calls import ACQUIRE_TIMEOUT, NO_RANK, RELEASE_TIMEOUT, Cause, cause_of
-from dsm.worker import arguments, current
+from dsm.worker import current
 from dsm.worker.attachment import Attachment
 
 

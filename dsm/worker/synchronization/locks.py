@@ -15,7 +15,7 @@ from enum import Enum
 from types import TracebackType
 from typing import Any, ClassVar, SupportsIndex, TypeVar
 
-from dsm import _native
+from dsm import _native, arguments
 from dsm.errors import (
     ClosedError,
     LimitError,
@@ -29,7 +29,7 @@ from dsm.errors import (
 )
 from dsm.types import SyncObject
 from dsm.wire.calls import NOTIFY_ALL, Op, notify_word
-from dsm.worker import arguments, calls
+from dsm.worker import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
 

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, SupportsIndex
 
+from dsm import arguments
 from dsm.errors import UsageError, WaitTimeoutError
 from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.wire.calls import WORD_MASK, Op, to_signed
-from dsm.worker import arguments, calls
+from dsm.worker import calls
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token

@@ -9,8 +9,6 @@ import math
 import operator
 from typing import Any, SupportsIndex
 
-import numpy as np
-
 from dsm import limits
 from dsm.errors import UsageError
 
@@ -33,7 +31,7 @@ def as_integer(value: Any, what: str, advice: str) -> int:
     values are allowed.
     """
     try:
-        if isinstance(value, (bool, np.ndarray)):
+        if isinstance(value, bool) or hasattr(value, "__len__"):
             raise TypeError
         return operator.index(value)
     except TypeError:

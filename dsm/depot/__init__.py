@@ -1,0 +1,13 @@
+"""The depot: the service of a cluster that keeps versioned pages and the directory of data objects.
+
+This package contains the protocol, without sockets, threads or clocks.  `dsm.manager.depot` runs it in the
+coordinator, and `dsm.depotclient` is the API on top of it.  docs/internals/depot.md explains the design.
+
+===============  ====================================================================
+`switchboard`    connections and sessions; passes each request to its service
+`tables`         the service for versioned pages and transactions
+`locks`          who holds a page, and who waits for it
+`copies`         which clients may cache a page, and how their copies are invalidated
+`cache`          a client's cache, and the steps of its reads and commits
+===============  ====================================================================
+"""

@@ -1,0 +1,190 @@
+"""The locks of versioned pages.
+
+A *claim* asks for one page or, in a commit, for several.  It takes them in ascending order, so commits cannot
+deadlock each other.  Each page serves its claims in order of arrival, so readers cannot starve a writer.
+Programs can nest edits in any order; a claim that would complete a cycle of waiting threads is refused.
+
+An expired lock is revoked only when another claim needs the page.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from dsm.depot.switchboard import DepotCall, DepotService, Switchboard
+from dsm.errors import ConflictError, DSMError, WaitTimeoutError, WireError
+from dsm.wire.pages import PageKey
+
+
+@dataclass(slots=True, eq=False)
+class PageClaim:
+    """A request that holds pages or waits for them."""
+
+    call: DepotCall
+    thread: int
+    #: In ascending order.
+    keys: list[PageKey]
+    shared: bool
+    #: Called when the claim holds all its pages.
+    granted: Callable[[PageClaim], None]
+    #: How many of `keys` it holds.
+    held: int = 0
+    #: When it stops waiting, and when its lock expires.
+    deadline: float = math.inf
+    expiry: float = math.inf
+    #: True while its writes wait for invalidations.  Only `PageLocks.release` can end such a claim.
+    committing: bool = False
+
+    @property
+    def owner(self) -> tuple[int, int]:
+        """The session and the thread."""
+        return self.call.session, self.thread
+
+
+@dataclass(slots=True)
+class LockedPage:
+    """A page that has at least one holder."""
+
+    holders: list[PageClaim] = field(default_factory=list)
+    queue: deque[PageClaim] = field(default_factory=deque)
+
+    def admits(self, claim: PageClaim) -> bool:
+        """Return whether a claim is compatible with the holders."""
+        return not self.holders or (claim.shared and self.holders[0].shared)
+
+
+class PageLocks(DepotService):
+    """The locks of all tables.  `describe` returns the name of a page for error messages."""
+
+    def __init__(self, board: Switchboard, describe: Callable[[PageKey], str]) -> None:
+        self._board = board
+        self._describe = describe
+        self.pages: dict[PageKey, LockedPage] = {}
+        self.claims: dict[DepotCall, PageClaim] = {}
+        #: The page for which each queued claim waits.
+        self._waiting: dict[PageClaim, PageKey] = {}
+        #: The latest such page of each owner.
+        self._awaited: dict[tuple[int, int], PageKey] = {}
+        #: Claims that can take their next step, beginning with the one that is taking it.
+        self._ready: deque[PageClaim] = deque()
+        board.services.append(self)
+
+    def acquire(self, claim: PageClaim, timeout: float | None) -> None:
+        """Take the pages of a claim and call its `granted`, or fail its request."""
+        if claim.call in self.claims:
+            raise WireError(f"malformed depot request: number {claim.call.number} is still in use")
+        for key in claim.keys:
+            self._revoke_expired(key)
+        if timeout is not None:
+            claim.deadline = self._board.now + timeout
+        self.claims[claim.call] = claim
+        self._resume([claim])
+
+    def release(self, claim: PageClaim) -> None:
+        """End a claim, and pass its pages on."""
+        del self.claims[claim.call]
+        keys = claim.keys[: claim.held]
+        for key in keys:
+            self.pages[key].holders.remove(claim)
+        if claim in self._waiting:
+            keys.append(self._stop_waiting(claim))
+            self.pages[keys[-1]].queue.remove(claim)
+        self._resume([admitted for key in keys for admitted in self._admit(key)])
+
+    def _admit(self, key: PageKey) -> list[PageClaim]:
+        page, admitted = self.pages[key], []
+        while page.queue and page.admits(page.queue[0]):
+            claim = page.queue.popleft()
+            self._stop_waiting(claim)
+            page.holders.append(claim)
+            claim.held += 1
+            admitted.append(claim)
+        if not page.holders:
+            del self.pages[key]
+        return admitted
+
+    def _resume(self, claims: list[PageClaim]) -> None:
+        """Advance claims.  Each may finish and admit the next one, so this is a loop and not a recursion."""
+        running = bool(self._ready)
+        self._ready.extend(claims)
+        while self._ready and not running:
+            self._advance(self._ready[0])
+            self._ready.popleft()
+
+    def _advance(self, claim: PageClaim) -> None:
+        for key in claim.keys[claim.held :]:
+            page = self.pages.setdefault(key, LockedPage())
+            if page.queue or not page.admits(claim):
+                self._wait(claim, key)
+                return
+            page.holders.append(claim)
+            claim.held += 1
+        claim.granted(claim)
+
+    def _wait(self, claim: PageClaim, key: PageKey) -> None:
+        if claim.deadline <= self._board.now:
+            self._time_out(claim, key)
+        elif self._would_deadlock(claim, key):
+            message = (
+                f"cannot lock {self._describe(key)}: this thread holds it, or its holder is waiting for a "
+                "page that this thread holds. Use a transaction to change several pages"
+            )
+            self.refuse(claim, ConflictError(message))
+        else:
+            self.pages[key].queue.append(claim)
+            self._waiting[claim] = self._awaited[claim.owner] = key
+
+    def _stop_waiting(self, claim: PageClaim) -> PageKey:
+        self._awaited.pop(claim.owner, None)
+        return self._waiting.pop(claim)
+
+    def _would_deadlock(self, claim: PageClaim, key: PageKey) -> bool:
+        """Return whether the holders of a page wait, directly or indirectly, for the owner of a claim."""
+        keys, seen = {key}, {key}
+        while keys:
+            owners = {
+                holder.owner for each in keys for holder in self.pages[each].holders if not holder.committing
+            }
+            if claim.owner in owners:
+                return True
+            keys = {self._awaited[owner] for owner in owners if owner in self._awaited} - seen
+            seen |= keys
+        return False
+
+    def refuse(self, claim: PageClaim, error: DSMError) -> None:
+        """End a claim, and fail its request."""
+        self._board.fail(claim.call, error)
+        self.release(claim)
+
+    def _time_out(self, claim: PageClaim, key: PageKey) -> None:
+        message = f"cannot lock {self._describe(key)} in time: it is in use. Try again, or raise the timeout"
+        self.refuse(claim, WaitTimeoutError(message))
+
+    def _revoke_expired(self, key: PageKey) -> None:
+        for holder in list(self.pages[key].holders) if key in self.pages else ():
+            if holder.expiry <= self._board.now:
+                self.withdraw(holder.call)
+
+    def busy(self) -> bool:
+        return bool(self._waiting)
+
+    def tick(self) -> None:
+        for key in dict.fromkeys(self._waiting.values()):
+            self._revoke_expired(key)
+        for claim in [each for each in self._waiting if each.deadline <= self._board.now]:
+            if claim in self._waiting:
+                self._time_out(claim, self._waiting[claim])
+
+    def withdraw(self, call: DepotCall) -> bool:
+        claim = self.claims.get(call)
+        if claim is None or claim.committing:
+            return False
+        self.release(claim)
+        return True
+
+    def connection_closed(self, connection: int) -> None:
+        for call in [each for each in reversed(self.claims) if each.connection == connection]:
+            self.withdraw(call)

@@ -1,0 +1,317 @@
+"""A client's session with the depot.
+
+Each blocking call borrows a connection of its own, so threads never wait for each other.  If an exception
+interrupts a call, the connection is closed, and the depot withdraws the request.  A daemon thread handles the
+depot's notices, such as invalidations, even while the program is busy.
+
+If the session breaks, the calls in progress fail, and the next call begins a new session.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from dsm.depot.cache import PageCache, Steps
+from dsm.errors import ClosedError, DSMError, NodeLostError, PageTimeoutError
+from dsm.sockets import hang_up, limit_waits, shut_down
+from dsm.wire import depot as wire
+from dsm.wire.depot import DepotReader, DepotRequest, frame, value_of
+from dsm.wire.pages import INVALIDATE, Invalidated
+
+T = TypeVar("T")
+#: Called with the arguments of a notice, in the thread for notices.  It must not wait.  It can return a
+#: request, which is sent without waiting for an answer.
+NoticeHandler = Callable[..., DepotRequest | None]
+#: Pseudo-topic: its handler is called, with the `DepotLink`, when a session has ended.
+ENDED = "ended"
+
+_RECEIVE_BYTES = 96 * 1024
+_IDLE_CONNECTIONS = 8
+#: A call counts the depot's silence in steps of this length, so time during which it was stopped is ignored.
+SILENCE_STEP_S = 0.25
+_CLOSE_S = 1.0
+
+
+def patience(request: DepotRequest, timeout: float | None) -> float:
+    """Return for how many seconds the depot may be silent about a request."""
+    wait: float | None = getattr(request, "timeout", 0.0)
+    return float("inf") if wait is None or timeout is None else wait + timeout
+
+
+def _closed() -> ClosedError:
+    return ClosedError("cannot reach the depot: this node or client is closed. Attach or connect again")
+
+
+class DepotConnection:
+    """A blocking connection, used by one thread at a time."""
+
+    def __init__(self, link: DepotLink, greeting: DepotRequest) -> None:
+        self.link = link
+        try:
+            self.sock = link.dial()
+        except OSError as error:
+            raise error if isinstance(error, DSMError) else link.failure(error) from None
+        link.sockets.add(self.sock)
+        self.reader = DepotReader(wire.AnswerBody)
+        self._number = 0
+        self.closed = False
+        try:
+            limit_waits(self.sock, SILENCE_STEP_S)
+            self.ask(greeting)
+        except BaseException:
+            self.close()
+            raise
+
+    def ask(self, request: DepotRequest) -> Any:
+        """Send a request, and return the value of its answer."""
+        self._number = self._number % 0xFFFFFFFF + 1
+        unsent: bytes | memoryview = frame(self._number, request)
+        sock, reader, answer, silence = self.sock, self.reader, None, 0.0
+        try:
+            while answer is None:
+                if self.link.ended:
+                    raise ConnectionResetError
+                try:
+                    while unsent:
+                        sent = sock.send(unsent, socket.MSG_NOSIGNAL)
+                        unsent, silence = b"" if sent == len(unsent) else memoryview(unsent)[sent:], 0.0
+                    data = sock.recv(_RECEIVE_BYTES)
+                except BlockingIOError:
+                    silence += SILENCE_STEP_S
+                    if silence >= patience(request, self.link.timeout):
+                        raise TimeoutError from None
+                    continue
+                if not data:
+                    raise ConnectionResetError
+                reader.pending += data
+                answer, silence = reader.take(), 0.0
+        except BaseException as error:
+            self.close()
+            if isinstance(error, OSError) and not isinstance(error, DSMError):
+                raise self.link.failure(error) from None
+            raise
+        return value_of(answer[1])
+
+    def run(self, steps: Steps[T], request: DepotRequest | None = None) -> T:
+        """Run an operation.  Pass its first `request` if it has already been started."""
+        try:
+            request = request or next(steps)
+            while True:
+                try:
+                    value = self.ask(request)
+                except DSMError as error:
+                    request = steps.throw(error)
+                else:
+                    request = steps.send(value)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
+
+    def give_back(self) -> None:
+        """Let another call use this connection.  It must not hold a lock."""
+        if self.closed or self.link.ended or len(self.link.idle) >= _IDLE_CONNECTIONS:
+            self.close()
+        else:
+            self.link.idle.append(self)
+
+    def close(self) -> None:
+        """Close the connection.  The depot releases its locks."""
+        self.closed = True
+        self.link.sockets.discard(self.sock)
+        hang_up(self.sock)
+
+
+class DepotLink:
+    """One session at the depot, from its first connection until it breaks or is closed."""
+
+    def __init__(self, client: DepotClient) -> None:
+        # The thread must not keep the client alive, so copy what it needs.
+        self.dial, self.timeout = client.dial, client.timeout
+        self._caches, self._handlers = client.caches, client.handlers
+        self.session = int.from_bytes(os.urandom(7))
+        self.sockets: set[socket.socket] = set()
+        self.idle: list[DepotConnection] = []
+        self.ended = self._closing = False
+        self._notices = DepotConnection(self, wire.BeginSession(self.session, client.node))
+        self._thread = threading.Thread(target=self._listen, name="dsm-depot", daemon=True)
+        self._finalizer = weakref.finalize(client, self.close)
+        self._finalizer.atexit = False  # the program's own exit handlers may still use the depot
+        self._thread.start()
+
+    def connect(self) -> DepotConnection:
+        """Open another connection."""
+        return DepotConnection(self, wire.JoinSession(self.session))
+
+    def failure(self, error: OSError) -> DSMError:
+        """Return the exception for a call whose connection failed."""
+        unknown = "If this call was a write, it may have taken effect"
+        if self._closing:
+            return _closed()
+        if isinstance(error, TimeoutError):
+            return PageTimeoutError(
+                f"the depot did not answer in time: the first node is stopped or cut off. {unknown}"
+            )
+        return NodeLostError(
+            f"the connection to the depot failed ({error.strerror or 'it was closed'}). Check that the "
+            f"cluster is running. {unknown}"
+        )
+
+    def _listen(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGSYS})
+        sock, reader = self._notices.sock, DepotReader(wire.NoticeBody)
+        handlers = self._handlers
+        try:
+            limit_waits(sock, None)
+            while data := sock.recv(_RECEIVE_BYTES):
+                reader.pending += data
+                for _, (topic, arguments) in iter(reader.take, None):
+                    handler = self._invalidate if topic == INVALIDATE else handlers[topic]
+                    if (reply := handler(*arguments)) is not None:
+                        sock.sendall(frame(0, reply), socket.MSG_NOSIGNAL)
+            if self._closing:
+                sock.send(frame(0, wire.EndSession()), socket.MSG_NOSIGNAL | socket.MSG_DONTWAIT)
+        except (OSError, DSMError):
+            pass  # the calls in progress report the failure
+        finally:
+            self._end()
+            self._notices.close()
+            self._disconnect()
+            if ENDED in handlers:
+                handlers[ENDED](self)
+
+    def _invalidate(self, table: int, index: int, serial: int) -> DepotRequest:
+        if (cache := self._caches.get(table)) is not None:
+            cache.drop(index)
+        return Invalidated(serial)
+
+    def _end(self) -> None:
+        self.ended = True  # first, so that no read can fill the cache again
+        self._finalizer.detach()
+        for reference in self._caches.valuerefs():
+            if (cache := reference()) is not None:
+                cache.entries.clear()
+
+    def _disconnect(self) -> None:
+        for sock in list(self.sockets):
+            shut_down(sock)
+        with contextlib.suppress(IndexError):
+            while True:
+                self.idle.pop().close()
+
+    def close(self) -> None:
+        """End the session.  Calls in progress raise `ClosedError`."""
+        self._closing = True
+        self._end()
+        with contextlib.suppress(OSError):
+            self._notices.sock.shutdown(socket.SHUT_RD)  # the thread sends EndSession
+        if self._thread is not threading.current_thread():
+            self._thread.join(_CLOSE_S)
+        self._disconnect()
+
+    def abandon(self) -> None:
+        """Forget the session in a forked child, without disturbing the parent."""
+        self._end()
+        for sock in self.sockets:
+            sock.close()
+
+
+class DepotClient:
+    """The access of a node, or of a client and its clones, to the depot.  It connects on first use.
+
+    Parameters
+    ----------
+    dial
+        Returns a new, authenticated connection to the depot.
+    timeout
+        How many seconds the depot may be silent, beyond the time that a request asks it to wait.
+    node
+        The number of the node, in a worker.
+    """
+
+    def __init__(
+        self, dial: Callable[[], socket.socket], timeout: float | None, node: int | None = None
+    ) -> None:
+        self.dial = dial
+        self.timeout = timeout
+        self.node = node
+        #: By the number of the table.  A cache lives as long as a handle of its table.
+        self.caches: weakref.WeakValueDictionary[int, PageCache] = weakref.WeakValueDictionary()
+        #: By topic.  The thread for notices keeps them alive until the session ends.
+        self.handlers: dict[str, NoticeHandler] = {}
+        #: The ids of the open nodes or clients that use this object.
+        self._users: set[int] = set()
+        self._link: DepotLink | None = None
+        self._mutex = threading.RLock()
+        _clients.add(self)
+
+    def used_by(self, user: object) -> DepotClient:
+        """Stay open until `close` is called for this user; return self."""
+        self._users.add(id(user))
+        return self
+
+    def close(self, user: object) -> None:
+        """End the session if this was its last user."""
+        self._users.discard(id(user))
+        if not self._users and self._link is not None:
+            self._link.close()
+
+    def link(self) -> DepotLink:
+        """Return the current session; begin one if necessary."""
+        with self._mutex:
+            if self._users and (self._link is None or self._link.ended):
+                self._link = DepotLink(self)
+            if self._link is None or not self._users:
+                self.close(None)  # another thread may have closed the client during the handshake
+                raise _closed()
+            return self._link
+
+    def borrow(self) -> DepotConnection:
+        """Return a connection for the caller alone, who must give it back or close it."""
+        link = self._link
+        if link is None or link.ended:
+            link = self.link()
+        try:
+            return link.idle.pop()
+        except IndexError:
+            pass
+        return link.connect()
+
+    def run(self, steps: Steps[T]) -> T:
+        """Run an operation, and wait for its result."""
+        try:
+            request = next(steps)
+        except StopIteration as stop:
+            return stop.value  # type: ignore[no-any-return]
+        connection = self.borrow()
+        try:
+            return connection.run(steps, request)
+        finally:
+            connection.give_back()
+
+    def share_cache(self, cache: PageCache) -> PageCache:
+        """Return the existing cache of the same table, or register this one."""
+        with self._mutex:
+            return self.caches.setdefault(cache.number, cache)
+
+    def _after_fork(self) -> None:
+        self._mutex = threading.RLock()
+        link, self._link = self._link, None
+        if link is not None:
+            link.abandon()
+
+
+_clients: weakref.WeakSet[DepotClient] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for client in list(_clients):
+        client._after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)

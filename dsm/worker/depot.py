@@ -1,0 +1,28 @@
+"""Connects a worker to the depot of its cluster.  `dsm.manager.depot` describes the routes."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+from dsm.limits import DEPOT_TIMEOUT_S
+from dsm.sockets import authenticate, tune
+from dsm.wire import control
+from dsm.wire.address import parse_address
+from dsm.wire.handshake import NONCE_BYTES, DepotHandshake
+from dsm.worker.attachment import Attachment
+
+
+def dial_depot(attachment: Attachment, for_client: bool = False) -> socket.socket:
+    """Return a new, authenticated connection to the depot.  See `control.OpenDepot` for `for_client`."""
+    route, received = attachment.session.call(control.OpenDepot(for_client), control.DepotRoute)
+    if not route.address:
+        return socket.socket(fileno=received.take(1)[0])
+    sock = socket.create_connection(parse_address(route.address), DEPOT_TIMEOUT_S)
+    try:
+        tune(sock)
+        authenticate(sock, DepotHandshake(route.key, os.urandom(NONCE_BYTES)))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
