@@ -9,6 +9,8 @@ Absolute times mean little on shared machines, so every row has a floor that is 
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
 `watched`     a simulation that another node reads
 `memory`      blocks of a heap, and leases over the network, against Redis
+`pages`       versioned pages, against Redis
+`servers`     starts the servers for the previous two
 `programs`    the examples on several nodes, each run under `tally`
 `rows`        what a row is, and how rounds become one
 `floors`      what the machine can do without dsm
@@ -33,6 +35,7 @@ ROWS = {
     "jacobi": "jacobi",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "watched": "watched",
+    "pages": "pages",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
 }

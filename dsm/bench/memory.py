@@ -8,31 +8,22 @@ hiredis (the extra ``bench``); without them the rows have no floor.
 from __future__ import annotations
 
 import contextlib
-import importlib
-import importlib.util
 import multiprocessing
-import os
-import shutil
-import socket
 import statistics
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Barrier
 from typing import Any
 
-import msgspec
-
 import dsm
 from dsm.bench.rows import BenchRow, Progress, combine, placements, rounds
+from dsm.bench.servers import lease_server, missing_redis, on_processors, redis_client
 from dsm.errors import NodeLostError
-from dsm.interpreter import module_command, search_path
 from dsm.testing import Cluster
 
 _SMALL = 4096
 _LARGE = 64 << 20
-_START_S = 20.0
 
 # -- blocks ----------------------------------------------------------------------------------------------
 
@@ -96,7 +87,7 @@ def _leases(progress: Progress) -> Iterator[BenchRow]:
     missing = missing_redis()
     for placement, cpus in placements():
         with contextlib.ExitStack() as stack:
-            stack.enter_context(_on_processors(cpus))
+            stack.enter_context(on_processors(cpus))
             ours = stack.enter_context(_lease_operations())
             theirs = {} if missing else stack.enter_context(_redis_operations())
             for name, (unit, target) in names.items():
@@ -111,46 +102,9 @@ def _leases(progress: Progress) -> Iterator[BenchRow]:
                 )
 
 
-def missing_redis() -> str:
-    """Return what has to be installed for the comparison with Redis; empty if nothing has."""
-    if importlib.util.find_spec("redis") is None:
-        return "no floor: redis-py is not installed; pip install 'dsm[bench]'"
-    if shutil.which("redis-server") is None:
-        return "no floor: there is no redis-server; apt-get install redis-server"
-    return ""
-
-
-@contextlib.contextmanager
-def _on_processors(cpus: set[int] | None) -> Iterator[None]:
-    """Run this process, and the processes that it starts meanwhile, on these processors."""
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cpus or before)
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, before)
-
-
-@contextlib.contextmanager
-def _lease_server(size: str = "512M") -> Iterator[str]:
-    """Run ``dsm serve`` on a free loopback port; yield its address."""
-    server = subprocess.Popen(
-        module_command("dsm", "serve", "--listen", "127.0.0.1:0", "--size", size, "--json"),
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, "DSM_PRIVATE": "1", "PYTHONPATH": search_path()},
-    )
-    try:
-        assert server.stdout is not None
-        yield str(msgspec.json.decode(server.stdout.readline())["address"])
-    finally:
-        server.terminate()
-        server.wait(_START_S)
-
-
 @contextlib.contextmanager
 def _lease_operations() -> Iterator[Operations]:
-    with _lease_server() as address, dsm.connect(address) as client:
+    with lease_server() as address, dsm.connect(address) as client:
         small, large = client.lease(_SMALL, 3600), client.lease(_LARGE, 3600)
         many = [client.lease(_SMALL, 3600) for _ in range(_BATCH)]
         data, bulk = bytes(range(256)) * (_SMALL // 256), bytes(_LARGE)
@@ -174,14 +128,7 @@ def _lease_operations() -> Iterator[Operations]:
 
 @contextlib.contextmanager
 def _redis_operations() -> Iterator[Operations]:
-    redis: Any = importlib.import_module("redis")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-    server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
-    client = redis.Redis(port=port)
-    try:
-        _wait_until_it_answers(client.ping, redis.ConnectionError)
+    with redis_client() as client:
         data, bulk = bytes(range(256)) * (_SMALL // 256), bytes(_LARGE)
 
         def get_many() -> None:
@@ -207,27 +154,11 @@ def _redis_operations() -> Iterator[Operations]:
             lambda: client.get("large"),
             lambda: client.set("large", bulk),
         )
-    finally:
-        client.close()
-        server.terminate()
-        server.wait(_START_S)
 
 
 def _check(found: Any, expected: bytes) -> None:
     if bytes(found) != expected:
         raise AssertionError("a get returned other bytes than the last set has written")
-
-
-def _wait_until_it_answers(ask: Callable[[], object], refused: type[Exception]) -> None:
-    deadline = time.monotonic() + _START_S
-    while True:
-        try:
-            ask()
-            return
-        except refused:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.01)
 
 
 def _operations(
@@ -270,7 +201,7 @@ _CONTEXT = multiprocessing.get_context("fork")
 def _clients(progress: Progress) -> Iterator[BenchRow]:
     """The server's time for a get with many clients, against few, and how evenly it serves them."""
     few, many, slowest, others = [], [], [], []
-    with _lease_server() as address:
+    with lease_server() as address:
         for _ in rounds("clients", progress):
             few.append(_operation_us(_run_clients(address, _FEW)))
             clients = _run_clients(address, _MANY)

@@ -77,7 +77,7 @@ class DepotConnection:
         try:
             while answer is None:
                 if self.link.ended:
-                    raise ConnectionResetError
+                    raise self.link.failure(ConnectionResetError())
                 try:
                     while unsent:
                         sent = sock.send(unsent, socket.MSG_NOSIGNAL)
@@ -86,15 +86,15 @@ class DepotConnection:
                 except BlockingIOError:
                     silence += SILENCE_STEP_S
                     if silence >= patience(request, self.link.timeout):
-                        raise TimeoutError from None
+                        raise self.link.failure(TimeoutError()) from None
                     continue
                 if not data:
-                    raise ConnectionResetError
+                    raise self.link.failure(ConnectionResetError())
                 reader.pending += data
                 answer, silence = reader.take(), 0.0
         except BaseException as error:
             self.close()
-            if isinstance(error, OSError) and not isinstance(error, DSMError):
+            if isinstance(error, OSError) and error.errno:  # a signal handler's TimeoutError has no errno
                 raise self.link.failure(error) from None
             raise
         return value_of(answer[1])

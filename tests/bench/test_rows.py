@@ -111,13 +111,14 @@ def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, caps
 #: Runs in its own process, because multiprocessing starts a helper process that ends with it.
 SMALL = """
 import importlib, sys
-from dsm.bench import ROWS, basic, files, jacobi, memory, programs, release, rows, watched
+from dsm.bench import ROWS, basic, files, jacobi, memory, pages, programs, release, rows, watched
 rows.ROUNDS = 1
 basic._FAULT_BYTES, basic._SCAN_BYTES = 1 << 20, 8 << 20
 basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
 files._SAVE_BYTES, files._CALLS = 1 << 20, 10
 jacobi._SIZE, jacobi._SWEEPS = 64, 3
 release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
+pages._SAMPLES = 5
 watched._SECONDS = 0.05
 memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20
 memory._FEW, memory._MANY, memory._CLIENT_S = 2, 4, 0.1

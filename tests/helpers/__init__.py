@@ -11,7 +11,7 @@
 `lease_servers`             a lease server process, and a client that can send malformed requests
 `sync_home`                 the home of synchronization objects, called without a network
 `sequential_programs`       functions that tests run in the workers of a cluster; also
-                            `release_programs`, `bounded_programs` and `heap_programs`
+                            `release_programs`, `bounded_programs`, `page_programs` and `heap_programs`
 `block_cache`               a worker's cache of heap blocks in a file of its own
 `diffs`                     the shim's diffs, a portable build of them, and a plain reference
 `c_source`                  the functions of the shim's C files, read from the source text
