@@ -12,6 +12,8 @@ MODEL ?= sequential
 JOBS ?= $(shell nproc)
 CHAOS_SEED ?=
 CHAOS_EVENTS ?= 200
+HISTORY_SEED ?=
+HISTORY_RUNS ?= 10
 FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
@@ -40,7 +42,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -106,6 +108,9 @@ simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_EVENTS=50 CHAOS_SEED=7
 	@$(BIN)/python -m dsm.testing.chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 
+histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
+	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
+
 fuzz: $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py
 
@@ -117,6 +122,6 @@ bench: setup  ## run the benchmarks: BENCH_ARGS="fault lock --json rows.json"
 	@$(BIN)/dsm bench $(BENCH_ARGS)
 
 clean:  ## remove everything that these commands have created
-	@rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png
+	@rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png
 	@rm -f dsm/_native/*.so dsm/_native/*.o dsm/_native/_shim.c
 	@find dsm tests examples -name __pycache__ -type d -prune -exec rm -rf {} +
