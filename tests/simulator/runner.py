@@ -18,7 +18,9 @@ from dsm.errors import InternalError
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.mutants import Mutants, bounded, release, sequential
+from simulator.mutants import Mutants, bounded, pages, release, sequential
+from simulator.pages.cluster import PagesCluster
+from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.world import TRACE_TAIL, Violation
 
@@ -31,7 +33,7 @@ REPORT_LINES = 60
 class Model(NamedTuple):
     """How one consistency model is simulated."""
 
-    cluster: type[SimulatedCluster]
+    cluster: type[SimulatedCluster | PagesCluster]
     parts: Parts
     mutants: Mutants
     #: A seed runs further rounds until it has had this many events.
@@ -50,6 +52,7 @@ MODELS = {
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
+    "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Which seeds have failures.
 FAULTS: dict[str, type[Faults]] = {"some": Faults, "none": NoFaults, "all": AlwaysFaults}
@@ -140,7 +143,7 @@ def run_seed(
                 print(world.story())
                 raise
     trace = world.story(keep) if failure or full else ""
-    hit = dict(cluster.losses.tally)
+    hit = dict(cluster.tally if isinstance(cluster, PagesCluster) else cluster.losses.tally)
     return Outcome(seed, world.events, world.digest, failure, cluster.coverage, hit, trace, model, mutant)
 
 
@@ -234,5 +237,6 @@ def campaign(
         print("what the failures hit:", file=out)
         for what in sorted(hit):
             print(f"{hit[what]:9,}  {what}", file=out)
-    print(f"rows of the transition table that were not used: {', '.join(missing) or 'none'}", file=out)
+    if coverage:
+        print(f"rows of the transition table that were not used: {', '.join(missing) or 'none'}", file=out)
     return 1 if failures else 0

@@ -70,7 +70,7 @@ def test_release_consistency_holds_while_locks_are_lent(faults, seeds, monkeypat
 # -- a seed is always the same run ---------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("model", ["sequential", "release", "bounded"])
+@pytest.mark.parametrize("model", ["sequential", "release", "bounded", "pages"])
 def test_the_same_seed_is_the_same_run(model):
     first, second = run_seed(7, model=model), run_seed(7, model=model)
     assert (first.events, first.digest) == (second.events, second.digest)

@@ -1,0 +1,187 @@
+"""Mutants of versioned pages."""
+
+from __future__ import annotations
+
+import math
+
+from msgspec import structs
+
+from dsm.depot import cache
+from dsm.depot.cache import PageCache
+from dsm.depot.copies import PageCopies
+from dsm.depot.locks import LockedPage, PageLocks
+from dsm.depot.tables import TableService
+from dsm.limits import COPY_EXPIRY_S
+from simulator.failures import AlwaysFaults
+from simulator.mutants import Mutants
+from simulator.pages.program import PageStyle
+
+mutant = Mutants()
+
+
+class OneBusyCache(PageStyle):
+    """The threads of one client read and update the same page."""
+
+    pages = clients = (1,)
+    threads = (3, 5)
+    weights = (3, 0, 1, 0, 0, 0)
+
+
+def _altered(steps, request=lambda request: request, answer=lambda answer: answer):
+    """Run an operation that sends at most one request, and change the request or its answer."""
+    try:
+        steps.send(answer((yield request(next(steps)))))
+    except StopIteration as stop:
+        return stop.value
+
+
+# -- copies --------------------------------------------------------------------------------------------------
+
+
+@mutant(20, breaks=PageCopies.invalidate)
+def stored_before_acknowledgement(invalidate, copies, keys, frozen, then):
+    """A commit sends its invalidations, but does not wait for them."""
+    invalidate(copies, keys, frozen, lambda: None)
+    then()
+
+
+@mutant(20, breaks=PageCopies.invalidate)
+def cached_during_commit(invalidate, copies, keys, frozen, then):
+    """Clients get new copies of a page while a commit waits for the old ones."""
+    invalidate(copies, keys, [each for each in frozen if isinstance(each, int)], then)
+
+
+@mutant(20, breaks=PageCopies.invalidate)
+def cached_during_resize(invalidate, copies, keys, frozen, then):
+    """Clients get new copies of pages that a resize is about to remove."""
+    invalidate(copies, keys, [each for each in frozen if not isinstance(each, int)], then)
+
+
+@mutant(21, breaks=PageCopies.session_ended, faults=AlwaysFaults)
+def broken_session_trusted(session_ended, copies, session, cleanly):
+    """The depot forgets the copies of a client whose connection broke."""
+    session_ended(copies, session, True)
+
+
+@mutant(21, breaks=PageCopies.grant, faults=AlwaysFaults)
+def copy_outlives_record(grant, copies, *arguments):
+    """A client uses a copy for longer than the depot remembers it."""
+    return grant(copies, *arguments) and 1.3 * COPY_EXPIRY_S
+
+
+@mutant(22, breaks=PageCache.read)
+def entry_inserted_by_answer(read, pages, index, now):
+    """The answer to a read is cached even if an invalidation has overtaken it."""
+    answers = []
+    page = yield from _altered(read(pages, index, now), answer=lambda value: answers.append(value) or value)
+    for _, _, seconds in answers:
+        pages.insert(index, page).expiry = now + seconds
+    return page
+
+
+@mutant(23, breaks=PageCache.read, style=OneBusyCache)
+def read_stamped_early(read, pages, index, now):
+    """A read takes its stamp before it inserts its entry."""
+    stamp = next(cache._stamps)
+    return _altered(read(pages, index, now), lambda request: structs.replace(request, stamp=stamp))
+
+
+@mutant(23, breaks=(cache, "commit"), style=OneBusyCache)
+def commit_stamped_late(commit, *arguments):
+    """A commit takes its stamp after it removes its entries."""
+    return _altered(commit(*arguments), lambda request: structs.replace(request, stamp=next(cache._stamps)))
+
+
+@mutant(23, breaks=PageCopies.dropped)
+def stamp_ignored(dropped, copies, key, session, stamp):
+    """The depot never invalidates the writer's own copy."""
+    dropped(copies, key, session, math.inf)
+
+
+@mutant(23, breaks=PageCopies.grant, style=OneBusyCache)
+def stamp_of_last_arrival(grant, copies, key, session, stamp):
+    """A copy has the stamp of the read that arrived last, instead of the highest one."""
+    if seconds := grant(copies, key, session, stamp):
+        copies.pages[key][session].stamp = stamp
+    return seconds
+
+
+# -- commits -------------------------------------------------------------------------------------------------
+
+
+@mutant(24, breaks=TableService._finish)
+def reads_validated_on_arrival(finish, service, call, request, claim):
+    """After a wait, a commit does not validate the pages that it only read."""
+    expected = {key: version for key, version in request.expected.items() if key in request.writes}
+    finish(service, call, structs.replace(request, expected=expected), claim)
+
+
+@mutant(24, breaks=TableService._store)
+def stored_page_by_page(store, service, request):
+    """A commit stores its first page before it validates the others."""
+    writes = list(request.writes.items())
+    if len(writes) < 2 or writes[0][0] in request.expected:
+        return store(service, request)
+    first = store(service, structs.replace(request, expected={}, writes=dict(writes[:1])))
+    return first + store(service, structs.replace(request, writes=dict(writes[1:])))
+
+
+@mutant(25, breaks=TableService._set_count)
+def versions_restart(set_count, service, table, count):
+    """A page that is removed and added again has version 0."""
+    set_count(service, table, count)
+    table.pages = {index: page for index, page in table.pages.items() if index < count}
+
+
+# -- locks ---------------------------------------------------------------------------------------------------
+
+
+@mutant(26, breaks=PageLocks.withdraw)
+def revoked_while_committing(withdraw, locks, call):
+    """A lock can be revoked while its commit waits for invalidations."""
+    if call in locks.claims:
+        locks.claims[call].committing = False
+    return withdraw(locks, call)
+
+
+@revoked_while_committing.also(PageLocks.release)
+def _(release, locks, claim):
+    if claim.call in locks.claims:
+        release(locks, claim)
+
+
+@mutant(26, breaks=LockedPage.admits)
+def reader_joins_writer(admits, page, claim):
+    """A shared lock is granted while the page is locked exclusively."""
+    return claim.shared or admits(page, claim)
+
+
+@mutant(breaks=PageLocks._wait)
+def newest_waiter_first(wait, locks, claim, key):
+    """A claim joins the front of the queue."""
+    wait(locks, claim, key)
+    if claim.call in locks.claims:
+        locks.pages[key].queue.rotate()
+
+
+@mutant(breaks=PageLocks._would_deadlock)
+def only_own_locks_detected(would_deadlock, locks, claim, key):
+    """Deadlocks among several threads are not detected."""
+    return any(holder.owner == claim.owner for holder in locks.pages[key].holders)
+
+
+@mutant(breaks=PageLocks.acquire)
+def timeout_ignored(acquire, locks, claim, timeout):
+    """A claim waits beyond its timeout."""
+    acquire(locks, claim, None)
+
+
+@mutant(breaks=PageLocks.connection_closed, faults=AlwaysFaults)
+def dead_claims_kept(connection_closed, locks, connection):
+    """The claims of a closed connection stay."""
+
+
+@mutant(breaks=PageCopies.busy, faults=AlwaysFaults)
+def copies_need_no_tick(busy, copies):
+    """The timer stops although copies have yet to expire."""
+    return False
