@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 from collections.abc import Callable, Iterator
+from random import Random
 
 import msgspec
 
@@ -27,6 +28,7 @@ from dsm.wire import membership as meta
 from dsm.wire.framing import MESSAGE, SINK, FrameReader
 from dsm.wire.handshake import NO_CLUSTER, NO_NODE, LeaseHandshake, NodeHandshake
 from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
+from fuzz.depot import depot_frames, depot_requests, valid_frames
 
 SECRET = b"a secret that the fuzzer does not know"
 CLUSTER = bytes(range(1, 17))
@@ -252,7 +254,8 @@ def _check_replies(heard: bytes) -> None:
 
 
 TARGETS: list[Callable[[bytes], None]] = [
-    header, framing, stranger, middleman, local, metadata, lease_stranger, lease_client,
+    header, framing, stranger, middleman, local, metadata, lease_stranger, lease_client, depot_frames,
+    depot_requests,
 ]  # fmt: skip
 
 
@@ -327,5 +330,8 @@ def seeds() -> Iterator[bytes]:
         stream += packed
         yield b"\7\x20" + packed
     yield b"\7\x07" + stream
+    yield from (b"\x08\x20" + each for each in valid_frames())
+    yield from (bytes([8, step]) + b"".join(valid_frames()) for step in (0, 1))
+    yield from (b"\x09" + Random(seed).randbytes(1000) for seed in range(10))
     yield b"\3"
     yield b"\3" + bytes([0, 5, 1, 2, 7, 9])

@@ -126,7 +126,7 @@ TestHandshakes.settings = settings(max_examples=60, stateful_step_count=20)
 
 
 CLAIMS = """
-import resource, sys
+import contextlib, resource, sys
 sys.path[:0] = [{tests!r}]
 import msgspec
 from fuzz import targets
@@ -144,6 +144,17 @@ for seed in targets.seeds():
                 tried += 1
         targets.one(seed[:2] + b"\\x91" * 200_000)
         targets.one(seed[:2] + b"\\x81\\xa4body" * 40_000)
+from fuzz import depot
+with depot.running_depot() as bench:
+    requests = bench.driver.board.request_type()
+for body in [each[8:] for each in depot.valid_frames()]:
+    for place in range(len(body)):
+        for claim in [*huge, b"\\x91" * 200_000]:
+            reader = depot.DepotReader(requests)
+            damaged = body[:place] + claim + body[place:]
+            reader.pending += len(damaged).to_bytes(8, "little") + damaged
+            with contextlib.suppress(targets.WireError):
+                reader.take()
 print(tried)
 """
 
