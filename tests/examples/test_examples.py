@@ -10,6 +10,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -21,7 +22,7 @@ NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
 
 #: The module that an example needs besides dsm and numpy.
-NEEDS = {"terrain": "matplotlib", "kmeans": "sklearn", "lease_cache": "sklearn"}
+NEEDS = {"gene_pool": "matplotlib", "terrain": "matplotlib", "kmeans": "sklearn", "lease_cache": "sklearn"}
 #: A program without data races gives the same result under both.
 MODELS = ("sequential", "release")
 #: Options of every run: number of nodes, workers in addition to one on each node, and consistency.
@@ -36,6 +37,8 @@ OPTIONS = {
         "--staleness": (0.005, 0.05),
         "--consistency": ("bounded", *MODELS),
     },
+    # Versioned pages have no choice of consistency.
+    "gene_pool": {"--items": (50,), "--generations": (1,), "--output": ("",), "--consistency": (False,)},
     "jacobi": {"--size": (3, 200), "--sweeps": (0, 9)},
     "kmeans": {"--points": (3, 1001), "--clusters": (1, 3), "--rounds": (2,), "--page-size": (4096, 65536)},
     "lease_cache": {"--seconds": (0.3,), "--rows": (90, 1000)},
@@ -85,6 +88,10 @@ def arguments(options):
         [key] if value is True else [key, str(value)] for key, value in options.items() if value is not False
     )
     return [word for pair in pairs for word in pair]
+
+
+def consistency(name, model):
+    return [] if name == "gene_pool" else ["--consistency", model]
 
 
 def commands(name):
@@ -156,7 +163,7 @@ def test_the_result_is_right(name, row, tmp_path):
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name != "bounded_queue"])
 def test_it_runs_without_dsm_run(name, tmp_path):
-    command = ["python", EXAMPLES / f"{name}.py", *arguments(largest(name)), "--consistency", MODELS[-1]]
+    command = ["python", EXAMPLES / f"{name}.py", *arguments(largest(name)), *consistency(name, MODELS[-1])]
     assert CHECKED.search(run([*command, "--check"], tmp_path))
 
 
@@ -172,8 +179,7 @@ if EVERYTHING:  # this takes some minutes
         program = [
             EXAMPLES / f"{name}.py",
             *arguments(largest(name)),
-            "--consistency",
-            model,
+            *consistency(name, model),
             *check_flag(name),
         ]
         assert CHECKED.search(launch(nodes * each, nodes, *program, cwd=tmp_path))
@@ -226,6 +232,21 @@ def test_terrain_writes_a_picture(tmp_path):
     assert (tmp_path / "terrain.png").read_bytes().startswith(PNG)
 
 
+def test_the_gene_pool_survives_a_worker_that_is_killed_during_an_edit(tmp_path):
+    pytest.importorskip("matplotlib")
+    launcher = [sys.executable, "-m", "dsm", "run", "-n", "3", "--nodes", "2", "--on-failure", "continue"]
+    options = arguments({"--items": 60, "--generations": 3, "--kill": 0, "--check": True})
+    command = [*launcher, EXAMPLES / "gene_pool.py", *options]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 128 + signal.SIGKILL and "Traceback" not in done.stderr, done.stderr
+    assert CHECKED.search(done.stdout), done.stdout
+    epochs_of_the_victim = re.findall(r"epochs of each worker: \[(\d+)", done.stdout)
+    assert len(epochs_of_the_victim) == 10 and max(map(int, epochs_of_the_victim)) < 25
+    best, optimum = map(int, re.search(r"value of (\d+); the optimum is (\d+)", done.stdout).groups())
+    assert 0.95 * optimum <= best <= optimum
+    assert (tmp_path / "gene_pool.png").read_bytes().startswith(PNG)
+
+
 def test_the_queue_needs_two_workers(tmp_path):
     assert "dsm run -n 2" in run(["python", EXAMPLES / "bounded_queue.py"], tmp_path, status=1)
 
@@ -239,6 +260,7 @@ def test_pools_may_start_their_processes_in_any_way(method, tmp_path):
 #: Code that breaks the result of an example or the one that it is compared with; `it` is the module.
 BROKEN = {
     "dashboard": "spread, n = it.spread, []; it.spread = lambda p: (n or p.fill(7), n.append(1), spread(p))",
+    "gene_pool": "fitness = it.fitness; it.fitness = lambda *a: fitness(*a) + 1",
     "jacobi": "it.reference = lambda size, sweeps: np.ones((size, size))",
     "kmeans": "it.reference = lambda data, k, n: (data[:k] + 1, None, n)",
     "lease_cache": "get = it.get; it.get = lambda *a: (tile := get(*a)) is not None and tile + 1",
@@ -264,6 +286,7 @@ def test_check_reports_a_wrong_result(name, tmp_path):
     )
     options = {
         "dashboard": ["--size", 65, "--steps", 40],
+        "gene_pool": ["--items", 20, "--generations", 1],
         "pool": ["--method", "fork", "--size", 40],
         "sort": ["--keys", 1000],
         "matmul": ["--size", 50],
