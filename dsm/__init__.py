@@ -13,7 +13,8 @@ layer  contents
 5      ``cli``, ``launch``, ``server``, ``bench``, ``testing``: the commands, and tools for tests
 4      ``worker``: `attach`, `Node`, arrays, locks and references, in the processes of a program;
        ``client``: leases over the network, without a node
-3      ``manager``: the process that serves a node
+3      ``manager``: the process that serves a node;
+       ``depotclient``, ``objects``: versioned pages and data objects, for workers and clients
 2      ``_native``: the C code that catches page faults, with its Python wrapper
 1      ``wire``, ``coherence``, ``sync``, ``memory``: protocols and data structures, without I/O
 0      ``errors``, ``limits``, ``types``, ``config`` and other modules that all layers use
@@ -66,7 +67,11 @@ if TYPE_CHECKING:
     from dsm.depotclient.asyncpages import AsyncPageLock, AsyncTransaction, AsyncVersionedPages
     from dsm.depotclient.pages import PageLock, Transaction, VersionedPages
     from dsm.depotclient.pagesteps import TableInfo
+    from dsm.objects.dataobject import DataObject, ObjectDifference
+    from dsm.objects.handles import ObjectHandle
+    from dsm.objects.pools import ObjectPool
     from dsm.server import Server
+    from dsm.wire.status import ObjectPoolInfo, ObjectTypeInfo
     from dsm.worker.attach import attach
     from dsm.worker.block import Block, BlockRef
     from dsm.worker.heap import Heap
@@ -96,6 +101,12 @@ _HOMES = {
     "AsyncTransaction": "dsm.depotclient.asyncpages",
     "AsyncVersionedPages": "dsm.depotclient.asyncpages",
     "TableInfo": "dsm.depotclient.pagesteps",
+    "DataObject": "dsm.objects.dataobject",
+    "ObjectDifference": "dsm.objects.dataobject",
+    "ObjectHandle": "dsm.objects.handles",
+    "ObjectPool": "dsm.objects.pools",
+    "ObjectPoolInfo": "dsm.wire.status",
+    "ObjectTypeInfo": "dsm.wire.status",
     "Server": "dsm.server",
     "attach": "dsm.worker.attach",
     "ArrayInfo": "dsm.worker.layouts",
@@ -139,6 +150,7 @@ __all__ = [
     "Condition",
     "ConflictError",
     "DSMError",
+    "DataObject",
     "Event",
     "FullError",
     "Heap",
@@ -156,6 +168,11 @@ __all__ = [
     "NodeLostError",
     "NotOwnerError",
     "NotPermittedError",
+    "ObjectDifference",
+    "ObjectHandle",
+    "ObjectPool",
+    "ObjectPoolInfo",
+    "ObjectTypeInfo",
     "OwnerDiedError",
     "PageLock",
     "PageLostError",

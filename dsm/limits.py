@@ -160,6 +160,21 @@ MAX_DEPOT_CONNECTIONS = 16384
 DEPOT_TICK_S = 0.01
 DEPOT_TIMEOUT_S = 30.0
 
+#: Data objects: the size of the metadata, and of the description of the fields.
+MAX_OBJECT_META_BYTES = 64 * 1024 - 1
+MAX_OBJECT_SCHEMA_BYTES = 256 * 1024
+#: How many objects, pools and type tags a cluster can have.  The first limit also applies to names.
+MAX_OBJECTS = 1 << 20
+MAX_OBJECT_POOLS = 256
+MAX_OBJECT_TAGS = 1024
+#: How many names or released references fit into one message.
+OBJECT_BATCH = 8192
+#: The depot relays objects in pieces of this size, and limits the bytes in flight to each process.
+OBJECT_PIECE_BYTES = 1024 * 1024
+MAX_RELAYED_BYTES = 256 * OBJECT_PIECE_BYTES
+#: The most threads that run a process's one-sided operations.
+OBJECT_TRANSFER_THREADS = 8
+
 assert MAX_PAGE_BYTES % OS_PAGE_BYTES == 0
 assert DIRECTORY_BLOCK_BYTES <= MAX_DATA_BYTES
 assert READ_AHEAD_MAX_BYTES <= DIRECTORY_BLOCK_BYTES

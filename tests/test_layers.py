@@ -23,6 +23,7 @@ FLOORS = {
     "dsm.vector_time": 0,
     "dsm.properties": 0,
     "dsm.arguments": 0.5,
+    "dsm.dtypes": 0.75,
     "dsm.wire": 1,
     "dsm.coherence": 1,
     "dsm.sync": 1,
@@ -38,6 +39,7 @@ FLOORS = {
     "dsm.callbacks": 2.5,
     "dsm.manager": 3,
     "dsm.depotclient": 3,
+    "dsm.objects": 3.5,
     "dsm.worker": 4,
     "dsm.client": 4,
     "dsm": 4.5,
@@ -69,7 +71,7 @@ SIDEWAYS = {
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
     "dsm.sync": ("dsm.wire.calls",),
-    "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages"),
+    "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages", "dsm.wire.objects", "dsm.wire.status"),
     # A benchmark measures clusters, and starts them as the users' own tests do.
     "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),
     # A signal has the name by which `dsm run` calls it.

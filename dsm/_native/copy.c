@@ -26,3 +26,12 @@ void dsm_words_store(void *shared, const void *from, uint64_t bytes) {
 void dsm_zero(uint64_t address, uint64_t nbytes) { memset((void *)address, 0, nbytes); }
 
 void dsm_copy(uint64_t to, uint64_t from, uint64_t nbytes) { memmove((void *)to, (const void *)from, nbytes); }
+
+uint64_t dsm_fetch_add(uint64_t address, uint64_t value) {
+  return atomic_fetch_add((_Atomic uint64_t *)address, value);
+}
+
+uint64_t dsm_compare_exchange(uint64_t address, uint64_t expected, uint64_t value) {
+  atomic_compare_exchange_strong((_Atomic uint64_t *)address, &expected, value);
+  return expected;
+}

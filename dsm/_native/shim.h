@@ -110,6 +110,9 @@ void dsm_words_store(void *shared, const void *from, uint64_t bytes);
 /* memset and memmove on addresses. */
 void dsm_zero(uint64_t address, uint64_t nbytes);
 void dsm_copy(uint64_t to, uint64_t from, uint64_t nbytes);
+/* Atomic operations on an aligned word.  Both return its old value. */
+uint64_t dsm_fetch_add(uint64_t address, uint64_t value);
+uint64_t dsm_compare_exchange(uint64_t address, uint64_t expected, uint64_t value);
 
 /* ---- the block cache of a worker (cache.c explains it) --------------------------------------------- */
 

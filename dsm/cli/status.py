@@ -27,6 +27,7 @@ from dsm.units import show_bytes
 from dsm.wire.status import (
     STOPPED,
     ClusterStatus,
+    DepotStatus,
     NodeStatus,
     ObjectStatus,
     PartyStatus,
@@ -113,6 +114,7 @@ def render(cluster: ClusterStatus) -> str:
         tables.workers(),
         tables.regions(),
         tables.leases(),
+        *(block for node in cluster.nodes if node.depot for block in _data_objects(node.depot)),
         tables.locks(),
         tables.rwlocks(),
         tables.semaphores(),
@@ -125,6 +127,31 @@ def render(cluster: ClusterStatus) -> str:
         "\n".join(["verdict", *(f"  * {sentence}" for sentence in diagnose(cluster))]),
     ]
     return "\n\n".join(block for block in blocks if block)
+
+
+def _data_objects(depot: DepotStatus) -> list[str]:
+    """Return the tables of pools, types and live objects."""
+    pools = [
+        (it.name, it.kind, it.manager, str(it.objects), *map(show_bytes, (it.allocated, it.peak, it.managed)),
+         "closed" if it.closed else "")
+        for it in depot.pools
+    ]  # fmt: skip
+    types = [
+        (it.tag or "-", "yes" if it.registered else "no", str(it.objects), show_bytes(it.nbytes))
+        for it in depot.types
+    ]
+    objects = [
+        (it.number, it.tag or "-", show_bytes(it.nbytes), it.pool or "(wrapped)",
+         "-" if it.node is None else str(it.node), str(it.references), it.name or "")
+        for it in depot.objects
+    ]  # fmt: skip
+    more = sum(it.objects for it in depot.types) - len(objects)
+    return [
+        table(("pool", "kind", "manager", "objects", "allocated", "peak", "managed", ""), pools),
+        table(("type", "registered", "objects", "size"), types),
+        table(("object", "type", "size", "pool", "node", "references", "name"), objects),
+        f"not listed: {plural(more, 'newer object')}" if more else "",
+    ]
 
 
 class _Tables:

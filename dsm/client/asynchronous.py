@@ -39,6 +39,7 @@ from dsm.depotclient.asyncpages import AsyncPageCalls
 from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
 from dsm.log import logger
+from dsm.objects.asynccalls import AsyncObjectCalls
 from dsm.wire.address import show_address
 from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
 from dsm.wire.leaseservice import LeaseOp, unpack_figures
@@ -204,7 +205,7 @@ def _copy_of(error: Exception) -> Exception:
     return type(error)(*error.args)
 
 
-class AsyncLeaseClient(AsyncPageCalls):
+class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     """A persistent connection to a lease server, as returned by `connect_async`.
 
     Any number of tasks may use it at the same time, without waiting for each other's replies.  A broken

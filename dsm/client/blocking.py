@@ -25,6 +25,7 @@ from dsm.client.protocol import Buffer, Reply, closed_error
 from dsm.depotclient.pages import PageCalls
 from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError
+from dsm.objects.calls import ObjectCalls
 from dsm.wire.address import show_address
 from dsm.wire.leaseservice import unpack_figures
 
@@ -82,7 +83,7 @@ def _connected(connection: ServerConnection, depot: DepotClient | None = None) -
     return LeaseClient(connection, depot)
 
 
-class LeaseClient(PageCalls):
+class LeaseClient(PageCalls, ObjectCalls):
     """A persistent connection to a lease server, as returned by `connect`.
 
     Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  Code

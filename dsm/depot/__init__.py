@@ -8,6 +8,9 @@ coordinator, and `dsm.depotclient` is the API on top of it.  docs/internals/depo
 `tables`         the service for versioned pages and transactions
 `locks`          who holds a page, and who waits for it
 `copies`         which clients may cache a page, and how their copies are invalidated
+`objects`        the service for data objects: references, names and type tags
+`pools`          the pools that objects are allocated from
+`relay`          jobs for the processes that can reach an object's memory
 `cache`          a client's cache, and the steps of its reads and commits
 ===============  ====================================================================
 """

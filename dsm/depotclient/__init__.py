@@ -1,4 +1,4 @@
-"""The API for versioned pages, transactions and data objects, which workers and remote clients share.
+"""The API for versioned pages and transactions, which workers and remote clients share.
 
 Every operation is written once, as a generator of requests (`dsm.depot.cache.Steps`).  The blocking and the
 asyncio classes differ only in how they run these generators.

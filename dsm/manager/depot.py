@@ -20,6 +20,8 @@ import time
 from collections.abc import Callable
 
 from dsm import config
+from dsm.depot.objects import ObjectService
+from dsm.depot.pools import PoolHeaps
 from dsm.depot.switchboard import Switchboard
 from dsm.depot.tables import TableService
 from dsm.errors import Status, WireError
@@ -59,11 +61,12 @@ class DepotSocket:
 class DepotDriver:
     """Moves bytes between the clients' sockets and the depot."""
 
-    def __init__(self, loop: Loop, log: LimitedLog) -> None:
+    def __init__(self, loop: Loop, log: LimitedLog, heaps: PoolHeaps, key: bytes) -> None:
         self._loop = loop
         self._log = log
         self.board = Switchboard()
         self.tables = TableService(self.board, config.table_bytes(os.environ), secrets.randbits(48))
+        self.objects = ObjectService(self.board, heaps, key)
         self._sockets: dict[int, DepotSocket] = {}
         self._numbers = itertools.count()
         self._buffer = memoryview(bytearray(_RECEIVE_BYTES))
@@ -213,5 +216,6 @@ class DepotDriver:
 
     def close(self) -> None:
         """Disconnect all clients."""
+        self.board.services.clear()  # free no blocks: the heaps have already shut down
         for client in list(self._sockets.values()):
             self._close(client)

@@ -169,10 +169,10 @@ class NodePool:
             if left[address]:
                 left[address] -= 1
             else:
-                self._count_free(nbytes)
+                self.count_free(nbytes)
         return refused
 
-    def _count_free(self, nbytes: int) -> None:
+    def count_free(self, nbytes: int) -> None:
         self._counted[1] += 1
         self._counted[3] += nbytes
 
@@ -231,17 +231,17 @@ class NodePool:
                     "worker's cache of free blocks. Free it once."
                 )
             size = self._pool.free(address)
-            self._count_free(max(0, min(nbytes, size)))
+            self.count_free(max(0, min(nbytes, size)))
             self._extents.shrink(1)
             return heaps.HeapFreed()
         if not place:  # the allocation was interrupted
             block = self._blocks.undone(address)
-            self._count_free(block.nbytes)
+            self.count_free(block.nbytes)
             self._release(block)
             return heaps.HeapFreed()
         known = self._blocks.find(address, place).nbytes
         leaving, forgotten = self._blocks.freed(address, place)
-        self._count_free(known)
+        self.count_free(known)
         for block in forgotten:
             self._release(block)
         return heaps.HeapFreed(tuple(leaving))

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from dsm import proc
-from dsm.errors import DSMError, InternalError, LimitError, Status, status_of
+from dsm.errors import DSMError, InternalError, LimitError, Status, error_for, status_of
 from dsm.log import logger
 from dsm.manager.heapbacking import Backing
 from dsm.manager.heapextents import HeapExtents
@@ -25,11 +25,12 @@ from dsm.manager.pages import PageDriver
 from dsm.manager.resources import shortage
 from dsm.manager.rpc import CoordinatorClient, Fanout
 from dsm.manager.session import Sessions, WorkerSession
-from dsm.types import HeapRecord, RegionInfo
+from dsm.types import HeapOptions, HeapRecord, RegionInfo
 from dsm.units import show_bytes
 from dsm.wire import control, heaps
 from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
+from dsm.wire.objects import ObjectBlock
 
 #: Called with a node's reply, or with None if the node is lost or did not reply in time.
 OnReply = Callable[[heaps.NodeReply | None], None]
@@ -106,6 +107,7 @@ class HeapRequests:
             heaps.HeapGrow: lambda pool, body, then: then(
                 pool.grow_block(body.address, body.nbytes, body.before)
             ),
+            heaps.HeapDirectFreed: _finishing(lambda pool, body: pool.count_free(0)),
             heaps.HeapUnrequested: _finishing(self._note_unrequested),
             heaps.HeapFindBlock: lambda pool, body, then: then(pool.find(body.address, body.place)),
             heaps.HeapTrim: lambda pool, body, then: pool.trim(lambda: then(heaps.HeapDone())),
@@ -409,6 +411,36 @@ class HeapRequests:
         self._clean_up(pool.locked_blocks)
         self._clean_up(pool.unrequested)
         return heaps.HeapCounted((pool.count(),))
+
+    # -- the depot's `PoolHeaps`, on the first node ------------------------------------------------------
+
+    def create_heap(self, options: HeapOptions) -> int:
+        """Create a heap, and return its number."""
+        replies: list[Any] = []
+        self._coordinator.ask(-1, heaps.OpenHeap(options, ("consistency", "debug")), replies.append)
+        (reply,) = replies  # the coordinator is in this process
+        if isinstance(reply, control.Failed):
+            raise error_for(reply.status, reply.message)
+        return int(reply.heap.number)
+
+    def destroy_heap(self, heap: int) -> None:
+        """Start destroying a heap."""
+        self._coordinator.ask(-1, heaps.DestroyHeap(heap), lambda reply: None)
+
+    def free_block(self, block: ObjectBlock) -> None:
+        """Start freeing a block of any node."""
+        body: heaps.NodeRequest = heaps.HeapFree(block.heap, block.node, block.address, block.nbytes)
+        if block.direct:
+            self._coordinator.ask(-1, control.DestroyRegion(block.region), lambda reply: None)
+            body = heaps.HeapDirectFreed(block.heap)
+        if block.node == self._node:
+            self._answer_node(heaps.PoolRequest(body), lambda reply: None)
+        else:
+            self._ask_node(block.node, body, lambda reply: None)
+
+    def managed_bytes(self, name: str) -> int:
+        """Return the size of a heap's regions on all nodes."""
+        return sum(each.region.size for each in self._frames.values() if each.region.options.heap == name)
 
     # -- direct blocks -----------------------------------------------------------------------------------
 

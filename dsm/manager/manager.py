@@ -122,6 +122,7 @@ class Manager:
             self._pins,
             self.sync,
             self.coordinator,
+            self.depot.objects if self.depot else None,
             self._ranks,
         )
         self._acceptor.start()
@@ -199,7 +200,7 @@ class Manager:
             largest_region(low, high),
         )
         self._client.local = self.coordinator.ask
-        self.depot = DepotDriver(self.loop, self._limited)
+        self.depot = DepotDriver(self.loop, self._limited, self._heaps, self._depot_key)
         self._acceptor.to_depot = self.depot.adopt
         self.sessions.on(control.OpenDepot, self.depot.open_pair)
 
@@ -310,6 +311,7 @@ class Manager:
                 manager_pid=os.getpid(),
                 cluster=self.members.cluster.hex(),
                 launched=self._ranks > 0,
+                depot_key=self._depot_key,
             )
             fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
             session.answer(number, attached, fds)

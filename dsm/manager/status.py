@@ -19,6 +19,7 @@ from dsm.coherence.messages import Flag, Kind
 from dsm.coherence.states import READABLE, WRITABLE
 from dsm.coherence.table import LOST, PageTable
 from dsm.coherence.transactions import CopySearch
+from dsm.depot.objects import ObjectService
 from dsm.limits import MAX_NODES
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.membership import Membership
@@ -106,7 +107,7 @@ class StatusRequests:
         For questions to the other nodes.
     pages, pins, sync
         The state of this node.
-    coordinator
+    coordinator, objects
         None unless this node is the coordinator.
     ranks
         Number of ranks in the job; 0 without a launcher.
@@ -122,6 +123,7 @@ class StatusRequests:
         pins: RangeCalls,
         sync: Sync,
         coordinator: Coordinator | None,
+        objects: ObjectService | None,
         ranks: int,
     ) -> None:
         self._sessions = sessions
@@ -131,6 +133,7 @@ class StatusRequests:
         self._pins = pins
         self._sync = sync
         self._coordinator = coordinator
+        self._objects = objects
         self._ranks = ranks
         self._started = time.monotonic()
         self._fanout: Fanout[NodeStatus] = Fanout(
@@ -182,6 +185,7 @@ class StatusRequests:
             leases=part.limited(part.leases()),
             fencing=part.fencing(),
             left_out=part.left_out,
+            depot=self._objects.status() if self._objects else None,
         )
 
 

@@ -16,6 +16,7 @@ from dsm.errors import NodeLostError
 from dsm.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
 from dsm.log import logger
 from dsm.loop import Loop
+from dsm.server.agent import ObjectAgent
 from dsm.server.channel import ServerContext
 from dsm.server.clusterleases import ClusterLeases
 from dsm.server.connection import ClientConnection
@@ -26,7 +27,6 @@ from dsm.server.memory import Cleaner, ServerMemory
 from dsm.sockets import tune
 from dsm.wire.address import show_address
 from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason
-from dsm.worker.depot import dial_depot
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node
@@ -61,6 +61,7 @@ class Service:
         self._cleaner = Cleaner(self.leases, memory)
         #: Connections whose handshake may still be in progress, oldest first.
         self._half_open: list[ClientConnection] = []
+        self._agent: ObjectAgent | None = None
         self.calls = LoopCalls(self._loop)
         self.context = ServerContext(self._loop, self.leases, memory)
         for listener in listeners:
@@ -69,7 +70,8 @@ class Service:
     def join(self, node: Node) -> None:
         """Let clients use leases of the node's cluster, and let the cluster map leases of this server."""
         self.context.cluster = ClusterLeases(node, self.calls, self.leases, self.memory, self._receives_into)
-        self.context.gateway = DepotGateway(lambda: dial_depot(node._attachment, for_client=True))
+        self._agent = ObjectAgent(node)
+        self.context.gateway = DepotGateway(self._agent.dial_for_client)
 
     # -- running -----------------------------------------------------------------------------------------
 
@@ -99,6 +101,8 @@ class Service:
             with contextlib.suppress(OSError):  # a forked child may also have the listener open
                 listener.shutdown(socket.SHUT_RDWR)
         self._close_descriptors(forked=False)
+        if self._agent is not None:
+            self._agent.close()
 
     def abandon(self) -> None:
         """Close the descriptors in a forked child, because the connections belong to the parent."""

@@ -49,6 +49,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     cluster: str
     #: True when `dsm run` (or another launcher) fixed the number of ranks.
     launched: bool
+    #: Distinguishes a worker from a remote client at the depot.
+    depot_key: bytes = b""
 
 
 class FindAncestor(msgspec.Struct, frozen=True, tag=True):

@@ -344,6 +344,12 @@ class HeapFreeMany(msgspec.Struct, frozen=True, tag=True):
     blocks: tuple[tuple[int, int], ...]
 
 
+class HeapDirectFreed(msgspec.Struct, frozen=True, tag=True):
+    """Between managers: count a direct block that the coordinator has freed.  Answer: `HeapDone`."""
+
+    heap: int
+
+
 class HeapDone(msgspec.Struct, frozen=True, tag=True):
     """The request was carried out."""
 
@@ -358,7 +364,7 @@ class HeapRefused(msgspec.Struct, frozen=True, tag=True):
 #: Requests from one manager about another's pool, and the replies.
 NodeRequest = (
     HeapFree | HeapRetire | HeapGrow | HeapUnrequested | HeapFindBlock | HeapTrim | HeapFigures | HeapCheck
-    | HeapBlocks | HeapFlush | HeapFreeMany | HeapGuarded
+    | HeapBlocks | HeapFlush | HeapFreeMany | HeapGuarded | HeapDirectFreed
 )  # fmt: skip
 NodeReply = (
     HeapFreed

@@ -182,6 +182,61 @@ class ObjectStatus(msgspec.Struct, frozen=True):
     lent: int = -1
 
 
+class ObjectPoolInfo(msgspec.Struct):
+    """The totals of a pool of data objects, for all nodes.
+
+    Attributes
+    ----------
+    name, kind, manager
+        As in `Node.pool`.
+    closed
+        Whether the pool only exists because it still has objects.
+    objects, allocated, peak
+        The number of live objects, their bytes including headers and padding, and the most bytes so far.
+    managed
+        Bytes that the pool has taken from the system.
+    """
+
+    name: str
+    kind: str
+    manager: str
+    closed: bool = False
+    objects: int = 0
+    allocated: int = 0
+    peak: int = 0
+    managed: int = 0
+
+
+class ObjectTypeInfo(msgspec.Struct, frozen=True):
+    """A type `tag`, whether it is `registered`, and its live `objects`, which take `nbytes` with headers."""
+
+    tag: str
+    registered: bool = False
+    objects: int = 0
+    nbytes: int = 0
+
+
+class DataObjectStatus(msgspec.Struct, frozen=True):
+    """A live data object.  A wrapped one has no pool."""
+
+    number: str
+    tag: str
+    nbytes: int
+    pool: str | None
+    node: int | None
+    references: int
+    #: The first of its published names.
+    name: str | None
+
+
+class DepotStatus(msgspec.Struct, frozen=True):
+    """The data objects of a cluster.  The totals also include objects that are left out of the list."""
+
+    pools: list[ObjectPoolInfo]
+    types: list[ObjectTypeInfo]
+    objects: list[DataObjectStatus]
+
+
 class NodeStatus(msgspec.Struct, frozen=True):
     """The status of one node."""
 
@@ -216,6 +271,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     fencing: Fencing | None = None
     #: Number of entries that were left out of the lists above.
     left_out: int = 0
+    #: Only from the coordinator.
+    depot: DepotStatus | None = None
 
 
 class SilentNode(msgspec.Struct, frozen=True):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Callable
 
 from dsm import _native, limits, proc
 from dsm.errors import ClosedError, NodeLostError, Status
@@ -126,7 +127,7 @@ class Attachment:
         """Mark the attachment as closed; return False if it was already marked."""
         return self._closer.setdefault("call", me := object()) is me
 
-    def close(self, failed: bool = False) -> None:
+    def close(self, failed: bool = False, stopped: Callable[[], None] = lambda: None) -> None:
         """Detach from the node: close its memory, cancel waiting calls and stop the threads.
 
         Parameters
@@ -134,8 +135,11 @@ class Attachment:
         failed
             True to make the manager treat this worker as dead.  Workers that are waiting for it at a barrier
             then get an error.
+        stopped
+            Called once this process can no longer access shared memory.
         """
         _native.worker_stop()
+        stopped()
         if not failed:
             self.announce_end()
         self._release()

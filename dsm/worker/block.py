@@ -14,10 +14,10 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments
+from dsm import arguments, dtypes
 from dsm.errors import UsageError
 from dsm.memory.sizeclasses import SIZES
-from dsm.worker import current, layouts
+from dsm.worker import current
 from dsm.worker.heapmemory import HeapMemory
 from dsm.worker.regions import Region, array_in
 
@@ -95,7 +95,7 @@ class Block(msgspec.Struct, eq=False):
         return memoryview(everything)
 
     def array(
-        self, shape: layouts.ShapeLike | None = None, dtype: npt.DTypeLike = "u1"
+        self, shape: dtypes.ShapeLike | None = None, dtype: npt.DTypeLike = "u1"
     ) -> np.ndarray[Any, Any]:
         """Return the block's memory as an array.
 
@@ -117,8 +117,8 @@ class Block(msgspec.Struct, eq=False):
         UsageError
             The array does not fit into the block, or the block was freed.
         """
-        found = layouts.check_dtype(dtype)
-        sizes = (self._nbytes // max(1, found.itemsize),) if shape is None else layouts.check_shape(shape)
+        found = dtypes.check_dtype(dtype)
+        sizes = (self._nbytes // max(1, found.itemsize),) if shape is None else dtypes.check_shape(shape)
         if math.prod(sizes) * found.itemsize > self._nbytes:
             raise UsageError(
                 f"an array of shape {arguments.short_repr(sizes)} and dtype {found} does not fit into "

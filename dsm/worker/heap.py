@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from dsm import _native, arguments
+from dsm import _native, arguments, dtypes
 from dsm.errors import (
     ClosedError,
     HeapCorruptionError,
@@ -35,7 +35,7 @@ from dsm.memory.sizeclasses import BY_STEP, MAX_SMALL_BYTES, class_of
 from dsm.types import HEAP_MANAGERS, HeapOptions
 from dsm.units import bytes_of
 from dsm.wire import control, heaps
-from dsm.worker import current, heapdebug, layouts
+from dsm.worker import current, heapdebug
 from dsm.worker.block import NO_CLASS, Block, BlockRef, PoolBlock
 from dsm.worker.directblocks import DirectBlock, DirectBlocks
 from dsm.worker.heapmemory import HeapContext, HeapMemory
@@ -217,7 +217,7 @@ class Heap:
         return moved
 
     def array(
-        self, shape: layouts.ShapeLike, dtype: npt.DTypeLike = "f8", zero: bool = True
+        self, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", zero: bool = True
     ) -> np.ndarray[Any, Any]:
         """Allocate a block and return it as an array.  To free the block, pass the array to `free`.
 
@@ -228,7 +228,7 @@ class Heap:
         zero
             As in `alloc`.
         """
-        sizes, found = layouts.check_shape(shape), layouts.check_dtype(dtype)
+        sizes, found = dtypes.check_shape(shape), dtypes.check_dtype(dtype)
         block = self.alloc(math.prod(sizes) * found.itemsize, 16, zero)
         try:
             return block.array(sizes, found)

@@ -1,18 +1,13 @@
 """Checks the arguments of `Node.array` and `Node.region`, and converts them to `RegionOptions`.
 
-A dtype is sent as JSON.  For simple dtypes, this is ``dtype.str``.  For structured dtypes, it is numpy's
-dictionary form, which preserves offsets, padding, titles and alignment.  A fill value is sent as the bytes of
-one item, or as an empty string if all bytes are zero.  Fill values can therefore be compared by their bytes,
-which works even for ``nan``.
+A fill value is sent as the bytes of one item, or as an empty string if all bytes are zero.  Fill values can
+therefore be compared by their bytes, which works even for ``nan``.
 """
 
 from __future__ import annotations
 
-import json
 import math
-import operator
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, SupportsIndex
 
@@ -22,13 +17,12 @@ import numpy.typing as npt
 
 from dsm import limits
 from dsm.arguments import as_integer, check_name, short_repr
+from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
 from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionInfo, RegionOptions
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1
-
-ShapeLike = SupportsIndex | Sequence[SupportsIndex]
 
 
 @dataclass(frozen=True)
@@ -71,93 +65,6 @@ def describe(region: RegionInfo) -> ArrayInfo:
         options.home,
         region.region,
     )
-
-
-def encode_dtype(dtype: np.dtype[Any]) -> str:
-    """Convert `dtype` to JSON; raise `UsageError` if that is not possible."""
-    text = json.dumps(_describe(dtype), separators=(",", ":"))
-    if decode_dtype(text) != dtype:
-        raise UsageError(
-            f"dtype {dtype!r} cannot be sent to other processes. Use a plain or structured dtype"
-        )
-    return text
-
-
-def decode_dtype(text: str) -> np.dtype[Any]:
-    """Return the dtype that `encode_dtype` converted to `text`."""
-    return _parse_dtype(json.loads(text))
-
-
-def _describe(dtype: np.dtype[Any]) -> Any:
-    if dtype.subdtype is not None:
-        base, shape = dtype.subdtype
-        return [_describe(base), list(shape)]
-    if dtype.names is None or dtype.fields is None:
-        return dtype.str
-    fields = [dtype.fields[name] for name in dtype.names]
-    titles = [field[2] if len(field) > 2 else None for field in fields]
-    described: dict[str, Any] = {
-        "names": list(dtype.names),
-        "formats": [_describe(field[0]) for field in fields],
-        "offsets": [field[1] for field in fields],
-        "itemsize": dtype.itemsize,
-        "aligned": dtype.isalignedstruct,
-    }
-    if any(title is not None for title in titles):
-        described["titles"] = titles
-    return described
-
-
-def _parse_dtype(described: Any) -> np.dtype[Any]:
-    if isinstance(described, str):
-        return np.dtype(described)
-    if isinstance(described, list):
-        return np.dtype((_parse_dtype(described[0]), tuple(described[1])))
-    fields: Any = dict(described, formats=[_parse_dtype(part) for part in described["formats"]])
-    aligned = fields.pop("aligned")
-    found: np.dtype[Any] = np.dtype(fields, align=aligned)
-    return found
-
-
-def check_dtype(dtype: npt.DTypeLike) -> np.dtype[Any]:
-    """Convert `dtype` to a `numpy.dtype`; raise `UsageError` if it is invalid or contains Python objects."""
-    try:
-        found = np.dtype(dtype)
-    except (TypeError, ValueError) as error:
-        raise UsageError(f"numpy does not accept dtype {dtype!r}: {error}") from None
-    if found.hasobject:
-        raise UsageError(
-            f"{found!r} contains Python objects, which other processes cannot use. "
-            "Use a dtype of fixed size, such as 'S20' or 'U20' for text"
-        )
-    return found
-
-
-def check_shape(shape: ShapeLike) -> tuple[int, ...]:
-    """Convert `shape` to a tuple of non-negative integers."""
-    if isinstance(shape, np.ndarray) and shape.ndim:
-        raise UsageError(
-            f"shape is an array of shape {shape.shape}. To share its values, use node.from_array(). To "
-            "create an array with the same shape, pass its .shape"
-        )
-    try:
-        sizes = (
-            (operator.index(shape),)
-            if isinstance(shape, SupportsIndex)
-            else tuple(map(operator.index, shape))
-        )
-    except TypeError:
-        raise UsageError(
-            f"shape is {short_repr(shape)}. Pass an integer or a tuple of integers. To share existing "
-            "values, use node.from_array()"
-        ) from None
-    if any(size < 0 for size in sizes):
-        raise UsageError(f"shape is {short_repr(sizes)}. Sizes must not be negative")
-    if len(sizes) > MAX_DIMENSIONS:
-        raise UsageError(
-            f"shape {short_repr(sizes)} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}"
-        )
-    return sizes
 
 
 def default_consistency() -> str:

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments, units
+from dsm import arguments, dtypes, units
 from dsm.callbacks import check_callback
 from dsm.errors import ClosedError, LeaseExpiredError, TooLargeError, UsageError
 from dsm.limits import MAX_REGION_BYTES
@@ -31,7 +31,7 @@ from dsm.memory.leasehandle import LeaseHandle
 from dsm.memory.leasetable import digest
 from dsm.memory.leasetoken import ID_BYTES, KEY_BYTES, parse_token, random_id, show_id
 from dsm.wire import control, mappedleases
-from dsm.worker import current, layouts, paging, threads
+from dsm.worker import current, paging, threads
 from dsm.worker.attachment import Attachment
 from dsm.worker.heldleases import HeldLease, HeldLeases
 from dsm.worker.regionlabels import LEASE_IS_OVER
@@ -129,7 +129,7 @@ class Lease(LeaseHandle):
 
     def array(
         self,
-        shape: layouts.ShapeLike | None = None,
+        shape: dtypes.ShapeLike | None = None,
         dtype: npt.DTypeLike = "u1",
         offset: int = 0,
         order: str = "C",
@@ -163,7 +163,7 @@ class Lease(LeaseHandle):
         self._check()
         if shape is None:
             start = arguments.as_integer(offset, "offset", "Pass a byte of the lease")
-            size = layouts.check_dtype(dtype).itemsize
+            size = dtypes.check_dtype(dtype).itemsize
             if not size or not 0 <= start <= self.nbytes or (self.nbytes - start) % size:
                 raise UsageError(
                     f"the bytes of {self!r} from offset {start} on are not a whole number of {size}-byte "

@@ -17,11 +17,12 @@ from typing import Any, SupportsIndex
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments
+from dsm import arguments, dtypes
 from dsm.depotclient.pages import PageCalls
 from dsm.depotclient.session import DepotClient
 from dsm.errors import UsageError
 from dsm.limits import DEPOT_TIMEOUT_S
+from dsm.objects.calls import ObjectCalls
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS
 from dsm.wire import control
@@ -33,6 +34,7 @@ from dsm.worker.heapmemory import HeapContext
 from dsm.worker.heldleases import HeldLeases
 from dsm.worker.lease import Lease, LeaseInfo, identity_of, list_leases, open_lease, take_lease
 from dsm.worker.leaseservers import LocalLeaseServers
+from dsm.worker.objectheaps import ObjectHeaps
 from dsm.worker.regions import Region, RegionTable
 from dsm.worker.statistics import Statistics, statistics_of
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
@@ -42,7 +44,7 @@ from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_
 from dsm.worker.threads import finishes_elsewhere
 
 
-class Node(PageCalls):
+class Node(PageCalls, ObjectCalls):
     """This process's connection to its node.  `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
@@ -66,6 +68,7 @@ class Node(PageCalls):
         self._leases = HeldLeases(attachment, self._regions)
         self._served = LocalLeaseServers(attachment, self._regions, self._pins)
         self._heaps = HeapTable(HeapContext(attachment, self._regions, self.acquire, self.release))
+        self._object_heaps = ObjectHeaps(attachment, self._regions, self._heaps)
 
     # -- this process in its job and cluster -------------------------------------------------------------
 
@@ -118,7 +121,7 @@ class Node(PageCalls):
     # -- arrays and regions ------------------------------------------------------------------------------
 
     def array(
-        self, name: str | None, shape: layouts.ShapeLike, dtype: npt.DTypeLike = "f8", *,
+        self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
         consistency: str | None = None, page_size: int = 4096, home: str | int = "first-touch",
         fill: Any = 0, order: str = "C", max_staleness: float | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
@@ -895,8 +898,8 @@ class Node(PageCalls):
         if not self._attachment.claim_close():
             return
         numpymemory.stop()
-        self._depot.close(self)
-        self._attachment.close(failed)
+        # The depot reuses the memory of this process's objects, so first stop all access to it.
+        self._attachment.close(failed, stopped=lambda: self._depot.close(self))
         self._heaps.close()
         self._regions.clear()
         self._pins.clear()

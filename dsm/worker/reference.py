@@ -16,6 +16,7 @@ import numpy as np
 
 from dsm import _native
 from dsm.errors import UsageError
+from dsm.wire.objects import HEAP_PREFIX
 from dsm.worker import libraries, numpyhook
 from dsm.worker.block import Block, BlockRef
 from dsm.worker.current import attach_to, current_node
@@ -23,7 +24,7 @@ from dsm.worker.heldleases import HeldLease
 from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
-from dsm.worker.regions import array_in
+from dsm.worker.regions import Region, array_in
 
 
 @dataclass(frozen=True)
@@ -175,7 +176,15 @@ def _reduce(what: Any) -> Any:
 
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
     found = None if array.dtype.hasobject else _reference(array)
-    return NotImplemented if found is None else (_rebuild, (found, type(array)))
+    node: Node | None = current_node()
+    if found is None or (node is not None and _holds_objects(node._regions.get(found.region))):
+        return NotImplemented
+    return _rebuild, (found, type(array))
+
+
+def _holds_objects(region: Region | None) -> bool:
+    """Return whether a region belongs to a pool of data objects, which a reference would not keep alive."""
+    return region is not None and (region.options.heap or "").startswith(HEAP_PREFIX)
 
 
 def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray[Any, Any]:
@@ -191,7 +200,7 @@ def _reduce_storage(storage: Any) -> Any:
         return NotImplemented
     found = _native.region_find(untyped.data_ptr())
     region = node._regions.get(found[0]) if found else None
-    if found is None or region is None:
+    if found is None or region is None or _holds_objects(region):
         return NotImplemented
     memory = region.array(untyped.nbytes(), "u1", found[1])
     return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)

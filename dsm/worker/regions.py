@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from dsm import _native, proc, types
+from dsm import _native, dtypes, proc, types
 from dsm.errors import (
     AddressRangeError,
     ClosedError,
@@ -105,7 +105,7 @@ class Region:
         return memoryview(everything)
 
     def array(
-        self, shape: layouts.ShapeLike, dtype: npt.DTypeLike = "f8", offset: int = 0, order: str = "C"
+        self, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", offset: int = 0, order: str = "C"
     ) -> np.ndarray[Any, Any]:
         """Return a part of the region as an array.
 
@@ -138,7 +138,7 @@ class Region:
     def _cut(
         self,
         memory: np.ndarray[Any, Any],
-        shape: layouts.ShapeLike,
+        shape: dtypes.ShapeLike,
         dtype: npt.DTypeLike,
         offset: int,
         order: str,
@@ -207,7 +207,7 @@ def array_in(
 
 def _view(memory: np.ndarray[Any, Any], layout: types.ArrayLayout, offset: int) -> np.ndarray[Any, Any]:
     return array_in(
-        memory, tuple(layout.shape), layouts.decode_dtype(layout.dtype), offset, order=layout.order
+        memory, tuple(layout.shape), dtypes.decode_dtype(layout.dtype), offset, order=layout.order
     )
 
 

@@ -1,0 +1,121 @@
+"""Passes jobs to the processes that can reach an object's memory, and passes their results back.
+
+A job stays here until its process answers or ends, even after the caller's timeout.  Until then, the process
+may still touch the memory.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from dsm.depot.switchboard import LATER, DepotCall, DepotService, Switchboard
+from dsm.errors import DSMError, FullError, NodeLostError, PageTimeoutError, error_for
+from dsm.limits import MAX_RELAYED_BYTES
+from dsm.wire.objects import JOB, JobDone
+
+_JOB_BYTES = 1024
+_UNKNOWN = "If this call was a write, it may still take effect"
+
+
+@dataclass
+class RelayedJob:
+    """A job whose process has not answered yet."""
+
+    #: None once the caller has stopped waiting.
+    call: DepotCall | None
+    session: int
+    deadline: float
+    nbytes: int
+    #: Receives the result and whether the caller is still waiting.  Returns the caller's answer.
+    succeeded: Callable[[Any, bool], Any]
+    ended: Callable[[], None]
+
+
+class JobRelay(DepotService):
+    """The jobs in flight, and the *agents*: the sessions of lease servers, which act for remote clients."""
+
+    def __init__(self, board: Switchboard) -> None:
+        self._board = board
+        self.agents: set[int] = set()
+        self.jobs: dict[int, RelayedJob] = {}
+        self._load: Counter[int] = Counter()
+        self._serials = itertools.count()
+        board.services.append(self)
+        board.handlers[JobDone] = self._done
+
+    def agent(self, node: int | None = None) -> int:
+        """Choose an agent that is keeping up, preferably on `node`."""
+        if not self.agents:
+            raise NodeLostError("cannot reach the object's memory: the lease server has ended. Connect again")
+        late = {job.session for job in self.jobs.values() if job.deadline <= self._board.now}
+        sessions = self._board.sessions
+        return min(self.agents, key=lambda each: (each in late, sessions[each].node != node, each))
+
+    def start(
+        self, call: DepotCall, session: int, timeout: float, job: tuple[Any, ...], nbytes: int = 0,
+        succeeded: Callable[[Any, bool], Any] = lambda value, _: value,
+        ended: Callable[[], None] = lambda: None,
+    ) -> object:  # fmt: skip
+        """Send a job that moves `nbytes` to a session; return `LATER`."""
+        nbytes += _JOB_BYTES
+        if self._load[session] + nbytes > MAX_RELAYED_BYTES:
+            raise FullError("cannot reach the object: the process that serves it is overloaded. Try again")
+        self._load[session] += nbytes
+        serial = next(self._serials)
+        self.jobs[serial] = RelayedJob(call, session, self._board.now + timeout, nbytes, succeeded, ended)
+        self._board.notify(session, JOB, serial, *job)
+        return LATER
+
+    def _done(self, call: DepotCall, request: JobDone) -> None:
+        job = self.jobs.get(request.serial)
+        if job is None or job.session != call.session:
+            return
+        del self.jobs[request.serial]
+        self._load[job.session] -= job.nbytes
+        try:
+            if request.status:
+                raise error_for(request.status, request.value if isinstance(request.value, str) else "")
+            value = job.succeeded(request.value, job.call is not None)
+            if job.call is not None:
+                self._board.answer(job.call, value)
+        except DSMError as error:
+            self._fail(job, error)
+        job.ended()
+
+    def _fail(self, job: RelayedJob, error: DSMError) -> None:
+        if job.call is not None:
+            self._board.fail(job.call, error)
+        job.call = None
+
+    def busy(self) -> bool:
+        return any(job.call is not None for job in self.jobs.values())
+
+    def tick(self) -> None:
+        for job in self.jobs.values():
+            if job.call is not None and job.deadline <= self._board.now:
+                text = "the process that serves the object did not answer in time: it is stopped or cut off"
+                self._fail(job, PageTimeoutError(f"{text}. {_UNKNOWN}"))
+
+    def withdraw(self, call: DepotCall) -> bool:
+        for job in self.jobs.values():
+            if job.call == call:
+                job.call = None
+                return True
+        return False
+
+    def connection_closed(self, connection: int) -> None:
+        for job in self.jobs.values():
+            if job.call is not None and job.call.connection == connection:
+                job.call = None
+
+    def session_ended(self, session: int, cleanly: bool) -> None:
+        self.agents.discard(session)
+        del self._load[session]
+        for serial in [serial for serial, job in self.jobs.items() if job.session == session]:
+            job = self.jobs.pop(serial)
+            self._fail(job, NodeLostError(f"the process that served the object has ended. {_UNKNOWN}"))
+            job.ended()

@@ -1,0 +1,176 @@
+"""A process's references to objects, and the jobs that the depot relays to it.
+
+A reference is returned when Python collects its `ObjectReference`.  A finalizer must not wait, so it only
+notes the token.  A background thread reports it, and so does the next operation if that comes first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from dsm.callbacks import Callbacks
+from dsm.depot.cache import Steps
+from dsm.depotclient.session import ENDED, DepotClient, DepotLink
+from dsm.errors import ClosedError, DSMError, status_of
+from dsm.limits import DEPOT_TIMEOUT_S, OBJECT_BATCH
+from dsm.objects.memory import ClusterMemory, ObjectMemory
+from dsm.wire import objects as wire
+from dsm.wire.depot import DepotRequest
+
+
+class ObjectReference:
+    """One reference at the depot.  It exists before its request, so an interrupted call still returns it."""
+
+    record: wire.ObjectRecord
+
+    def __init__(self, session: ObjectSession) -> None:
+        self.session = session
+        self.token = int.from_bytes(os.urandom(8)) >> 1
+        #: The object's own memory; None if this process reaches it only through the depot.
+        self.memory: ObjectMemory | None = None
+        weakref.finalize(self, session.release, self.token).atexit = False
+
+    def granted(self, record: Any) -> ObjectReference:
+        """Accept the depot's answer.  Return the session's reference to that object, maybe an older one."""
+        self.record = msgspec.convert(record, wire.ObjectRecord)
+        self.memory = self.session.memory_of(self.record)
+        return self.session.held.setdefault(self.record.number, self)
+
+
+class ObjectSession:
+    """The state of data objects that ends with a `DepotLink`."""
+
+    def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
+        self.link = link
+        self.cluster = cluster
+        #: How long another process may take for a job.
+        self.timeout = min(link.timeout or DEPOT_TIMEOUT_S, 1e9)
+        #: By the number of the object.
+        self.held: weakref.WeakValueDictionary[int, ObjectReference] = weakref.WeakValueDictionary()
+        self.wrapped: dict[int, ObjectMemory] = {}
+        #: By token: called with the record of the published object, or with None if the session ends.
+        self.wanted: dict[int, Callable[[Any], None]] = {}
+        #: Runs the program's functions.  They may wait for jobs, so jobs have another thread.
+        self.callbacks = Callbacks("dsm-object-callbacks")
+        self._jobs = Callbacks("dsm-object-jobs")
+        #: Held while a job runs.
+        self.working = threading.Lock()
+        #: Tokens whose release the depot has not acknowledged.
+        self._released: set[int] = set()
+
+    def memory_of(self, record: wire.ObjectRecord) -> ObjectMemory | None:
+        """Return an object's own memory, if this process can reach it."""
+        if record.block is not None and self.cluster is not None:
+            return self.cluster.map(record)
+        return self.wrapped.get(record.number)
+
+    def hold(self, number: int) -> Steps[ObjectReference]:
+        """Return a reference to an object."""
+        if (reference := self.held.get(number)) is not None:
+            return reference
+        reference = ObjectReference(self)
+        return reference.granted((yield wire.HoldObject(reference.token, number)))
+
+    def release(self, token: int) -> None:
+        """Return a reference soon.  Finalizers may call this."""
+        if not self.link.ended:
+            self._released.add(token)
+            self._jobs.call(self._report_releases, None)
+
+    def flush(self) -> Steps[None]:
+        """Report the released references."""
+        tokens = list(self._released)
+        for start in range(0, len(tokens), OBJECT_BATCH):
+            yield wire.ReleaseObjects(tokens[start : start + OBJECT_BATCH])
+        self._released.difference_update(tokens)
+
+    def _report_releases(self, _: None) -> None:
+        with contextlib.suppress(DSMError):  # the next operation tries again
+            for request in self.flush():
+                self.ask(request)
+
+    def ask(self, request: DepotRequest) -> None:
+        """Send a request in this session, and wait for its answer."""
+        if self.link.ended:
+            raise self.link.failure(ConnectionResetError())
+        try:
+            connection = self.link.idle.pop()
+        except IndexError:
+            connection = self.link.connect()
+        try:
+            connection.ask(request)
+        finally:
+            connection.give_back()
+
+    # -- notices -----------------------------------------------------------------------------------------
+
+    def _published(self, token: int, record: Any) -> None:
+        if (deliver := self.wanted.pop(token, None)) is not None:
+            self.callbacks.call(deliver, record)
+
+    def _freed(self, number: int) -> None:
+        self.wrapped.pop(number, None)
+
+    def _job(self, *job: Any) -> None:
+        self._jobs.call(self._work, job)
+
+    def _work(self, job: tuple[Any, ...]) -> None:
+        serial, name, *arguments = job
+        jobs: dict[str, Any] = {"access": self._access, "allocate": self._allocate, "check": self._check}
+        with self.working, contextlib.suppress(DSMError):  # without a result, the caller times out
+            if self.link.ended:  # the depot no longer protects the object
+                return
+            try:
+                done = wire.JobDone(serial, 0, jobs[name](*arguments))
+            except Exception as error:
+                done = wire.JobDone(serial, status_of(error), str(error))
+            self.ask(done)
+
+    def _access(self, record: Any, action: wire.Action, offset: int, length: int, data: bytes) -> bytearray:
+        memory = self.memory_of(msgspec.convert(record, wire.ObjectRecord))
+        if memory is None:
+            raise ClosedError("cannot use the object: the process that wrapped it has released its memory")
+        result = bytearray(0 if action == "put" else length)
+        memory.access(action, offset, data, memoryview(result))
+        return result
+
+    def _allocate(self, heap: int, nbytes: int) -> wire.ObjectBlock:
+        assert self.cluster is not None
+        return self.cluster.allocate_zeros(heap, nbytes)
+
+    def _check(self, heap: int) -> None:
+        assert self.cluster is not None
+        self.cluster.heap(heap).check()
+
+
+_sessions: dict[DepotLink, ObjectSession] = {}
+os.register_at_fork(after_in_child=_sessions.clear)
+
+
+def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSession:
+    """Return the current session of a client; begin one if necessary."""
+    link = client.link()
+    session = _sessions.get(link) or _sessions.setdefault(link, ObjectSession(link, cluster))
+    client.handlers.update(
+        {
+            wire.JOB: session._job,
+            wire.PUBLISHED: session._published,
+            wire.FREED: session._freed,
+            ENDED: _ended,
+        }
+    )
+    return session
+
+
+def _ended(link: DepotLink) -> None:
+    if (session := _sessions.pop(link, None)) is not None:
+        session.wrapped.clear()
+        for token in list(session.wanted):
+            session._published(token, None)

@@ -1,0 +1,202 @@
+"""The depot's requests for data objects.  `dsm.wire.depot` describes the frames that carry them.
+
+A *token* is a random number that a client chooses for each of its references.  The token of an object's first
+reference also becomes the object's number.
+"""
+
+from __future__ import annotations
+
+import hmac
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from dsm.limits import MAX_NAME_BYTES, MAX_OBJECT_SCHEMA_BYTES, MAX_REGION_BYTES, OBJECT_PIECE_BYTES
+from dsm.wire.depot import DepotRequest, Natural, Seconds
+
+Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME_BYTES)]
+Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_REGION_BYTES)]
+Action = Literal["get", "put", "fetch_add", "compare_exchange"]
+
+#: Notice that asks for a `JobDone`.  Arguments: serial number, name of the job, its arguments.
+JOB: Final = "job"
+#: Notice that answers a `WantObject`.  Arguments: token, `ObjectRecord`.
+PUBLISHED: Final = "published"
+#: Notice that a wrapped object of this session has lost its last reference.  Argument: its number.
+FREED: Final = "freed"
+
+#: The data of a new object starts at a multiple of this.
+ALIGNMENT: Final = 64
+#: The names of the heaps behind pools start with this.
+HEAP_PREFIX: Final = "dsm.objects."
+
+
+def worker_proof(key: bytes, session: int) -> bytes:
+    """Return the proof that a session belongs to a worker.  Remote clients do not have `key`."""
+    return hmac.digest(key, b"dsm worker %d" % session, "sha256")
+
+
+class ObjectBlock(msgspec.Struct, frozen=True, array_like=True):
+    """The block of a heap that contains an object.  The object ends where the block ends."""
+
+    heap: Natural
+    node: Natural
+    region: Natural
+    address: Natural
+    nbytes: Size
+    direct: bool
+
+
+class ObjectRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The facts about an object that never change."""
+
+    number: Natural
+    tag: Name
+    #: Describes the fields (`dsm.objects.fields`); the depot does not read it.
+    schema: Annotated[bytes, msgspec.Meta(max_length=MAX_OBJECT_SCHEMA_BYTES)]
+    #: Bytes of header and capacity, and the offset at which the data started when the object was created.
+    size: Size
+    border: Size
+    #: None for an object that a remote client has wrapped.
+    node: Natural | None = None
+    #: None for a wrapped object.
+    pool: Name | None = None
+    block: ObjectBlock | None = None
+
+    @property
+    def padded_size(self) -> int:
+        """The size of a block in which the data is aligned."""
+        return -self.border % ALIGNMENT + self.size
+
+
+class OpenPool(DepotRequest):
+    """Open or start a pool.  Answer: the number of its heap, which identifies the pool."""
+
+    name: Name
+    options: dict[Literal["kind", "manager", "min_system_alloc", "max_bytes", "page_size"], str | int]
+    #: The options that an existing pool must match.
+    given: list[Name]
+
+
+class DescribePool(DepotRequest):
+    """Answer: `dsm.wire.status.ObjectPoolInfo`."""
+
+    heap: Natural
+
+
+class CheckPool(DepotRequest):
+    """Let a lease server check the pool's heap."""
+
+    heap: Natural
+    timeout: Seconds
+
+
+class ClosePool(DepotRequest):
+    """Stop allocating from a pool, and destroy it once it is empty.  Answer: the number of its objects."""
+
+    heap: Natural
+
+
+class CreateObject(DepotRequest):
+    """Register an object with one reference.  Answer: the complete `ObjectRecord`.
+
+    A worker sends a block and its `proof`.  If the record has no block, a lease server allocates one.
+    """
+
+    record: ObjectRecord
+    #: None for a wrapped object.
+    heap: Natural | None
+    proof: bytes
+    timeout: Seconds
+
+
+class HoldObject(DepotRequest):
+    """Take a reference.  Answer: `ObjectRecord`."""
+
+    token: Natural
+    number: Natural
+
+
+class ReleaseObjects(DepotRequest):
+    """Return references, or stop waiting for them.  Unknown tokens are ignored."""
+
+    tokens: list[Natural]
+
+
+class CountReferences(DepotRequest):
+    """Answer: the number of references and names that an object has."""
+
+    number: Natural
+
+
+class PublishObject(DepotRequest):
+    """Give an object a name, which counts as a reference."""
+
+    name: Name
+    number: Natural
+    replace: bool
+
+
+class NeedObject(DepotRequest):
+    """Wait for a name, and take a reference.  Answer: `ObjectRecord`."""
+
+    token: Natural
+    name: Name
+    timeout: Seconds | None
+
+
+class WantObject(DepotRequest):
+    """Like `NeedObject`, but answered immediately.  The record follows in a `PUBLISHED` notice."""
+
+    token: Natural
+    name: Name
+
+
+class DropName(DepotRequest):
+    """Remove a name.  Answer: whether it existed."""
+
+    name: Name
+
+
+class ListNames(DepotRequest):
+    """Answer: the first `OBJECT_BATCH` names after `after` that start with `prefix`, sorted."""
+
+    prefix: Name
+    after: Name
+
+
+class RegisterTag(DepotRequest):
+    """Add a type tag to the registry, or remove it."""
+
+    tag: Name
+    registered: bool
+
+
+class ListTags(DepotRequest):
+    """Answer: a list of `dsm.wire.status.ObjectTypeInfo`."""
+
+
+class AccessObject(DepotRequest):
+    """Let a process that has the object's memory read or write a piece.  Answer: the bytes that it read."""
+
+    number: Natural
+    action: Action
+    offset: Size
+    length: Annotated[int, msgspec.Meta(ge=0, le=OBJECT_PIECE_BYTES)]
+    #: The bytes to put, or the operands of an atomic operation as little-endian 64-bit integers.
+    data: bytes
+    timeout: Seconds
+
+
+class OfferAgent(DepotRequest):
+    """This worker's session accepts the jobs of remote clients."""
+
+    proof: bytes
+
+
+class JobDone(DepotRequest):
+    """The result of a `JOB` notice: status 0 and a value, or a `Status` and an error text."""
+
+    serial: Natural
+    status: Natural
+    value: Any
