@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import socket
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -41,7 +42,14 @@ class DepotBench:
         self._watched: dict[int, Callable[[int], None]] = {}
         self._timers: list[Callable[[], None]] = []
         self._clients: dict[int, tuple[socket.socket, DepotReader]] = {}
-        self.driver = driving.DepotDriver(self, SimpleNamespace(warn=lambda kind, line: None))
+        numbers = itertools.count()
+        heaps = SimpleNamespace(
+            create_heap=lambda options: next(numbers),
+            destroy_heap=lambda heap: None,
+            free_block=lambda block: None,
+            managed_bytes=lambda name: 0,
+        )
+        self.driver = driving.DepotDriver(self, SimpleNamespace(warn=lambda kind, line: None), heaps, b"key")
 
     def watch(self, fd: int, callback: Callable[[int], None]) -> None:
         self._watched[fd] = callback
