@@ -56,6 +56,13 @@ class LockedPage:
         return not self.holders or (claim.shared and self.holders[0].shared)
 
 
+def _remove(claims: list[PageClaim] | deque[PageClaim], claim: PageClaim) -> None:
+    if claims[-1] is claim:  # a closed connection withdraws its newest claim first
+        claims.pop()
+    else:
+        claims.remove(claim)
+
+
 class PageLocks(DepotService):
     """The locks of all tables.  `describe` returns the name of a page for error messages."""
 
@@ -77,7 +84,8 @@ class PageLocks(DepotService):
         if claim.call in self.claims:
             raise WireError(f"malformed depot request: number {claim.call.number} is still in use")
         for key in claim.keys:
-            self._revoke_expired(key)
+            if key in self.pages and (self.pages[key].queue or not self.pages[key].admits(claim)):
+                self._revoke_expired(key)
         if timeout is not None:
             claim.deadline = self._board.now + timeout
         self.claims[claim.call] = claim
@@ -88,10 +96,10 @@ class PageLocks(DepotService):
         del self.claims[claim.call]
         keys = claim.keys[: claim.held]
         for key in keys:
-            self.pages[key].holders.remove(claim)
+            _remove(self.pages[key].holders, claim)
         if claim in self._waiting:
             keys.append(self._stop_waiting(claim))
-            self.pages[keys[-1]].queue.remove(claim)
+            _remove(self.pages[keys[-1]].queue, claim)
         self._resume([admitted for key in keys for admitted in self._admit(key)])
 
     def _admit(self, key: PageKey) -> list[PageClaim]:

@@ -19,7 +19,6 @@ def lock(number, shared, table=0):
     return frame(number, LockPage((table, 0), None, shared, 1.0, number, None))
 
 
-@pytest.mark.xfail(reason="every new claim revokes the expired holders")
 def test_a_reader_does_not_revoke_the_expired_lock_of_another_reader(depot):
     depot.send(1, lock(1, shared=True))
     depot.wait(2.0)
@@ -27,7 +26,6 @@ def test_a_reader_does_not_revoke_the_expired_lock_of_another_reader(depot):
     assert depot.send(1, frame(2, RenewLock(1, 1.0))) == [(0, None)]
 
 
-@pytest.mark.xfail(reason="each removal searches the whole queue")
 @pytest.mark.parametrize("shared", [False, True])
 def test_closing_a_connection_takes_linear_work(depot, shared, monkeypatch):
     for number in range(1, 201):
