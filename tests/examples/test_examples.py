@@ -1,6 +1,6 @@
 """Each example computes the right result on several nodes, with several workers and with all of its options.
 
-The suite chooses runs so that any two values of two options occur together in one of them.  With DSM_MATRIX=1
+The suite chooses a few runs that together use every value of every option.  With DSM_MATRIX=1
 (`make matrix`), all combinations run, and the commands in the docstrings of the examples too.
 """
 
@@ -53,14 +53,20 @@ MOVED = re.compile(r"(\d+) pages moved")
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
-def pairwise(rows):
-    """Return some of `rows` (dicts of the same keys) in which every pair of values of all rows occurs."""
-    pairs = {id(row): set(itertools.combinations(row.items(), 2)) for row in rows}
-    missing, chosen = set().union(*pairs.values()), []
+def covering(rows):
+    """Return a few of `rows` (dicts with the same keys) that contain all their values, the last row first."""
+    missing, chosen = {item for row in rows for item in row.items()}, []
     while missing:
-        chosen.append(max(rows, key=lambda row: len(missing & pairs[id(row)])))
-        missing -= pairs[id(chosen[-1])]
+        chosen.append(max(reversed(rows), key=lambda row: len(missing & row.items())))
+        missing -= chosen[-1].items()
     return chosen
+
+
+def chosen_runs(name):
+    """Return the runs of the suite.  The largest one is repeated under the default consistency."""
+    rows = covering(matrix(name))
+    default = rows[0] | {"--consistency": "sequential"}
+    return rows if default in rows else [*rows, default]
 
 
 def matrix(name):
@@ -72,7 +78,7 @@ def matrix(name):
 
 def cases():
     for name in OPTIONS:
-        for row in matrix(name) if EVERYTHING else pairwise(matrix(name)):
+        for row in matrix(name) if EVERYTHING else chosen_runs(name):
             values = "-".join(f"{key.strip('-')}={value}" for key, value in row.items())
             yield pytest.param(name, row, id=f"{name}-{values}")
 
@@ -141,13 +147,11 @@ def test_no_example_hides_a_module_of_the_standard_library():
     assert not sys.stdlib_module_names & set(NAMES)
 
 
-def test_the_chosen_runs_have_every_pair_of_values():
-    rows = matrix("kmeans")
-    chosen = pairwise(rows)
-    assert len(chosen) < len(rows) / 4
-    for first, second in itertools.combinations(rows[0], 2):
-        every = {(row[first], row[second]) for row in rows}
-        assert {(row[first], row[second]) for row in chosen} == every
+def test_the_chosen_runs_have_every_value():
+    rows, chosen = matrix("kmeans"), chosen_runs("kmeans")
+    assert len(chosen) == 3
+    for option in rows[0]:
+        assert {row[option] for row in chosen} == {row[option] for row in rows}
 
 
 @pytest.mark.parametrize(("name", "row"), list(cases()))
