@@ -11,6 +11,7 @@ Absolute times mean little on shared machines, so every row has a floor that is 
 `memory`      blocks of a heap, and leases over the network, against Redis
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
+`objects`     a one-sided get, against a TCP stream
 `programs`    the examples on several nodes, each run under `tally`
 `rows`        what a row is, and how rounds become one
 `floors`      what the machine can do without dsm
@@ -36,6 +37,7 @@ ROWS = {
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "watched": "watched",
     "pages": "pages",
+    "get": "objects",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
 }

@@ -24,7 +24,7 @@ from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, S
 from dsm.coherence.requester import Requester
 from dsm.coherence.states import HOLDING, READABLE, State
 from dsm.coherence.table import LOST
-from dsm.coherence.transactions import NO_SOURCE, CopySearch, Revocation, Transaction
+from dsm.coherence.transactions import NO_SOURCE, CopySearch, DirectoryTransaction, Revocation
 from dsm.errors import InternalError
 from dsm.limits import UNAPPLIED_MAX_NS
 
@@ -56,7 +56,7 @@ class Directory:
     def __init__(self, region: RegionBase) -> None:
         self.region = region
         #: Page -> the transaction or search that it is part of.
-        self.busy: dict[int, Transaction | CopySearch] = {}
+        self.busy: dict[int, DirectoryTransaction | CopySearch] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a directory."""
@@ -151,7 +151,7 @@ class Directory:
         if owner >= LOST:
             self._report_lost(message, page, count, owner - LOST)
             return
-        transaction = Transaction(message, page, count)
+        transaction = DirectoryTransaction(message, page, count)
         if count == 1:
             self.busy[page] = transaction
         else:
@@ -191,7 +191,7 @@ class Directory:
         if not transaction.awaiting:
             self._grant(transaction)
 
-    def _grant(self, transaction: Transaction) -> None:
+    def _grant(self, transaction: DirectoryTransaction) -> None:
         """Let the requester write, because only the owner still has a copy."""
         region = self.region
         asked = transaction.message
@@ -220,7 +220,7 @@ class Directory:
         """Complete a transaction whose requester has installed the pages that another node sent."""
         self._complete(self._find(message.page, message.count, "CONFIRM"))
 
-    def _complete(self, transaction: Transaction) -> None:
+    def _complete(self, transaction: DirectoryTransaction) -> None:
         """Record which pages the requester has, and serve the next request."""
         asked = transaction.message
         dead = self.region.engine.dead
@@ -245,7 +245,7 @@ class Directory:
         else:
             table.copysets[page : page + count] |= 1 << node
 
-    def _end(self, ended: Transaction | CopySearch, dead: int = -1) -> None:
+    def _end(self, ended: DirectoryTransaction | CopySearch, dead: int = -1) -> None:
         """End a transaction or search, and serve the requests that were waiting for its pages.
 
         If the owner has died in the meantime, or a live owner may have sent the pages to the node `dead`,
@@ -267,9 +267,13 @@ class Directory:
             for queued in ended.queue:
                 self.serve(*queued)
 
-    def _find(self, page: int, count: int, event: str) -> Transaction:
+    def _find(self, page: int, count: int, event: str) -> DirectoryTransaction:
         transaction = self.busy.get(page)
-        if not isinstance(transaction, Transaction) or transaction.page != page or transaction.count != count:
+        if (
+            not isinstance(transaction, DirectoryTransaction)
+            or transaction.page != page
+            or transaction.count != count
+        ):
             raise self.region.error(page, f"{event} for pages {page}+{count}: no such transaction")
         return transaction
 
@@ -320,7 +324,7 @@ class Directory:
         for page, count in table.owned_by(node):
             self._search_idle(page, count, node)
 
-    def _abandon(self, transaction: Transaction) -> None:
+    def _abandon(self, transaction: DirectoryTransaction) -> None:
         """End a transaction whose requester has died.  The only copy of the pages may have been lost."""
         asked = transaction.message
         page, count, source = transaction.page, transaction.count, transaction.source
@@ -397,7 +401,7 @@ class Directory:
         region.send(message.node, Message(_LOST, region.number, page, count, message.request, dead))
 
 
-def _enqueue(transaction: Transaction | CopySearch, message: Message, page: int, count: int) -> None:
+def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, page: int, count: int) -> None:
     if transaction.queue is None:
         transaction.queue = []
     transaction.queue.append((message, page, count))

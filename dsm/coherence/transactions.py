@@ -18,7 +18,7 @@ NO_SOURCE = -1
 Queued: TypeAlias = tuple[Message, int, int]
 
 
-class Transaction:
+class DirectoryTransaction:
     """Directory: the transfer of one run of pages to one requester."""
 
     __slots__ = ("awaiting", "count", "message", "page", "queue", "source", "upgrade")

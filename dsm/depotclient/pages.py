@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from threading import get_ident
 from time import monotonic, sleep
 from typing import Any, Generic, Self, TypeVar
 
 from dsm.depotclient.pagesteps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
-from dsm.depotclient.session import DepotClient
+from dsm.depotclient.session import DepotClient, this_thread
 from dsm.errors import ConflictError
 from dsm.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
@@ -143,7 +142,7 @@ class VersionedPages(TableSteps):
         WaitTimeoutError
             The page stayed locked.
         """
-        return self._client.run(self._update(index, data, expected, timeout, get_ident()))[0]
+        return self._client.run(self._update(index, data, expected, timeout, this_thread.token))[0]
 
     def edit(
         self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
@@ -211,7 +210,7 @@ class PageLock(LockSteps, Generic[T]):
     def __enter__(self) -> T:
         connection = self._table._client.borrow()
         try:
-            page: T = connection.run(self._acquire(connection, get_ident()))
+            page: T = connection.run(self._acquire(connection, this_thread.token))
             if page is None:
                 connection.give_back()
             return page
@@ -255,4 +254,4 @@ class Transaction(TransactionSteps):
         return self._client.run(self._read(table, index))
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._client.run(self._finish(error, get_ident()))
+        self._client.run(self._finish(error, this_thread.token))

@@ -10,6 +10,7 @@ If the session breaks, the calls in progress fail, and the next call begins a ne
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -37,6 +38,21 @@ _IDLE_CONNECTIONS = 8
 #: A call counts the depot's silence in steps of this length, so time during which it was stopped is ignored.
 SILENCE_STEP_S = 0.25
 _CLOSE_S = 1.0
+
+
+class _DepotThread(threading.local):
+    """Identifies a thread to the depot, which detects deadlocks."""
+
+    _tokens = itertools.count(1)
+
+    def __init__(self) -> None:
+        self.renew()
+
+    def renew(self) -> None:
+        self.token = next(self._tokens)
+
+
+this_thread = _DepotThread()
 
 
 def patience(request: DepotRequest, timeout: float | None) -> float:
@@ -94,6 +110,8 @@ class DepotConnection:
                 answer, silence = reader.take(), 0.0
         except BaseException as error:
             self.close()
+            # The thread's next request may overtake the close, and must not seem to wait for its own lock.
+            this_thread.renew()
             if isinstance(error, OSError) and error.errno:  # a signal handler's TimeoutError has no errno
                 raise self.link.failure(error) from None
             raise

@@ -17,7 +17,7 @@ import numpy as np
 from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.messages import Effect, Kind, Message, Send, SendPages, Wake
 from dsm.coherence.table import LOST
-from dsm.coherence.transactions import Transaction
+from dsm.coherence.transactions import DirectoryTransaction
 from simulator.network import SimulatedNetwork
 from simulator.trace import What
 from simulator.truth import Truth
@@ -283,7 +283,7 @@ class Losses:
         involved.update(np.flatnonzero(region.table.owners == node + 1).tolist())
         for page, transaction in region.directory.busy.items():
             if any(asked.node == node for asked, _, _ in transaction.queue or ()) or (
-                isinstance(transaction, Transaction) and transaction.message.node == node
+                isinstance(transaction, DirectoryTransaction) and transaction.message.node == node
             ):
                 involved.add(page)
 
@@ -319,7 +319,7 @@ class Losses:
             if any(_directory(region, d.page) == node for d in region.holder.pending):
                 tally["revocations by a dead directory"] += 1
             for t in set(region.directory.busy.values()):
-                if not isinstance(t, Transaction):
+                if not isinstance(t, DirectoryTransaction):
                     tally["searches for copies"] += 1
                 elif t.message.node == node:
                     tally["transactions with a dead requester"] += 1

@@ -8,7 +8,7 @@ from dsm.coherence.requester import Requester
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.states import PENDING, State
 from dsm.coherence.table import LOST
-from dsm.coherence.transactions import Transaction
+from dsm.coherence.transactions import DirectoryTransaction
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
 from simulator.cluster import Shape
@@ -147,7 +147,7 @@ def transaction_closed_early(start, directory, message, page, count):
     """The directory takes the next request before the requester has installed the page."""
     start(directory, message, page, count)
     transaction = directory.busy.get(page)
-    if isinstance(transaction, Transaction) and not transaction.awaiting:
+    if isinstance(transaction, DirectoryTransaction) and not transaction.awaiting:
         directory._complete(transaction)
 
 
@@ -401,7 +401,7 @@ def dead_requester_kept(abandon, directory, transaction):
 def dead_holder_awaited(node_lost, directory, node, withdraw):
     """The directory waits for the acknowledgement of a dead holder."""
     for each in directory.busy.values():
-        if isinstance(each, Transaction) and each.awaiting >> node & 1:
+        if isinstance(each, DirectoryTransaction) and each.awaiting >> node & 1:
             each.awaiting |= 1 << 63
     node_lost(directory, node, withdraw)
 
