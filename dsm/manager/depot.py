@@ -17,6 +17,7 @@ import os
 import secrets
 import socket
 import time
+from collections import deque
 from collections.abc import Callable
 
 from dsm import config
@@ -53,6 +54,8 @@ class DepotSocket:
         self.reader = reader
         self.on_close = closed
         self.unsent = bytearray()
+        #: Frames that wait for room in `unsent`.  Until they are encoded, they share the data of their pages.
+        self.backlog: deque[tuple[int, object]] = deque()
         #: True if requests may be left in `reader`, because the client's turn ended.
         self.behind = False
         self.events = IN
@@ -136,6 +139,8 @@ class DepotDriver:
             if client.unsent:
                 with contextlib.suppress(BlockingIOError):
                     del client.unsent[: client.sock.send(client.unsent)]
+                while client.backlog and len(client.unsent) <= MAX_DEPOT_FRAME_BYTES:
+                    client.unsent += frame(*client.backlog.popleft())
             if not client.behind:
                 self._receive(client)
             client.behind = True
@@ -181,6 +186,8 @@ class DepotDriver:
                 continue
             if body is None:
                 self._close(client)
+            elif len(client.unsent) > MAX_DEPOT_FRAME_BYTES:
+                client.backlog.append((number, body))
             else:
                 self._send(client, frame(number, body))
         self.board.outbox.clear()

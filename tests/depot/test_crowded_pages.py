@@ -36,7 +36,6 @@ def test_closing_a_connection_takes_linear_work(depot, shared, monkeypatch):
     assert len(comparisons) <= 200
 
 
-@pytest.mark.xfail(reason="all answers are encoded at once")
 def test_the_manager_does_not_copy_a_page_for_all_waiting_readers_at_once(depot):
     [(_, (table, _))] = depot.send(1, frame(1, OpenTable("large", 1, MAX_PAGE_LENGTH)))
     depot.send(1, lock(1, False, table))
