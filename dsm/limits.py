@@ -172,6 +172,9 @@ OBJECT_BATCH = 8192
 #: The depot relays objects in pieces of this size, and limits the bytes in flight to each process.
 OBJECT_PIECE_BYTES = 1024 * 1024
 MAX_RELAYED_BYTES = 256 * OBJECT_PIECE_BYTES
+#: A get of this size streams from the object's node.  If the node is silent this long, it fetches pages.
+OBJECT_STREAM_BYTES = 4 * 1024 * 1024
+OBJECT_STREAM_TIMEOUT_S = 2.0
 #: The most threads that run a process's one-sided operations.
 OBJECT_TRANSFER_THREADS = 8
 

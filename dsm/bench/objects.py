@@ -1,11 +1,11 @@
 """The row ``get``: a one-sided get of a data object on another node, against one TCP stream.
 
-Both receive into memory that they have not touched yet: the stream into a new mapping, and the get into its
-node's new copies of the pages.  The get then also copies the bytes into the caller's existing buffer.
+Both receive into a new mapping that they have not touched yet.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -48,7 +48,7 @@ def _publish(node: Any, nbytes: int) -> Any:
 
 
 def _get_seconds(node: Any, handle: Any) -> float:
-    buffer = np.ones(len(handle), "u1")
+    buffer = np.frombuffer(mmap.mmap(-1, len(handle)), "u1")
     node.names()  # connect, as the stream has
     start = time.perf_counter()
     node.get(handle, into=buffer).result()

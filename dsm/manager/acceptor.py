@@ -26,7 +26,7 @@ from dsm.wire import address
 from dsm.wire import membership as meta
 from dsm.wire.address import show_address
 from dsm.wire.control import Failed
-from dsm.wire.handshake import NO_NODE, NONCE_BYTES, DepotHandshake, NodeHandshake
+from dsm.wire.handshake import NO_NODE, NONCE_BYTES, DepotHandshake, NodeHandshake, StreamHandshake
 from dsm.wire.membership import MetaKind
 
 _BACKLOG = 128
@@ -77,6 +77,8 @@ class PeerAcceptor:
         self._deadline_count = 0
         #: On the first node: takes the connections of workers that want the depot.
         self.to_depot: Callable[[socket.socket], object] | None = None
+        #: Takes the connections of workers that want to read a data object.
+        self.to_stream: Callable[[socket.socket], object] = socket.socket.close
 
     def listen(self, text: str) -> None:
         """Bind ``host:port``; port 0 picks a free one.
@@ -165,6 +167,8 @@ class PeerAcceptor:
                 return
             if half.silent and self.to_depot and data.startswith(DepotHandshake.magic):
                 half.engine = DepotHandshake(depot_key(self._secret), secrets.token_bytes(NONCE_BYTES))
+            elif half.silent and data.startswith(StreamHandshake.magic):
+                half.engine = StreamHandshake(depot_key(self._secret), secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:
@@ -193,6 +197,9 @@ class PeerAcceptor:
     # -- nodes without a number --------------------------------------------------------------------------
 
     def _authenticated(self, half: _HalfOpen) -> None:
+        if isinstance(half.engine, StreamHandshake):
+            self.to_stream(half.sock)
+            return
         if isinstance(half.engine, DepotHandshake):
             assert self.to_depot is not None
             self.to_depot(half.sock)

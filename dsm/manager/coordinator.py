@@ -90,6 +90,7 @@ class Coordinator:
             meta.TakeRank: self._take_rank,
             meta.WorkerGone: self._worker_gone,
             meta.ListNamed: self._list_named,
+            control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
             **dict.fromkeys(get_args(mappedleases.CoordinatorRequest), self.leases.ask),
         }
@@ -192,6 +193,10 @@ class Coordinator:
 
     def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
         answer(meta.FoundRegions(self._store.list_regions()))
+
+    def _locate(self, _worker: WorkerId, body: control.LocateNode, answer: Answer) -> None:
+        live = {each.node: each.address for each in self._store.members() if each.node in self._members.nodes}
+        answer(control.NodeAddress(live.get(body.node, "")))
 
     def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
         answer(control.WorkerCount(len(self._ranks.workers)))

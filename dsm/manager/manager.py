@@ -12,6 +12,7 @@ import secrets
 import signal
 import socket
 from collections.abc import Callable
+from functools import partial
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
@@ -29,6 +30,7 @@ from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.objectstreams import ObjectStream
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.manager.pagetable import PageTableRequests
@@ -104,6 +106,7 @@ class Manager:
         log.identify(f"node {self.members.node}")
         self._create_parts()
         self._connect_parts()
+        self.sessions.on(control.LocateNode, partial(self._locate, join))
         if welcome is None:
             self._coordinate()
         else:
@@ -159,6 +162,7 @@ class Manager:
     def _connect_parts(self) -> None:
         self.loop.on_posted = self.pages.posted
         self.loop.on_round = self.pages.tick
+        self._acceptor.to_stream = partial(ObjectStream, self.loop, self.pages)
         self._inbox.families[Family.SYNC] = self.sync.message
         calls = self.pages.calls
         calls[Op.CANCEL] = self._cancel
@@ -338,6 +342,20 @@ class Manager:
 
     def _list_nodes(self, session: WorkerSession, number: int, _body: control.ListNodes) -> None:
         session.answer(number, control.NodeList(self.members.nodes))
+
+    def _locate(
+        self, join: str | None, session: WorkerSession, number: int, body: control.LocateNode
+    ) -> None:
+        def located(reply: meta.Reply) -> None:
+            if isinstance(reply, control.NodeAddress):
+                session.answer(number, reply)
+            else:
+                session.refuse(number, reply)
+
+        if body.node == 0 and join:  # the first node may not know the address under which others reach it
+            located(control.NodeAddress(join))
+        else:
+            self._client.ask(session.worker, body, located)
 
     def _count_workers(self, session: WorkerSession, number: int, body: control.CountWorkers) -> None:
         def counted(reply: meta.Reply) -> None:

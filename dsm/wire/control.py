@@ -154,6 +154,18 @@ class DepotRoute(msgspec.Struct, frozen=True, tag=True):
     key: bytes = b""
 
 
+class LocateNode(msgspec.Struct, frozen=True, tag=True):
+    """Answer: `NodeAddress`."""
+
+    node: int
+
+
+class NodeAddress(msgspec.Struct, frozen=True, tag=True):
+    """Where a node accepts connections; empty if it is not alive."""
+
+    address: str
+
+
 class CountWorkers(msgspec.Struct, frozen=True, tag=True):
     """Answer: `WorkerCount`."""
 
@@ -241,11 +253,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
-    | mappedleases.Request | heaps.WorkerRequest
+    | LocateNode | mappedleases.Request | heaps.WorkerRequest
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | DepotRoute | Done | Failed | mappedleases.Reply | heaps.WorkerReply
+    | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress
+    | mappedleases.Reply | heaps.WorkerReply
 )  # fmt: skip
 
 

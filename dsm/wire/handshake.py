@@ -380,6 +380,16 @@ class DepotHandshake(Handshake):
     server_name = "the depot"
 
 
+class StreamHandshake(DepotHandshake):
+    """One end of a connection through which a worker reads a data object from another node."""
+
+    magic = b"DSMO"
+    client_label = b"dsm object stream: client\0"
+    server_label = b"dsm object stream: server\0"
+    protocol = "dsm's protocol for object streams"
+    server_name = "the object's node"
+
+
 class Peer(NamedTuple):
     """Identity of the node at the other end."""
 

@@ -17,6 +17,8 @@ from dsm.wire.control import (
     CreateRegion,
     DestroyRegion,
     Failed,
+    LocateNode,
+    NodeAddress,
     OpenRegion,
     OpenSync,
     RegionReady,
@@ -179,10 +181,10 @@ class PageTablePart(msgspec.Struct, frozen=True):
 
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
-    | CountWorkers | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
+    | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
 )  # fmt: skip
 Reply = (
-    KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | Finished | Failed
+    KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress | Finished | Failed
     | mappedleases.CoordinatorReply
 )  # fmt: skip
 

@@ -7,6 +7,7 @@ reference also becomes the object's number.
 from __future__ import annotations
 
 import hmac
+import struct
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -29,6 +30,8 @@ FREED: Final = "freed"
 ALIGNMENT: Final = 64
 #: The names of the heaps behind pools start with this.
 HEAP_PREFIX: Final = "dsm.objects."
+#: Follows a `StreamHandshake`: region, offset, length.  The answer is a prefix of these bytes.
+STREAM_REQUEST: Final = struct.Struct("<QQQ")
 
 
 def worker_proof(key: bytes, session: int) -> bytes:

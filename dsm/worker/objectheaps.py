@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+import socket
+
 import numpy as np
 
 from dsm import _native
-from dsm.errors import ClosedError, PageLostError, UnknownNameError, UsageError
+from dsm.errors import ClosedError, PageLostError, PeerError, UnknownNameError, UsageError
+from dsm.limits import OBJECT_STREAM_BYTES, OBJECT_STREAM_TIMEOUT_S
 from dsm.objects.memory import ObjectMemory
-from dsm.wire.objects import ALIGNMENT, Action, ObjectBlock, ObjectRecord, worker_proof
+from dsm.sockets import authenticate, limit_waits, tune
+from dsm.wire import control
+from dsm.wire.address import parse_address
+from dsm.wire.handshake import NONCE_BYTES, StreamHandshake
+from dsm.wire.objects import ALIGNMENT, STREAM_REQUEST, Action, ObjectBlock, ObjectRecord, worker_proof
 from dsm.worker import paging
 from dsm.worker.attachment import Attachment
 from dsm.worker.directblocks import CHECK_AT_LEAST
@@ -19,7 +28,7 @@ _STEP_BYTES = 64 << 20
 
 
 class MappedObject(ObjectMemory):
-    """An object in shared memory.  Every operation prefetches its pages, which also reports lost ones."""
+    """An object in shared memory."""
 
     def __init__(self, view: memoryview, regions: RegionTable) -> None:
         super().__init__(view)
@@ -27,12 +36,38 @@ class MappedObject(ObjectMemory):
 
     def _copy(self, target: memoryview, source: memoryview, write: bool) -> None:
         to, origin = np.asarray(target), np.asarray(source)
-        step = len(to) if np.may_share_memory(to, origin) else _STEP_BYTES
-        for start in range(0, len(to), step):
+        step, done = _STEP_BYTES, 0
+        if np.may_share_memory(to, origin):
+            step = len(to)
+        elif not write and len(to) >= OBJECT_STREAM_BYTES:
+            done = self._stream(target, source)
+        for start in range(done, len(to), step):
             piece = slice(start, start + step)
             paging.prefetch((to if write else origin)[piece], self._regions, write)
             to[piece] = origin[piece]
         self._regions._attachment.raiser.check()
+
+    def _stream(self, target: memoryview, source: memoryview) -> int:
+        """Read from the object's node (`dsm.manager.objectstreams`); return how many bytes it has sent."""
+        attachment, done = self._regions._attachment, 0
+        region, offset = paging.region_of(np.asarray(source), self._regions) or (None, 0)
+        if region is None or region.options.home == attachment.node_id:
+            return 0
+        home, _ = attachment.session.call(control.LocateNode(int(region.options.home)), control.NodeAddress)
+        if not home.address:
+            return 0
+        with (
+            contextlib.suppress(OSError, PeerError),  # fetching the remaining pages reports any real failure
+            socket.create_connection(parse_address(home.address), OBJECT_STREAM_TIMEOUT_S) as sock,
+        ):
+            tune(sock)
+            authenticate(sock, StreamHandshake(attachment.attached.depot_key, os.urandom(NONCE_BYTES)))
+            sock.sendall(STREAM_REQUEST.pack(region.number, offset, len(target)))
+            limit_waits(sock, OBJECT_STREAM_TIMEOUT_S)
+            while done < len(target) and (count := sock.recv_into(target[done:][:OBJECT_STREAM_BYTES])):
+                done += count
+        # Without its node, this process has no reference, so the bytes may belong to a newer object.
+        return 0 if attachment.closed or attachment.lost else done
 
     def _atomic(self, action: Action, word: memoryview, operands: tuple[int, ...]) -> int:
         address = np.asarray(word).ctypes.data

@@ -7,6 +7,7 @@ import queue
 import signal
 import subprocess
 import sys
+import zlib
 from unittest import mock
 
 import numpy as np
@@ -15,6 +16,7 @@ import pytest
 import dsm
 from dsm.cli.status import render
 from dsm.inspection import find_clusters
+from dsm.limits import OBJECT_STREAM_BYTES
 from dsm.testing import Cluster
 from dsm.units import show_bytes
 from dsm.wire import heaps
@@ -241,3 +243,20 @@ def test_new_objects_avoid_pages_that_were_lost():
         for name in ("small", "large"):
             survivor.call(publish, name, VALUES[: sizes[name]], name)
         assert {name: len(read(client, name)) for name in sizes} == sizes
+
+
+def _get_large(node, handle):
+    before = node.statistics().pages_in
+    data = node.get(handle).result()
+    return zlib.crc32(data), node.statistics().pages_in - before
+
+
+@pytest.mark.parametrize("home", [0, 1])
+def test_a_large_get_moves_no_pages_and_never_reads_stale_ones(cluster, home):
+    owner, reader = cluster.workers[home], cluster.workers[1 - home]
+    values = np.arange(OBJECT_STREAM_BYTES // 8 + 1000)
+    handle = owner.call(publish, f"large/{home}", values)
+    assert reader.call(_get_large, handle[3:-2]) == (zlib.crc32(values.tobytes()[3:-2]), 0)
+    values[300_000] += 1
+    reader.call(call, "fetch_add", handle[8 * 300_000 :][:8])
+    assert reader.call(_get_large, handle)[0] == zlib.crc32(values)

@@ -1,0 +1,63 @@
+"""Sends a range of a data object from this node's frames straight to a worker of another node.
+
+This is a shortcut for large gets.  It changes no page's state: the manager reads like a local worker, because
+the socket copies each part while its pages are valid here.  At the first part with another page, it closes
+the connection, and the worker fetches the rest through the coherence protocol.
+"""
+
+from __future__ import annotations
+
+import socket
+
+from dsm.coherence.states import State
+from dsm.limits import OBJECT_PIECE_BYTES
+from dsm.loop import OUT, Loop
+from dsm.manager.pages import PageDriver
+from dsm.sockets import tune
+from dsm.wire.objects import HEAP_PREFIX, STREAM_REQUEST
+
+_VALID = bytes([State.SHARED, State.EXCLUSIVE])
+
+
+class ObjectStream:
+    """Answers the single request of an authenticated connection."""
+
+    def __init__(self, loop: Loop, pages: PageDriver, sock: socket.socket) -> None:
+        self._loop = loop
+        self._pages = pages
+        self._sock = sock
+        self._request = b""
+        self._sent = 0
+        tune(sock)
+        loop.watch(sock.fileno(), self._turn)
+
+    def _turn(self, _events: int) -> None:
+        try:
+            more = self._receive() if len(self._request) < STREAM_REQUEST.size else self._send()
+        except OSError as error:
+            more = isinstance(error, BlockingIOError)
+        if not more:
+            self._loop.unwatch(self._sock.fileno())
+            self._sock.close()
+
+    def _receive(self) -> bool:
+        data = self._sock.recv(STREAM_REQUEST.size - len(self._request))
+        self._request += data
+        if len(self._request) == STREAM_REQUEST.size:
+            self._loop.modify(self._sock.fileno(), OUT)
+        return bool(data)
+
+    def _send(self) -> bool:
+        number, offset, length = STREAM_REQUEST.unpack(self._request)
+        frames, region = self._pages.frames.get(number), self._pages.engine.regions.get(number)
+        if frames is None or region is None or offset + length > frames.region.size:
+            return False
+        if not (frames.region.options.heap or "").startswith(HEAP_PREFIX):
+            return False
+        size = min(OBJECT_PIECE_BYTES, length - self._sent)
+        page, skip = divmod(offset + self._sent, frames.page_size)
+        count = -(-(skip + size) // frames.page_size)
+        if not size or region.table.states[page : page + count].tobytes().strip(_VALID):
+            return False
+        self._sent += self._sock.send(frames.view(page, count)[skip : skip + size])
+        return True
