@@ -184,8 +184,8 @@ Question = (
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
 )  # fmt: skip
 Reply = (
-    KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress | Finished | Failed
-    | mappedleases.CoordinatorReply
+    KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
+    | Finished | Failed | mappedleases.CoordinatorReply
 )  # fmt: skip
 
 
