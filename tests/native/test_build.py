@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import subprocess
 
-from helpers.c_source import FILES, HEADERS, NATIVE
+from dsm._native import _shim
+from helpers.c_source import FILES, HEADERS
 
 
 def test_every_file_compiles_without_a_warning(tmp_path):
@@ -13,7 +14,7 @@ def test_every_file_compiles_without_a_warning(tmp_path):
 
 
 def test_nothing_but_the_module_is_exported():
-    [library] = NATIVE.glob("_shim*.so")
+    library = _shim.__file__
     listed = subprocess.run(
         ["nm", "-D", "--defined-only", library], check=True, capture_output=True, text=True
     )
