@@ -228,6 +228,13 @@ def test_tracing_continues_after_a_check(run_worker):
     assert (done.returncode, done.stdout) == (0, "1\n"), done.stderr
 
 
+def _wait_for_signal():
+    """A separate function: in CPython 3.13.0, an interrupt at the end of a `while` loop escapes its `try`."""
+    until = time.monotonic() + 10
+    while time.monotonic() < until:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [])  # CPython looks for signals here, too
+
+
 def test_an_interrupt_while_a_pending_error_is_discarded_is_raised_alone():
     interrupted = 0
     gc.collect()
@@ -238,9 +245,7 @@ def test_an_interrupt_while_a_pending_error_is_discarded_is_raised_alone():
             try:
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 3e-5))
                 faulterrors._discard_pending()
-                until = time.monotonic() + 10
-                while time.monotonic() < until:
-                    signal.pthread_sigmask(signal.SIG_BLOCK, [])  # CPython looks for signals here, too
+                _wait_for_signal()
                 pytest.fail("the interrupt was lost")
             except KeyboardInterrupt:
                 interrupted += 1
