@@ -27,6 +27,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from dsm import backports
 from dsm.errors import (
     AddressRangeError,
     AuthenticationError,
@@ -52,6 +53,8 @@ from dsm.errors import (
     WaitTimeoutError,
     WireError,
 )
+
+backports.install()
 
 if TYPE_CHECKING:
     from dsm.client import (

@@ -27,6 +27,7 @@ FLOORS = {
     "dsm.sync": 1,
     "dsm.memory": 1,
     "dsm._native": 2,
+    "dsm.backports": 2,
     "dsm.log": 2,
     "dsm.manager_process": 2,
     "dsm.parent": 2,

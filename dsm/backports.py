@@ -1,0 +1,47 @@
+"""Adds the system calls that some builds of Python lack to `os` and `signal`.
+
+Python has a system call only if the machine that built it had it.  Portable builds, such as conda-forge's,
+target old systems, so they may lack memory files and process descriptors although the kernel has both.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+
+#: These numbers are the same on x86-64 and AArch64.
+_SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
+_MFD_CLOEXEC, _P_PIDFD = 1, 3
+
+
+def install() -> None:
+    """Add the missing names, and leave existing ones alone."""
+    if sys.platform == "linux":
+        vars(os).setdefault("MFD_CLOEXEC", _MFD_CLOEXEC)
+        vars(os).setdefault("P_PIDFD", _P_PIDFD)
+        vars(os).setdefault("memfd_create", _memfd_create)
+        vars(os).setdefault("pidfd_open", _pidfd_open)
+        vars(signal).setdefault("pidfd_send_signal", _pidfd_send_signal)
+
+
+def _memfd_create(name: str, flags: int = _MFD_CLOEXEC) -> int:
+    return _call("memfd_create", os.fsencode(name), flags)
+
+
+def _pidfd_open(pid: int, flags: int = 0) -> int:
+    return _call("syscall", _SYS_PIDFD_OPEN, pid, flags)
+
+
+def _pidfd_send_signal(pidfd: int, number: int, info: None = None, flags: int = 0) -> None:
+    _call("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, info, flags)
+
+
+def _call(function: str, *arguments: object) -> int:
+    import ctypes  # here, to keep `import dsm` fast
+
+    result: int = ctypes.CDLL(None, use_errno=True)[function](*arguments)
+    if result < 0:
+        code = ctypes.get_errno()
+        raise OSError(code, os.strerror(code))
+    return result
