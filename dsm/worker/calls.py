@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -313,6 +314,8 @@ def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:
 
 def _in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new thread, which continues if the caller is interrupted; return the result."""
+    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+        return work()
     outcome: list[T] = []
     failed: list[BaseException] = []
 

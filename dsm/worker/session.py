@@ -18,8 +18,10 @@ from __future__ import annotations
 import array
 import itertools
 import os
+import select
 import socket
 import struct
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -180,7 +182,7 @@ class ManagerSession:
         waiting = _Waiting(arrived, undo)
         try:
             if self._ask(body, waiting):
-                waiting.answered.acquire()
+                self._wait(waiting)
         except BaseException:
             self._abandon(waiting)
             raise
@@ -193,6 +195,14 @@ class ManagerSession:
                 f"the manager answered {type(body).__name__} with {type(waiting.answer).__name__}"
             )
         return waiting.answer, waiting.descriptors
+
+    def _wait(self, waiting: _Waiting) -> None:
+        """Wait for an answer.  Receive it here if Python is shutting down and has stopped the watcher."""
+        while not waiting.answered.acquire(not sys.is_finalizing()):
+            poll = select.poll()
+            poll.register(self._socket, select.POLLIN)
+            poll.poll()
+            self.receive()
 
     def _ask(self, body: Any, waiting: _Waiting) -> bool:
         """Send a request; return False if there will be no answer because the session is closed."""

@@ -167,3 +167,24 @@ results = Results()
 def test_a_finalizer_can_close_the_node_but_not_attach_again(run):
     done = run(ATTACH_AGAIN)
     assert done.stdout.startswith("cannot attach: Python is shutting down") and not done.stderr
+
+
+REQUESTS = """
+import dsm
+node = dsm.attach()
+class Results:
+    def __del__(self):
+        with node.lock("new"):
+            a = node.array("new", 3000, fill=1)
+        print(sum(a.tolist()), node.event("never").wait(timeout=0.01))
+        node.destroy(a)
+        node.heap("heap").alloc(100).free()
+        node.lease(100, "1h").release()
+        node.barrier()
+results = Results()
+"""
+
+
+def test_a_finalizer_creates_waits_and_destroys(run):
+    done = run(REQUESTS)
+    assert (done.stdout, done.stderr) == ("3000.0 False\n", "")
