@@ -318,6 +318,8 @@ class PageError(NamedTuple):
     status: int
     #: 1 + the node that caused the failure; 0: no node.
     peer: int
+    #: The thread as `threading.get_ident` identifies it.
+    ident: int
 
 
 def worker_start(
@@ -438,7 +440,7 @@ def error_take() -> PageError | None:
     error = ffi.new("struct dsm_error *")
     if not lib.dsm_error_take(error):
         return None
-    return PageError(error.thread, error.address, error.page, error.region, error.status, error.peer)
+    return PageError(*(getattr(error, field) for field in PageError._fields))
 
 
 def error_pending(error: PageError) -> None:

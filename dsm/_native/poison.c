@@ -16,8 +16,8 @@
  * ones are restored immediately.  So a loop over a terabyte of closed memory needs little memory and few memory maps.
  *
  * If the thread that faulted holds the interpreter's lock, no other Python thread can run, so waiting for one is
- * useless.  Such a thread makes its own exception pending, through two functions of the interpreter whose addresses
- * Python passes to dsm_error_hook (PyGILState_Check and PyThreadState_SetAsyncExc).  The shim uses nothing else of
+ * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
+ * pending, through the functions whose addresses Python passes to dsm_error_hook.  The shim uses nothing else of
  * Python.  Most signal handlers must not call these functions.  This one may: it runs only for an access to a region,
  * and the interpreter never accesses a region while it holds its allocator or its list of threads.
  */
@@ -53,9 +53,7 @@ static struct error errors[ERRORS];
 static _Atomic uint32_t open_errors; /* number of errors that are not FREE */
 static _Atomic int locked;           /* held to poison or restore pages, never to wait for a thread */
 
-static int (*_Atomic holds_interpreter_lock)(void);
-static int (*_Atomic make_pending)(unsigned long thread, void *exception);
-static void *_Atomic pending_exception;
+static struct dsm_interpreter python; /* all NULL until dsm_error_hook */
 
 SIGNAL_SAFE static void lock_errors(void) {
   while (atomic_exchange(&locked, 1)) dsm_pause();
@@ -228,12 +226,22 @@ SIGNAL_SAFE static void notify_python(void) {
   if (dsm_worker.options.error_fd >= 0) dsm_notify(dsm_worker.options.error_fd);
 }
 
-/* If this thread holds the interpreter's lock, make its exception pending and return true. */
+/* If no other Python thread can run, make this thread's exception pending and return true.  PyGILState_Check cannot
+ * tell whether the thread holds the lock: it is always true once a subinterpreter has existed. */
 SIGNAL_SAFE static bool make_pending_here(void) {
-  int (*holds_lock)(void) = atomic_load(&holds_interpreter_lock);
-  if (!holds_lock || !holds_lock()) return false;
-  int (*make)(unsigned long, void *) = atomic_load(&make_pending);
-  return make((unsigned long)pthread_self(), atomic_load(&pending_exception)) == 1;
+  void *own = python.exception ? python.own_state() : NULL;
+  if (!own) return false;
+  bool is_last = python.is_finalizing() && dsm_thread_id() == (uint64_t)getpid();
+  if (own != python.running_state() && !is_last) return false;
+  int before = python.take_lock(); /* does not wait in either case */
+  int threads = python.make_pending((unsigned long)pthread_self(), python.exception);
+  python.drop_lock(before);
+  return threads == 1;
+}
+
+/* Return whether this thread is unknown to Python, and may be working for a finalizer that would use its result. */
+SIGNAL_SAFE static bool has_no_receiver(void) {
+  return python.exception && python.is_finalizing() && !python.own_state();
 }
 
 SIGNAL_SAFE static void wait_until_pending(struct error *error) {
@@ -302,6 +310,7 @@ SIGNAL_SAFE static struct error *poison_locked(struct dsm_region *region, uint64
     return NULL;
   }
   struct dsm_error report = {.thread = thread, .address = address, .region = region->number};
+  report.ident = (uint64_t)pthread_self();
   report.status = status;
   report.peer = peer;
   report.page = (address - region->address) >> region->page_shift;
@@ -318,6 +327,8 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
   if (!error) return;
   if (make_pending_here()) {
     store_ordered(&error->left, 1);
+  } else if (has_no_receiver() && status != load_relaxed(&dsm_worker.status_closed)) {
+    dsm_die("dsm: cannot report that a page is unavailable: Python is shutting down\n");
   } else {
     wait_until_pending(error);
   }
@@ -325,11 +336,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
 
 /* ---- errors, in the Python thread that raises them ---- */
 
-void dsm_error_hook(void *holds_lock, void *make, void *exception) {
-  atomic_store(&pending_exception, exception);
-  atomic_store(&make_pending, (int (*)(unsigned long, void *))make);
-  atomic_store(&holds_interpreter_lock, (int (*)(void))holds_lock);
-}
+void dsm_error_hook(const struct dsm_interpreter *interpreter) { python = *interpreter; }
 
 int dsm_error_take(struct dsm_error *report) {
   for (uint32_t i = 0; i < ERRORS; i++) {

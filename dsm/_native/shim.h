@@ -211,6 +211,7 @@ int64_t dsm_region_poison_count(uint64_t address);
 
 struct dsm_error {
   uint64_t thread; /* kernel thread id */
+  uint64_t ident;  /* pthread_self() */
   uint64_t address;
   uint64_t page;
   uint32_t region;
@@ -225,10 +226,18 @@ int dsm_error_take(struct dsm_error *error);
 int dsm_error_pending(const struct dsm_error *error);
 /* Report that the exception was raised, or cannot be.  The thread continues, and its pages are restored. */
 int dsm_error_raised(const struct dsm_error *error);
-/* Set the functions with which a thread that holds the interpreter's lock makes its own exception pending.  If
- * holds_lock() is true, it calls make_pending(pthread_self(), exception), which returns 1 on success.  The error is
- * queued in any case. */
-void dsm_error_hook(void *holds_lock, void *make_pending, void *exception);
+/* The parts of Python with which a thread makes its own exception pending.  The error is queued in any case. */
+struct dsm_interpreter {
+  void *(*own_state)(void);                   /* PyGILState_GetThisThreadState */
+  void *(*running_state)(void);               /* PyThreadState_GetUnchecked */
+  int (*is_finalizing)(void);                 /* Py_IsFinalizing */
+  int (*take_lock)(void);                     /* PyGILState_Ensure */
+  void (*drop_lock)(int);                     /* PyGILState_Release */
+  int (*make_pending)(unsigned long, void *); /* PyThreadState_SetAsyncExc */
+  void *exception;
+};
+/* Call this before the worker starts. */
+void dsm_error_hook(const struct dsm_interpreter *interpreter);
 
 /* ---- the worker: calls to the manager (slots.c) ----------------------------------------------------- */
 

@@ -8,7 +8,8 @@ thread's next *safe point*: the end of a call or of a loop iteration.  Code that
 To raise the error, dsm makes the class `_PageFault` pending in the thread with `PyThreadState_SetAsyncExc`.
 This requires the interpreter's lock:
 
-* If the faulting thread holds the lock, as in ``a[0]``, the shim's handler calls the function itself.
+* If the faulting thread holds the lock, as in ``a[0]``, the shim's handler calls the function itself.  It
+  also does so in the last finalizers of a program, after Python has stopped all other threads.
 * Otherwise, the shim writes to a descriptor and pauses the thread.  This happens in numpy's long loops, which
   release the lock.  A daemon thread in this module makes the exception pending and lets the thread continue.
 
@@ -96,25 +97,6 @@ def _discard_pending() -> None:
             raise interrupted from None
 
 
-def python_threads() -> dict[int, int]:
-    """Return the threads that Python knows, as a mapping from kernel thread id to Python's identifier."""
-    found = {
-        thread.native_id: thread.ident
-        for thread in threading.enumerate()
-        if thread.native_id is not None
-        and thread.ident is not None
-        # After a fork, CPython 3.11 reports the kernel id of the parent's main thread in the child.
-        and thread is not threading.main_thread()
-    }
-    for ident in sys._current_frames().keys() - set(found.values()):  # not started by `threading`
-        try:
-            clock = time.pthread_getcpuclockid(ident)
-        except OSError:
-            continue
-        found[~(clock >> 3)] = ident  # clock ids contain the kernel's thread id (MAKE_THREAD_CPUCLOCK)
-    return found
-
-
 class _PageFault(DSMError):
     """The class that dsm makes pending.  Calling it returns the exception for the current thread's error."""
 
@@ -135,16 +117,14 @@ class Raiser:
         #: Held from the time an error is taken from the queue until it is pending in its thread.  The lock is
         #: reentrant, because a pending exception may be raised in a thread that is holding it.
         self._mutex = threading.RLock()
-        #: Errors that were taken from the queue but have not been raised yet, by kernel thread id.  The shim
+        #: Errors that were taken from the queue but have not been raised yet, by `Thread.ident`.  The shim
         #: does not queue any more errors for these threads.
         self._taken: dict[int, list[_native.PageError]] = {}
         #: The shim writes to this descriptor when a thread is waiting for its exception.  It stays open until
         #: the process exits.
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
-        _native.lib.dsm_error_hook(
-            _pointer(_api.PyGILState_Check), _pointer(_api.PyThreadState_SetAsyncExc), _object(_PageFault)
-        )
+        _install_hook()
         self._watcher = Watcher({self.error_fd: self._deliver})
 
     def renew(self) -> None:
@@ -167,7 +147,7 @@ class Raiser:
             while True:
                 time.sleep(_POLL_S)
                 with self._mutex:
-                    self._take_all(threading.get_native_id())
+                    self._take_all()
 
         threading.Thread(target=look, name="dsm-poll", daemon=True).start()
 
@@ -186,42 +166,51 @@ class Raiser:
 
     def _take_own(self) -> _native.PageError | None:
         """Return the calling thread's first error and discard any others; None if there is no error."""
-        native_id = threading.get_native_id()
+        ident = threading.get_ident()
+        if sys.is_finalizing():  # Python may have stopped a thread that held the lock
+            self._mutex = threading.RLock()
         with self._mutex:
-            if native_id in self._taken:  # another thread has made an exception pending in this one
+            if ident in self._taken:  # another thread has made an exception pending in this one
                 _discard_pending()
-            self._take_all(native_id)
-            mine = self._taken.pop(native_id, [])
-            for error in mine:
+            self._take_all()
+            taken = self._taken.pop(ident, [])
+            for error in taken:
                 _native.error_raised(error)
-        return mine[0] if mine else None
+        for error in taken:
+            # Skip the error of an earlier thread that had the same identifier.
+            if error.ident != ident or error.thread == threading.get_native_id():
+                return error
+        return None
 
     def _deliver(self) -> bool:
         with contextlib.suppress(BlockingIOError):
             os.eventfd_read(self.error_fd)
         with self._mutex:
-            self._take_all(threading.get_native_id())
+            self._take_all()
         return True
 
-    def _take_all(self, taker: int) -> None:
-        """Take all errors from the queue, and make them pending in their threads, except for `taker`."""
+    def _take_all(self) -> None:
+        """Take all errors from the queue, and make those of other threads pending there."""
         while (error := _native.error_take()) is not None:
-            for native_id, ident in self._receivers(error):
-                self._taken.setdefault(native_id, []).append(error)
-                if native_id != taker:
+            for ident in self._receivers(error):
+                self._taken.setdefault(ident, []).append(error)
+                if ident != threading.get_ident():
                     _make_pending(ident, _PageFault)
             _native.error_pending(error)
-        for ended in self._taken.keys() - python_threads().keys():
+        for ended in self._taken.keys() - sys._current_frames().keys():
             for error in self._taken.pop(ended):
                 _native.error_raised(error)
 
-    def _receivers(self, error: _native.PageError) -> list[tuple[int, int]]:
-        """Return the kernel thread id and Python's identifier of each thread that must raise an error."""
-        threads = python_threads()
-        if error.thread in threads:
-            return [(error.thread, threads[error.thread])]
-        own = {thread.ident for thread in threading.enumerate() if thread.name.startswith("dsm-")}
-        waiting = [(native_id, ident) for native_id, ident in threads.items() if ident not in own]
+    def _receivers(self, error: _native.PageError) -> set[int]:
+        """Return Python's identifier of each thread that must raise an error."""
+        threads = set(sys._current_frames())
+        if error.ident in threads:
+            return {error.ident}
+        if sys.is_finalizing():  # the error of a daemon thread that Python has stopped
+            return set()
+        waiting = threads - {
+            thread.ident for thread in threading.enumerate() if thread.name.startswith("dsm-")
+        }
         if len(waiting) != 1 and error.status != Status.CLOSED:
             _die(error.thread, self._exception(error))
         return waiting
@@ -242,12 +231,22 @@ class Raiser:
         return exception
 
 
-def _pointer(function: Any) -> Any:
-    return _native.ffi.cast("void *", ctypes.cast(function, ctypes.c_void_p).value)
-
-
-def _object(value: object) -> Any:
-    return _native.ffi.cast("void *", id(value))
+def _install_hook() -> None:
+    """Give the shim the functions with which its handler makes `_PageFault` pending."""
+    renamed = sys.version_info >= (3, 13)
+    functions = {
+        "own_state": "PyGILState_GetThisThreadState",
+        "running_state": "PyThreadState_GetUnchecked" if renamed else "_PyThreadState_UncheckedGet",
+        "is_finalizing": "Py_IsFinalizing" if renamed else "_Py_IsFinalizing",
+        "take_lock": "PyGILState_Ensure",
+        "drop_lock": "PyGILState_Release",
+        "make_pending": "PyThreadState_SetAsyncExc",
+    }
+    addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
+    _api.Py_IncRef(ctypes.py_object(_PageFault))  # the shim's reference outlives this module
+    addresses["exception"] = id(_PageFault)
+    pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
+    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
 
 
 def _die(native_id: int, exception: DSMError) -> None:

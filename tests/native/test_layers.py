@@ -25,7 +25,7 @@ SYSTEM_CALLS = {
     "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall",
 }  # fmt: skip
 #: ... and these function pointers (poison.c explains why).
-POINTERS = {"holds_lock", "make"}
+POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}
 #: Macros and builtins for atomics and bits.
 INTRINSIC = re.compile(r"UINT64_C|(load|store|add|fence)_(relaxed|acquire|release|ordered)|atomic_\w+|__\w+")
 

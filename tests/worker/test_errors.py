@@ -194,6 +194,33 @@ for use in [*uses, lambda: a.tobytes(), lambda: np.add(a, 1)]:
     assert (result.stdout, result.returncode) == ("closed\n" * 6, 0), result.stderr
 
 
+TOUCH = """
+import dsm, numpy
+a = dsm.attach().array("status-3-touched", 50_000)
+def touch(*_):
+    for part in (a[:10], a):  # with and without the interpreter's lock
+        try:
+            print(numpy.add.reduce(part))
+        except dsm.PageLostError:
+            print("lost")
+"""
+SITUATIONS = {
+    "in a finalizer at exit": "results = type('Results', (), {'__del__': touch})()",
+    "after a subinterpreter": """
+import sys
+interpreters = __import__("_interpreters" if sys.version_info >= (3, 13) else "_xxsubinterpreters")
+interpreters.destroy(interpreters.create())
+touch()
+""",
+}
+
+
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_errors_are_raised_in_unusual_states_of_the_interpreter(run_worker, needs_fake, situation):
+    result = run_worker(TOUCH + SITUATIONS[situation])
+    assert (result.returncode, result.stdout) == (0, "lost\nlost\n"), result.stderr
+
+
 def test_lost_pages_read_as_nan_where_the_error_is_ignored(node, needs_fake):
     a = lost(node, "poison")
     value = np.zeros(1)
