@@ -169,13 +169,21 @@ class Raiser:
         ident = threading.get_ident()
         if sys.is_finalizing():  # Python may have stopped a thread that held the lock
             self._mutex = threading.RLock()
-        with self._mutex:
+        try:
+            # Not `with`: Python 3.14 can raise a pending exception between taking the lock and entering the
+            # block, and then never releases the lock.
+            self._mutex.acquire()
             if ident in self._taken:  # another thread has made an exception pending in this one
                 _discard_pending()
             self._take_all()
             taken = self._taken.pop(ident, [])
             for error in taken:
                 _native.error_raised(error)
+        finally:
+            try:  # noqa: SIM105, a context manager could be interrupted too
+                self._mutex.release()
+            except RuntimeError:  # Ctrl-C ended the wait for the lock
+                pass
         for error in taken:
             # Skip the error of an earlier thread that had the same identifier.
             if error.ident != ident or error.thread == threading.get_native_id():
