@@ -26,9 +26,9 @@ _prepared = False
 def attach() -> Node:
     """Attach this process to its node and return the node.
 
-    A program that `dsm run` started joins the node of the job.  Otherwise, this starts a private node, which
-    ends with its last worker.  Child processes (multiprocessing, subprocess, joblib) join the same node; in a
-    child of fork, the arrays of the parent stay valid.
+    The process joins the node of its job (`dsm run`, mpirun, srun), of its program or of its parent.  If
+    there is no such node, it starts a private one, which ends with its last worker.  In a forked child, the
+    arrays of the parent stay valid.
 
     Returns
     -------
@@ -40,7 +40,7 @@ def attach() -> Node:
     NodeLostError
         The manager of the node that DSM_NODE names has ended, or a private manager did not start.
     UsageError
-        DSM_NODE, DSM_RANK or DSM_SIZE is malformed.
+        An environment variable is malformed, or the job spans several hosts and DSM_NODE is not set.
     AuthenticationError
         The manager belongs to another user.
     LimitError
@@ -91,8 +91,8 @@ def _prepare() -> None:
     global _prepared
     if _prepared:
         return
+    hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
-    hooks.install()
     reference.install()
     ending.install()
     os.register_at_fork(after_in_child=_after_fork)

@@ -42,7 +42,15 @@ from dsm.log import logger
 P = ParamSpec("P")
 
 #: Signals that report a fault in the thread itself.  If they were blocked, a fault would kill the process.
-_FAULTS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGABRT}
+_FAULTS = {
+    signal.SIGSEGV,
+    signal.SIGSYS,
+    signal.SIGBUS,
+    signal.SIGFPE,
+    signal.SIGILL,
+    signal.SIGTRAP,
+    signal.SIGABRT,
+}
 
 
 class _ThisThread(threading.local):

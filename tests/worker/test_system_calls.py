@@ -332,3 +332,17 @@ def test_a_pin_is_used_once_at_a_time(node):
         pin.__enter__()
     with pin as array:
         array[:] = 1
+
+
+def test_attach_works_after_an_invalid_setting_was_corrected(run_worker):
+    program = """
+import dsm, os
+try:
+    dsm.attach()
+except dsm.UsageError as error:
+    print(error, flush=True)
+del os.environ["DSM_SYSCALLS"]
+os.write(1, dsm.attach().array(None, 3, "u1", fill=ord("x")))
+"""
+    result = run_worker(program, env={"DSM_SYSCALLS": "maybe"})
+    assert result.stdout == "DSM_SYSCALLS is 'maybe'; it must be on or off\nxxx", result.stderr
