@@ -1,7 +1,7 @@
 """`attach`: connect this process to a node.
 
 A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`) and is attached again
-in a child of fork.
+in a forked child.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsm.worker.faulterrors import Raiser
 from dsm.worker.node import Node
 from dsm.worker.threads import RequestLock
 
-#: Guards the variables below and `current.node`; a child of fork makes a new one.
+#: Guards the variables below and `current.node`; a forked child creates a new lock.
 _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
@@ -33,7 +33,8 @@ def attach() -> Node:
     Returns
     -------
     Node
-        The same object until it is closed.  It is also a context manager, which closes it.
+        Every call returns the same object until that object is closed.  If you use it in a ``with``
+        statement, it is closed at the end of the block.
 
     Raises
     ------
@@ -59,7 +60,7 @@ def attach() -> Node:
         return node
     if sys.is_finalizing():
         raise UsageError(
-            "cannot attach: Python is shutting down and starts no more threads. Attach before the program "
+            "cannot attach: Python is shutting down and cannot start threads. Attach before the program "
             "ends, and leave the node open"
         )
     with _lock:
@@ -87,7 +88,7 @@ def attach() -> Node:
 
 
 def _prepare() -> None:
-    """Install the hooks that this process needs once, for all its nodes."""
+    """Install the hooks for this process, unless an earlier `attach` has installed them."""
     global _prepared
     if _prepared:
         return
@@ -106,7 +107,7 @@ def _current_raiser() -> Raiser:
 
 
 def _after_fork() -> None:
-    """Attach a child of fork as a worker of its own, with the parent's regions at the same addresses."""
+    """Attach a forked child as a separate worker, with the parent's regions at the same addresses."""
     global _lock, _attaching
     _lock, _attaching = RequestLock(), False
     if _raiser is not None:

@@ -18,7 +18,7 @@ from dsm.worker.faulterrors import PAUSE_NS, Raiser
 from dsm.worker.relatives import Place, publish
 from dsm.worker.threads import Watcher
 
-#: Advice for messages that say that the size of the job is unknown.
+#: Advice to include in an error message when the size of the job is unknown.
 HOW_TO_START = "Start the program with `dsm run -n N`, or set DSM_RANK and DSM_SIZE for each of its processes"
 
 
@@ -171,6 +171,6 @@ class Attachment:
 
 
 def _map_limit() -> int:
-    """Return the number of memory maps above which the shim merges some of its own."""
+    """Return the number of memory maps above which the shim starts to merge its maps."""
     allowed = proc.max_map_count()
     return max(allowed - limits.VMA_RESERVE, allowed // 2)

@@ -1,7 +1,6 @@
 """Blocks of heap memory: `Block`, and `BlockRef`, a reference that lets other processes open the same block.
 
-`dsm.worker.heap` allocates and frees blocks.  This module contains everything else that a program can do with
-them.
+`dsm.worker.heap` allocates and frees blocks.  This module provides access to their memory.
 """
 
 from __future__ import annotations
@@ -234,7 +233,7 @@ class BlockRef:
     direct: bool
 
     def block(self) -> Block:
-        """Open the block in this process, after attaching it if necessary.
+        """Open the block in this process, which attaches to its node first if necessary.
 
         Raises
         ------

@@ -9,9 +9,9 @@ the manager has granted the call in the meantime, the worker undoes it, for exam
 The withdrawal runs in a separate thread, where Python never raises KeyboardInterrupt.  The callback `granted`
 records that the thread owns a lock before another interruption can occur.
 
-Python can raise KeyboardInterrupt between any two bytecodes in the main thread.  Where this would leak a
-slot, the code does everything in a single call into C: `map` calls the function, and `extend` stores its
-result.
+Python can raise KeyboardInterrupt between any two bytecodes in the main thread.  To avoid leaking a slot,
+`_Call.begin` claims the slot and records it in a single call into C: `map` calls `dsm_call_begin`, and
+`extend` stores the result.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _GRANTED = (Status.OK, Status.OWNER_DIED)
 
 
 class _Pins(threading.local):
-    """For each thread, the number of pins that forbid it to acquire anything."""
+    """For each thread, the number of pins that it holds with ``consistency="release"``."""
 
     held = 0
 
@@ -155,7 +155,7 @@ def ask(
 
 
 def check_unpinned(what: str) -> None:
-    """Raise `UsageError` if the calling thread holds a pin that forbids it to acquire anything."""
+    """Raise `UsageError` if the calling thread holds a pin with ``consistency="release"``."""
     if _pins.held:
         raise UsageError(
             f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
@@ -250,7 +250,7 @@ class _Call:
             self.end()
 
     def cancel(self) -> None:
-        """Make the manager end the call, which must keep its slot until this returns.
+        """Ask the manager to cancel the call.  Do not free the call's slot until this method returns.
 
         The manager reads slots in the order of their numbers.  It can therefore see a CANCEL before the call
         itself, and then ignores it.  So send CANCEL until the call has an answer; duplicates have no effect.
@@ -267,7 +267,7 @@ class _Call:
 
 
 class Cancellation:
-    """Lets one thread cancel the call for which another thread is waiting."""
+    """Lets one thread cancel a call that another thread is waiting for."""
 
     def __init__(self) -> None:
         #: Held while the call is being cancelled, so that its slot is not reused meanwhile.

@@ -16,7 +16,7 @@ from dsm.errors import UsageError
 
 #: The `Node` of this process, or None; `dsm.worker.attach` sets it.
 node: Any = None
-#: The arguments of `attach_to` while it attaches, for `dsm.worker.discovery`.
+#: The arguments of the `attach_to` call in progress.  `dsm.worker.discovery` reads them.
 opening: ContextVar[tuple[str, str]] = ContextVar("opening", default=("", ""))
 
 
@@ -55,6 +55,6 @@ def attach_to(cluster: str, what: str) -> Any:
         raise UsageError(
             f"cannot open {what}: it belongs to cluster {cluster}, and this process is attached to "
             f"{found.cluster}. Call dsm.attach().close() here first, or start this process with the "
-            "DSM_NODE of the one that sent it"
+            "DSM_NODE of the sending process"
         )
     return found

@@ -1,18 +1,18 @@
 """Finds the node that this process belongs to, and starts it if necessary.
 
-The first rule that applies decides:
+The first matching rule selects the node:
 
 1. ``DSM_PRIVATE=1``: a new private node.
-2. ``DSM_NODE=@dsm-…``: that node.  ``private:@dsm-…``, which a parent exports, counts only while it runs.
-3. A job of mpirun, mpiexec or srun (`launchers`): the node of the job.
+2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended.
+3. Under mpirun, mpiexec or srun (`launchers`): the job's node.
 4. The node of this program or of the nearest ancestor that has one (`relatives`).
 5. A new private node for this program.
 
-All processes of a job or program compute the same address.  The one that binds it starts the manager and
-hands the socket over, while the others wait in the socket's queue.
+All processes of a job or program compute the same address.  The first process to bind it starts the manager
+and passes it the socket.  The other processes wait in the socket's listen queue.
 
-A process that attaches to open a reference never starts a node.  If the rules find none, it connects to the
-address that is derived from the id of the reference's cluster.
+A process that attaches to open a reference never starts a node.  If the rules find no running node, the
+process connects to an address derived from the cluster id in the reference.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ def join(raiser: Raiser) -> Attachment:
 
 
 class _NodeSearch:
-    """One application of the rules above."""
+    """A search for this process's node, following the rules in the module docstring."""
 
     def __init__(self, raiser: Raiser) -> None:
         self._raiser = raiser
         self._lineage = proc.lineage("self")
         self._program = relatives.program(self._lineage)
-        #: False if /proc shows another PID namespace, whose process ids are useless in system calls.
+        #: False if /proc shows another PID namespace, whose process ids cannot be used in system calls.
         self._has_own_ids = self._lineage[0].pid == os.getpid()
         self._cluster, self._what = current.opening.get()
 
@@ -76,7 +76,7 @@ class _NodeSearch:
         return None
 
     def _isolated(self) -> Attachment:
-        """Start a private node, unless DSM_PRIVATE is inherited from a pool's parent that has done so."""
+        """Start a private node, or join the one that a parent in this program started with DSM_PRIVATE."""
         places = (place for parent in self._program[1:] for place in relatives.published(parent.pid))
         found = self._first(
             each for each in places if each.private and not relatives.is_derived(each.address)
@@ -151,7 +151,8 @@ class _NodeSearch:
         address = relatives.address_of(main.pid)
 
         def start(listener: socket.socket) -> Attachment | None:
-            # Each side looks again after binding, so a parent and a child cannot both miss the other.
+            # Search again after binding.  If a parent and its child attach at the same time, at least one of
+            # them then finds the other.
             if found := self._first(place for place in self._of_relatives() if place.address != address):
                 return found
             for pid in relatives.descendants_with_nodes(main):
@@ -202,7 +203,7 @@ def _wants_private() -> bool:
 
 
 def _export(found: Attachment) -> Attachment:
-    """Name the node in the environment, for tools and for children that outlive this process."""
+    """Export the node's address for tools and for children that outlive this process."""
     place = found.place
     if place.private:
         os.environ["DSM_NODE"] = f"private:{place.address}"

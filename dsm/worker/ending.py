@@ -1,9 +1,9 @@
-"""The end of a worker's program.
+"""Tells the manager whether a worker's program ended normally.
 
 The worker stays attached until its process ends, so `atexit` functions, finalizers and daemon threads can use
-shared memory like any other memory.  The manager then passes on the worker's locks and publishes its writes.
-It counts the worker as dead unless the worker has announced a normal end, which this module does if no
-uncaught exception ended the program.
+shared memory like any other memory.  When the process has ended, the manager releases the worker's locks and
+publishes its writes.  It treats the worker as dead unless the worker has announced a normal exit.  This
+module makes that announcement if the program ends without an uncaught exception.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ import threading
 
 from dsm.worker.current import current_node
 
-#: The id of this process if it is a child of multiprocessing whose function raised an exception.
+#: The id of this process if it is a multiprocessing child whose target function raised an exception.
 _failed_child: int | None = None
 
 
 def install() -> None:
-    """Register the functions that run at the end of this process and of its forks."""
+    """Register the functions that run when this process or a forked child exits."""
     atexit.register(_at_exit)
     with contextlib.suppress(RuntimeError):  # the main thread has already finished
         threading._register_atexit(_after_main_thread)  # type: ignore[attr-defined]
 
 
 def _after_main_thread() -> None:
-    """Handle the end of a child of multiprocessing, which may exit without running `_at_exit`.
+    """Report the outcome of a multiprocessing child, which may exit without running `_at_exit`.
 
-    `Process._bootstrap` catches the exception of the child's function without calling any hook, and then
-    waits for the other threads, which calls this function.  Only its local variables show the outcome.
+    `Process._bootstrap` catches any exception from the target function without calling a hook.  It then calls
+    `threading._shutdown`, which runs this function.  The outcome is visible only in the local variables of
+    `_bootstrap`.
     """
     global _failed_child
     frame = inspect.currentframe()
@@ -66,7 +67,7 @@ def _report(failed: bool) -> None:
         return
     if not failed:
         node._attachment.announce_end()
-    elif _waits_for_others():  # they may be waiting for this worker, so they must learn of the failure now
+    elif _waits_for_others():  # those processes may be waiting for this worker, so report the failure now
         node._close(failed=True)
 
 

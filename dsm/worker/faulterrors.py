@@ -140,7 +140,8 @@ class Raiser:
     def poll(self) -> None:
         """Start polling for errors.
 
-        A child process needs this if it could not attach after a fork, because the shim cannot signal errors.
+        If a forked child fails to attach, its shim cannot signal errors through `error_fd`, so the child has
+        to poll the queue.
         """
 
         def look() -> None:
@@ -161,7 +162,7 @@ class Raiser:
         """Return the exception for the calling thread's error."""
         error = self._take_own()
         if error is None:
-            return InternalError("a page could not be fetched, and the error for it was raised before")
+            return InternalError("a page could not be fetched, and its error has already been raised")
         return self._exception(error)
 
     def _take_own(self) -> _native.PageError | None:
@@ -198,7 +199,7 @@ class Raiser:
         return True
 
     def _take_all(self) -> None:
-        """Take all errors from the queue, and make those of other threads pending there."""
+        """Take all errors from the queue, and make an exception pending in each other affected thread."""
         while (error := _native.error_take()) is not None:
             for ident in self._receivers(error):
                 self._taken.setdefault(ident, []).append(error)
@@ -210,11 +211,11 @@ class Raiser:
                 _native.error_raised(error)
 
     def _receivers(self, error: _native.PageError) -> set[int]:
-        """Return Python's identifier of each thread that must raise an error."""
+        """Return the `Thread.ident` of each thread that must raise an error."""
         threads = set(sys._current_frames())
         if error.ident in threads:
             return {error.ident}
-        if sys.is_finalizing():  # the error of a daemon thread that Python has stopped
+        if sys.is_finalizing():  # the error came from a daemon thread that Python has stopped
             return set()
         waiting = threads - {
             thread.ident for thread in threading.enumerate() if thread.name.startswith("dsm-")
@@ -240,7 +241,7 @@ class Raiser:
 
 
 def _install_hook() -> None:
-    """Give the shim the functions with which its handler makes `_PageFault` pending."""
+    """Give the shim the functions that its handler calls to make `_PageFault` pending."""
     renamed = sys.version_info >= (3, 13)
     functions = {
         "own_state": "PyGILState_GetThisThreadState",

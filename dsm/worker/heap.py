@@ -3,7 +3,7 @@
 This module also keeps a table of the heaps that this process has open.
 
 * A *small* block comes from this worker's block cache, in one call into C.  When the cache is empty, it gets
-  a batch of blocks from this node's pool; when it is full, it returns one (`dsm.worker.heapmemory`).
+  a batch of blocks from this node's pool; when it is full, it returns a batch (`dsm.worker.heapmemory`).
 * A *large* block comes directly from the pool.
 * A *direct* block has its own region (`dsm.worker.directblocks`).
 

@@ -110,8 +110,8 @@ def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
     if freed.retiring:
         _refresh(memory)
     if not all(_native.region_find(each.address) for each in freed.retiring):
-        # Some of them are in extents that this process has not mapped, because it has never used a block
-        # there.
+        # Some of the retiring blocks are in extents that this process has not mapped, because it has never
+        # used a block there.
         question = heaps.HeapBlocks(memory.number, home, address, patient=True)
         _map(memory, memory.call(question, heaps.HeapListed).extents)
     for each in freed.retiring:

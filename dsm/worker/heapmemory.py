@@ -4,10 +4,10 @@ This module owns the heap's block cache, the batches in flight between the cache
 (`dsm.manager.heappool`), and the mapped extents.  It works with addresses; `dsm.worker.heap` turns them into
 blocks.
 
-A signal handler can interrupt any step here and use the same heap.  To make sure that nothing gets lost, the
-thread that receives the manager's answers records all new extents and batches.  The record of a batch is kept
-until the batch is in the cache.  A batch that leaves the cache is sent again until the manager acknowledges
-it.
+A signal handler can interrupt any step here and use the same heap.  So that an interruption cannot leak
+memory, the thread that receives the manager's answers records all new extents and batches.  The record of a
+batch is kept until the batch is in the cache.  A batch that leaves the cache is sent again until the manager
+acknowledges it.
 """
 
 from __future__ import annotations

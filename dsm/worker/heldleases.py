@@ -154,8 +154,8 @@ class HeldLeases:
     def drop_callbacks(self) -> None:
         """Drop all callbacks at the end of the program.
 
-        Python never finalizes objects that a daemon thread refers to.  Through a callback, the listening
-        thread would refer to the program's global variables, so its open files would not be flushed.
+        Python never finalizes objects that a daemon thread refers to.  A callback would let the listening
+        thread keep the program's global variables alive, so the program's open files would not be flushed.
         """
         self._callbacks.close()
         for held in list(self._held.values()):

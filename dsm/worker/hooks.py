@@ -18,19 +18,19 @@ from typing import Any
 
 from dsm import _native, config
 
-#: Message of `ndarray.tofile`, and so of `numpy.save`, after a short write.  The exception has no errno.
+#: The error message of `ndarray.tofile` and `numpy.save` after a short write.  The exception has no errno.
 _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")
 
 
 def install() -> None:
-    """Apply DSM_SYSCALLS and install the exception hooks.  Call this once in a process."""
+    """Apply DSM_SYSCALLS and install the exception hooks.  Call this once per process."""
     _native.syscalls_enable(config.syscalls(os.environ))
     sys.excepthook = _explaining(sys.excepthook)
     threading.excepthook = _explaining_thread(threading.excepthook)
 
 
 def obstacle() -> str | None:
-    """Return why the system calls of this process do not fetch absent pages; None if they do."""
+    """Return the reason why system calls in this process cannot fetch absent pages; None if they can."""
     state = _native.syscalls_state()
     if state < 0:
         return f"the kernel refused dsm's seccomp filter ({os.strerror(-state)})"

@@ -26,7 +26,8 @@ class _NotifyingFinder(threading.local):
     def __init__(self, names: Collection[str], callback: Callable[[ModuleType], None]) -> None:
         self._names = names
         self._callback = callback
-        #: The modules that this thread is searching for.  Each search comes back to this finder.
+        #: The modules that this thread is searching for.  Prevents recursion, because
+        #: `importlib.util.find_spec` calls this finder again.
         self._searching: set[str] = set()
 
     def find_spec(

@@ -1,7 +1,8 @@
 """Recognizes a job that mpirun, mpiexec or srun has started.
 
 A launcher describes its job in environment variables, and starts the ranks of each host from one process, its
-daemon.  Launchers can be nested, as with mpirun in a Slurm step; the nearest daemon then decides.
+daemon.  Launchers can be nested, as with mpirun in a Slurm step; dsm then uses the job of the nearest daemon
+in the process tree.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from dsm.errors import UsageError
 
 
 class _Convention(NamedTuple):
-    """The names that a launcher uses."""
+    """The process names and environment variables that a launcher uses."""
 
     command: str
     #: Prefixes of the daemon's process name.
@@ -40,7 +41,7 @@ _SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "csh", "tcsh", "fish")
 
 
 class LaunchedJob(NamedTuple):
-    """The job of this process."""
+    """The job that this process belongs to."""
 
     command: str
     rank: int
@@ -53,9 +54,10 @@ class LaunchedJob(NamedTuple):
 
 
 def find_job(lineage: list[proc.Origin]) -> LaunchedJob | None:
-    """Return the job of this process, given the process and its ancestors.
+    """Return this process's job, or None.  `lineage` lists the process and its ancestors.
 
-    A single task or an interactive shell is not a job: people use those to run many unrelated programs.
+    A single task or an interactive shell does not count as a job, because it often runs many unrelated
+    programs.
     """
     present = [
         each for each in _CONVENTIONS if all(map(os.environ.get, (each.rank, each.size, each.local_size)))
@@ -85,7 +87,7 @@ def _describe(names: _Convention, daemon: int | None) -> LaunchedJob | None:
 
 
 def rank_and_size(rank_name: str, size_name: str) -> tuple[int | None, int | None]:
-    """Return the values of two variables, None for each that is not set; a size without a rank is ignored."""
+    """Read a rank and a size from the environment; None means unset.  A size without a rank is ignored."""
     rank = _number(rank_name, 0)
     size = None if rank is None else _number(size_name, 1)
     if rank is not None and size is not None and rank >= size:

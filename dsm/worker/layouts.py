@@ -161,7 +161,7 @@ def check_shape(shape: ShapeLike) -> tuple[int, ...]:
 
 
 def default_consistency() -> str:
-    """Return the consistency of arrays and regions that do not name one."""
+    """Return the consistency of arrays and regions that do not specify one."""
     text = os.environ.get("DSM_CONSISTENCY") or "sequential"
     if text not in ("sequential", "release"):
         raise UsageError(
@@ -349,7 +349,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     ]
     raise UsageError(
         f"cannot open {requested.name!r}: it exists with {'; '.join(different) or 'other options'}. "
-        f"Use the same, call node.open({requested.name!r}), or choose another name"
+        f"Use the same options, call node.open({requested.name!r}), or choose another name"
     )
 
 

@@ -162,7 +162,7 @@ class Lease(LeaseHandle):
         """
         self._check()
         if shape is None:
-            start = arguments.as_integer(offset, "offset", "Pass a byte of the lease")
+            start = arguments.as_integer(offset, "offset", "Pass an integer number of bytes")
             size = layouts.check_dtype(dtype).itemsize
             if not size or not 0 <= start <= self.nbytes or (self.nbytes - start) % size:
                 raise UsageError(
@@ -394,7 +394,7 @@ class LeaseRef:
     key: bytes = field(repr=False)
 
     def lease(self) -> Lease:
-        """Open the lease in this process, after attaching it if necessary.
+        """Open the lease in this process, which attaches to its node first if necessary.
 
         Raises
         ------
@@ -536,7 +536,7 @@ def identity_of(what: Any, key: Any) -> tuple[bytes, bytes]:
         )
     if isinstance(what, uuid.UUID):
         identity = what.bytes
-    elif isinstance(what, bytes) and len(what) == KEY_BYTES:
+    elif isinstance(what, bytes) and len(what) == ID_BYTES:
         identity = what
     else:
         try:

@@ -27,7 +27,7 @@ Reducer = Callable[[Any], Any]
 
 
 def install(reduce: Reducer) -> None:
-    """Make every supported library use `reduce`, whether it is imported already or later."""
+    """Make every supported library use `reduce`, whether it is imported before or after this call."""
 
     def adapt(module: ModuleType) -> None:
         try:
@@ -122,7 +122,7 @@ def _dask_pickle(module: Any, reduce: Reducer) -> None:
 
 
 def _dask_serializers(module: Any, reduce: Reducer) -> None:
-    """Keep shared arrays away from the serializer that sends results and scattered data as raw bytes."""
+    """Make shared arrays bypass the serializer that sends results and scattered data as raw bytes."""
     original = module.dask_dumps
 
     def dumps(what: Any, context: Any = None) -> Any:
@@ -136,8 +136,8 @@ def _dask_serializers(module: Any, reduce: Reducer) -> None:
 def _dask_tokens(module: Any, reduce: Reducer) -> None:
     """Add the location of a shared array to its token.
 
-    Dask merges tasks whose arguments have equal tokens.  It would otherwise fill only one of several rows
-    that all contain zeros.
+    Dask merges tasks whose arguments have equal tokens.  Without the location, two rows of zeros would have
+    the same token, and Dask would run only one of the tasks that write to them.
     """
     by_value = module.normalize_token.dispatch(np.ndarray)
 

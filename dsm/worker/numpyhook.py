@@ -27,7 +27,7 @@ _GIL_FUNCTIONS = ("PyGILState_Ensure", "PyGILState_Release", "PyEval_SaveThread"
 
 @contextlib.contextmanager
 def allocating(handler: object) -> Iterator[None]:
-    """Make numpy use a handler in the current context; None selects numpy's own."""
+    """Set numpy's memory handler for the current context; None selects the default handler."""
     previous = _setter()(ctypes.py_object() if handler is None else handler)
     try:
         yield

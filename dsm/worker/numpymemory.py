@@ -1,9 +1,9 @@
 """The allocator thread behind `Node.numpy_memory`.
 
-The hook in ``dsm/_native/numpy.c`` passes it every allocation and free that needs the manager.  In this
-thread, no signal handler runs and none of the program's exceptions is pending.
+The hook in ``dsm/_native/numpy.c`` sends this thread every allocation and free that needs the manager.
+Signal handlers and the program's pending exceptions cannot interrupt this thread.
 
-A forked child still uses the arrays that it inherited, so their blocks are freed only after it has ended.
+A forked child still uses the arrays that it inherited, so their blocks are freed only after the child exits.
 Each child holds the write end of a pipe, which closes when the child exits or runs another program.
 """
 
@@ -34,11 +34,12 @@ _STOP_S = 2
 
 @dataclass(eq=False)
 class _ForkedChild:
-    #: Read end of the child's pipe; None if there was no descriptor for it, so that the child never ends.
+    #: Read end of the child's pipe; None if the pipe could not be created.  In that case, the child's blocks
+    #: are never freed.
     pipe: int | None = None
-    #: Number of the fork, once it is known.  The child has the blocks that were allocated before it.
+    #: Sequence number of the fork, once known.  The child inherits all blocks allocated before the fork.
     number: float = math.inf
-    #: Frees that are waiting for this child, each with the other children that have the block.
+    #: Frees that are deferred until this child exits, each with the other children that inherited the block.
     frees: list[tuple[Any, set[_ForkedChild]]] = field(default_factory=list)
 
     def has_ended(self) -> bool:
@@ -78,7 +79,7 @@ class _AllocatorThread(threading.Thread):
             else:
                 block = self._memory.allocate(job.nbytes, 16)
                 job.address, job.zeroed = block.address, block.fresh
-        except Exception as error:  # numpy raises a MemoryError that has no room for the reason
+        except Exception as error:  # log the reason, because numpy's MemoryError will not include it
             logger.warning("cannot place a new array in shared memory: %s", error)
         finally:
             lib.dsm_numpy_allocated(job)

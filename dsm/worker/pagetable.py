@@ -97,8 +97,8 @@ def _read(descriptor: int, answer: PageTableRows) -> Rows:
 def assemble(answer: PageTableRows, rows: Rows) -> npt.NDArray[Any]:
     """Convert `rows`, which has the shape (nodes, pages), to a table that is sorted by page and then by node.
 
-    Only a page's home node knows the page's home, owner and copyset.  Its values are used in the rows of all
-    nodes.
+    Only a page's home node knows the page's home, owner and copyset.  These three values are copied from the
+    home's row to the rows of the other nodes.
     """
     nodes = np.array(answer.nodes, np.int16)
     table = np.empty((answer.count, len(nodes)), COLUMNS)

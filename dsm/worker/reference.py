@@ -1,6 +1,6 @@
 """Small, picklable references to shared arrays, which let any attached worker access the same memory.
 
-This module contains `ArrayRef`, and the reducer with which pools and queues send shared arrays and tensors as
+This module contains `ArrayRef`, and the reducer that makes pools and queues send shared arrays and tensors as
 references (see `dsm.worker.libraries`).  Plain `pickle` does not use the reducer; it copies the values, which
 is the right choice for files.
 """
@@ -54,7 +54,7 @@ class ArrayRef:
     lease: LeaseRef | None = None
 
     def array(self) -> np.ndarray[Any, Any]:
-        """Open the array in this process, after attaching it if necessary.
+        """Open the array in this process, which attaches to its node first if necessary.
 
         Raises
         ------
@@ -184,7 +184,7 @@ def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray
 
 
 def _reduce_storage(storage: Any) -> Any:
-    """Reduce the memory of a tensor.  PyTorch itself pickles its shape, strides and flags."""
+    """Reduce the memory of a tensor.  PyTorch itself pickles the tensor's shape, strides and flags."""
     untyped = getattr(storage, "_untyped_storage", storage)
     node: Node | None = current_node()
     if node is None or untyped.device.type != "cpu" or not untyped.nbytes():

@@ -60,7 +60,7 @@ def name_of(number: int) -> str | None:
 
 
 def label(number: int) -> str:
-    """Return what messages call a region, such as ``region 'grid'``."""
+    """Return a region's label for error messages, such as ``region 'grid'``."""
     lease = _leases.get(number)
     if lease is not None:
         return f"lease {lease}"

@@ -195,7 +195,7 @@ class _ArrayBase(np.ndarray[Any, Any]):
 def array_in(
     memory: Any, shape: tuple[int, ...], dtype: np.dtype[Any], offset: int, **layout: Any
 ) -> np.ndarray[Any, Any]:
-    """Return an array in the buffer `memory` that is the ``base`` of its views, as a new numpy array is.
+    """Return an array backed by `memory`.  Like a new numpy array, it is the ``base`` of its own views.
 
     Libraries such as scipy.sparse copy an array that is much smaller than its base.  To find the base of a
     view, numpy follows the chain of bases until the type changes.  `_ArrayBase` ends this search for the
@@ -493,7 +493,7 @@ def _occupant(info: types.RegionInfo) -> str:
                 if ours is not None:
                     return f"{label(ours[0])}, which is open, at {at:#x}"
                 begins = low if at == max(low, first) else at
-                return f"{name or 'memory without a name'} at {begins:#x} to {high:#x}"
+                return f"{name or 'anonymous memory'} at {begins:#x} to {high:#x}"
     except (OSError, ValueError):
         pass
     return "other memory"

@@ -1,8 +1,9 @@
 """Finds the nodes of related processes, without help from inherited environment variables.
 
 A *program* is a main process with its forks and pool workers.  The address of its node is derived from the
-main process, so all of them compute the same one, whenever they started.  In addition, each attached process
-publishes its `Place` as the name of an empty memory file, which its descendants read from ``/proc``.
+main process, so every process in the program computes the same address, no matter when it started.  In
+addition, each attached process publishes its `Place` as the name of an empty memory file, which its
+descendants read from ``/proc``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from dsm import proc
 from dsm.errors import DSMError
 from dsm.wire import control
 
-#: Matches the command lines of the workers and fork servers of multiprocessing, its forks, and loky.
+#: Matches the command lines of the workers and fork servers of multiprocessing, multiprocess, billiard and
+#: loky.
 _POOL_COMMAND = re.compile(
     r" -c .*from (multiprocess(ing)?|billiard)\.(spawn|forkserver) import | -m \S*loky\.backend\.popen_loky"
 )
@@ -38,17 +40,17 @@ class Place(NamedTuple):
     #: The rank of the process and the number of ranks in its job, if they are known.
     rank: int | None = None
     size: int | None = None
-    #: True if the process does not hold its rank, so that its exit does not break the job's barrier.
+    #: True if the process only borrows the rank.  A guest's exit does not break the job's barrier.
     guest: bool = False
 
 
 def publish(place: Place) -> int:
-    """Show `place` to the descendants of this process until the returned descriptor is closed."""
+    """Make `place` visible to the descendants of this process until the returned descriptor is closed."""
     return os.memfd_create(f"dsm-place{json.dumps(place)}", os.MFD_CLOEXEC)
 
 
 def published(pid: int) -> Iterator[Place]:
-    """Yield the place for a descendant of a process, if that process is attached."""
+    """If process `pid` is attached, yield the `Place` at which its descendants attach as guests."""
     for target in proc.descriptors(pid):
         if found := _PUBLISHED.match(target):
             yield Place(*json.loads(found[1]))._replace(guest=True)
@@ -58,7 +60,7 @@ def program(lineage: list[proc.Origin]) -> list[proc.Origin]:
     """Return the part of this process's lineage that belongs to its program; the main process is last."""
     members = lineage[:1]
     for child, parent in itertools.pairwise(lineage):
-        # Both tests compare the two processes, because the parent of an orphan is unrelated to it.
+        # An unrelated process may have adopted the child, so both branches compare the child with its parent.
         if child.is_fork:
             related = child.stack == parent.stack
         else:
@@ -81,7 +83,7 @@ def address_of(pid: int, job: str = "") -> str:
 
 
 def is_derived(address: str) -> bool:
-    """Return whether an address comes from `address_of`, for this user."""
+    """Return whether `address_of` generated this address for the current user."""
     return address.startswith(_prefix())
 
 

@@ -40,7 +40,7 @@ R = TypeVar("R")
 #: Maximum number of descriptors in an answer.
 MAX_DESCRIPTORS = 5
 
-#: Advice for messages that say that the manager has ended.
+#: Advice to include in an error message when the manager has exited.
 _AFTER_LOSS = "Its arrays are lost. Start the program again, or call dsm.attach() for a new node"
 
 

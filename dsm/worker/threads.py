@@ -2,8 +2,8 @@
 
 Python can interrupt a thread at almost any point to run code that belongs to the program.  It runs signal
 handlers in the main thread, between any two bytecodes.  It runs finalizers (``__del__`` methods and weak
-reference callbacks) in any thread that allocates memory, including dsm's own threads.  This code may call
-dsm.  The whole package therefore follows one rule:
+reference callbacks) in any thread that allocates memory, including dsm's own threads.  Both handlers and
+finalizers may call dsm.  The whole package therefore follows one rule:
 
     Never hold a lock that a *service thread* needs.  A service thread does work that other threads wait for,
     such as receiving the manager's answers.

@@ -195,7 +195,7 @@ def test_a_lock_and_an_atomic_are_lost_with_their_home():
         waiting = first.start(acquire, lock)
         wait_until(lambda: waits(first))
         kill(cluster.managers[1])
-        lost = "node 1, which kept it, has died. Use another name"
+        lost = "its home, node 1, has died. Use another name"
         with pytest.raises(dsm.PageLostError, match=f"{re.escape(repr(lock))}.*{lost}"):
             waiting.result(SOON_S)
         for name, use in ((lock, use_lock), (atomic, count)):

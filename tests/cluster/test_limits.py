@@ -281,9 +281,7 @@ def _taken(node):
     here = node.region("first", 8).address
     at = here + (4 << 20)
     _map(at, 3, 0x100022)
-    with pytest.raises(
-        dsm.AddressRangeError, match="in use in this process by memory without a name"
-    ) as found:
+    with pytest.raises(dsm.AddressRangeError, match="in use in this process by anonymous memory") as found:
         node.region("second", 8 << 20)
     assert hex(at) in str(found.value) and "DSM_ADDRESS_LOW" in str(found.value)
     _unmap(at)
@@ -303,7 +301,7 @@ def _behind_closed(node, mib):
     at = region.address + (mib << 20)
     _map(at, 0, 0x104022)
     said = regions._occupant(wider)
-    assert said.startswith(f"memory without a name at {at:#x}"), said
+    assert said.startswith(f"anonymous memory at {at:#x}"), said
     _unmap(at)
     assert regions._occupant(wider) == "other memory"
     open_region = node.region("open", 4 << 20)

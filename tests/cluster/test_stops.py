@@ -234,7 +234,7 @@ def test_an_atomic_whose_home_is_stopped_ends_at_the_deadline(cluster):
     said = cluster.workers[0].call(add_at, 1)
     took = time.monotonic() - started
     manager.send_signal(signal.SIGCONT)
-    assert "node 1, which keeps it, did not answer in time" in said
+    assert "its home, node 1, did not answer in time" in said
     assert DEADLINE_S <= took < DEADLINE_S + LATE_S
     assert cluster.workers[0].call(add_at, 1) in (1, 2), "the call that timed out may have been performed"
 

@@ -374,7 +374,7 @@ def test_the_error_names_the_object_that_was_lost_with_its_home(kind, wait):
         waiting = first.start(wait, name)
         wait_until(lambda: waits(first))
         kill(cluster.managers[1])
-        lost = f"{re.escape(repr(name))}.*node 1, which kept it, has died. Use another name"
+        lost = f"{re.escape(repr(name))}.*its home, node 1, has died. Use another name"
         with pytest.raises(dsm.PageLostError, match=lost):
             waiting.result(SOON_S)
 
@@ -398,7 +398,7 @@ def test_a_condition_whose_home_died_is_lost_with_its_lock():
         waiting = first.start(wait_in_block, name)
         wait_until(lambda: waits(first))
         kill(cluster.managers[1])
-        with pytest.raises(dsm.PageLostError, match=r"node 1, which kept it, has died\. Use another name"):
+        with pytest.raises(dsm.PageLostError, match=r"its home, node 1, has died\. Use another name"):
             waiting.result(SOON_S)
 
 

@@ -70,11 +70,11 @@ def test_the_lock_is_not_reentrant_and_cannot_be_upgraded(node):
     with rw.read():
         with pytest.raises(dsm.UsageError, match=r"for reading\. Release it first"):
             rw.acquire_write()
-        with pytest.raises(dsm.UsageError, match="for reading already, and a dsm rwlock is not reentrant"):
+        with pytest.raises(dsm.UsageError, match="for reading, and a dsm rwlock is not reentrant"):
             rw.acquire_read()
-        with pytest.raises(dsm.UsageError, match="consistent already"):
+        with pytest.raises(dsm.UsageError, match="already consistent"):
             rw.consistent()
-    with rw.write(), pytest.raises(dsm.UsageError, match="exclusively already"):
+    with rw.write(), pytest.raises(dsm.UsageError, match="already holds it exclusively"):
         rw.acquire_read()
     with rw.write():
         pass

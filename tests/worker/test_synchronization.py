@@ -187,10 +187,10 @@ def test_only_the_thread_that_got_owner_died_can_call_consistent(node):
     (outcome,) = run_in_threads(lock.consistent)
     assert isinstance(outcome, dsm.NotOwnerError)
     lock.consistent()
-    with pytest.raises(dsm.UsageError, match="consistent already"):
+    with pytest.raises(dsm.UsageError, match="already consistent"):
         lock.consistent()
     lock.release()
-    with lock, pytest.raises(dsm.UsageError, match="consistent already"):
+    with lock, pytest.raises(dsm.UsageError, match="already consistent"):
         lock.consistent()
 
 

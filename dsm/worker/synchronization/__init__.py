@@ -1,4 +1,4 @@
-"""The classes of synchronization objects: `locks` has those that a thread can own, `objects` the others."""
+"""Synchronization objects.  Those that have an owner are in `locks`; the rest are in `objects`."""
 
 from dsm.worker.synchronization.locks import Condition, Lock, RWLock
 from dsm.worker.synchronization.objects import Atomic, Event, Semaphore

@@ -1,11 +1,12 @@
 """Lets asyncio tasks wait for synchronization objects without blocking their event loop.
 
-A helper thread makes the blocking call for a task, and ends with that call.  A process has few slots for
-calls (`calls.MAX_LONG_CALLS`), so most tasks wait inside the loop instead:
+A helper thread makes the blocking call for a task, and exits when the call returns.  A process has few slots
+for calls (`calls.MAX_LONG_CALLS`), so most tasks wait inside the loop instead:
 
-* Tasks that want the same thing form a line, and only the first one calls the manager.
+* Tasks waiting for the same operation on an object form a line, and only the first calls the manager.
 * If there are more lines than helper threads, the remaining lines take turns with short waits.
-* Tasks beyond the limit for conditions follow the last task that is waiting at the condition's home.
+* If too many tasks are waiting for conditions, a new waiter becomes a *follower*: it wakes up together with
+  the last task that is waiting at the condition's home.
 
 Other modules import this one on first use, so that programs without coroutines do not load asyncio.
 """
@@ -31,8 +32,8 @@ T = TypeVar("T")
 #: A blocking wait with a timeout in seconds; it returns False if it timed out or was cancelled.
 Attempt = Callable[[float | None, Cancellation], bool]
 
-#: Helper threads of one loop: for waits of any length, for turns, for calls that do not wait for other
-#: workers, and for conditions.
+#: Limits on the helper threads of each loop: for waits of any length, for short waits taken in turns, for
+#: calls that do not wait for other workers, and for waits on conditions.
 LONG_WAITS, TURNS, BRIEF_CALLS, CONDITION_WAITS = 48, 32, 8, 48
 #: Length of a turn in seconds.
 _TURN_S = 0.05
@@ -44,7 +45,7 @@ class _TaskLine:
     def __init__(self) -> None:
         #: Held by the task that is calling the manager.
         self.front = asyncio.Lock()
-        #: That task's call, and the numbers of the last call and of the last successful one.
+        #: The front task's call, and the sequence numbers of the latest call and the latest successful call.
         self.call = Cancellation()
         self.started = self.succeeded = 0
 
@@ -57,7 +58,8 @@ class _LoopWaits:
         self.turns = asyncio.Semaphore(TURNS)
         self.brief = asyncio.Semaphore(BRIEF_CALLS)
         self.lines: WeakValueDictionary[tuple[int, Op], _TaskLine] = WeakValueDictionary()
-        #: Waits at the homes of conditions, oldest first: the condition, and an event for the wait's end.
+        #: Waits at the homes of conditions, oldest first: the condition's number, and an event that is set
+        #: when the wait ends.
         self.at_home: list[tuple[int, asyncio.Event]] = []
 
 
@@ -96,7 +98,7 @@ async def wait_in_line(
                 done = await (lead(waits.turns, _TURN_S) if waits.long.locked() else lead(waits.long, None))
             line.succeeded = line.started
 
-    # The last attempt ensures that a timeout never results only from the queues in this process.
+    # After a timeout, try once more: the object may have been free while the task was queued in this process.
     return (seconds != 0 and await _within(seconds, queue())) or await run(waits.brief, 0, Cancellation())
 
 
@@ -106,8 +108,8 @@ async def wait_for_notification(
 ) -> bool:  # fmt: skip
     """Wait for a condition, either at its home with `attempt`, or behind another task after `release`.
 
-    The home notifies in order of arrival, so no notification is due to a follower before the wait of the task
-    ahead of it has ended.  The follower then wakes and checks its data.
+    The home notifies waiters in order of arrival, so a follower cannot miss a notification while the task
+    ahead of it is still waiting.  When that task's wait ends, the follower wakes up and checks its data.
     """
     waits = _waits()
     ahead = [ended for condition, ended in waits.at_home if condition == number]
@@ -156,7 +158,7 @@ async def in_thread(
     """Run `work` in a helper thread and return its result.
 
     If this task is cancelled, `stop` ends the work.  Before the task continues, a helper thread then calls
-    `undo`, with True if the work returned a true value after all.
+    `undo`.  The argument is True if `work` returned a true value despite the cancellation.
     """
     loop, pid = asyncio.get_running_loop(), os.getpid()
     outcome: Future[T] = Future()

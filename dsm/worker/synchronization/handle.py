@@ -1,7 +1,7 @@
-"""The common parts of the handles of all synchronization objects.
+"""The base class for handles to synchronization objects.
 
-Has the table of objects that this process has opened, and the messages for failed calls.  The home of an
-object decides which thread gets it and when (`dsm.sync`).
+This module also contains the table of objects that this process has opened, and the messages for failed
+calls.  The home of an object decides which thread gets it and when (`dsm.sync`).
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from dsm.worker.attachment import Attachment
 
 
 class SyncHandle:
-    """A handle of this process for a synchronization object of the cluster.
+    """This process's handle to a cluster-wide synchronization object.
 
     Parameters
     ----------
     cluster, info
-        Id of the cluster, and the object.
+        The cluster's id and the object's description.
     """
 
     def __init__(self, cluster: str, info: SyncObject) -> None:
@@ -43,7 +43,7 @@ class SyncHandle:
         return f"{self._info.kind} {self.name!r}"
 
     def _reference(self, *options: Any) -> tuple[Any, ...]:
-        """Return the result of ``__reduce__``; `options` follow the name in the method of `Node`."""
+        """Return the result of ``__reduce__``; `options` go to the `Node` method that reopens the object."""
         return _reopen, (self._cluster, self._info.kind, self.name, *options)
 
 
@@ -59,13 +59,13 @@ class ObjectTable:
         self._known: dict[tuple[str, str], SyncObject] = {}
 
     def clear(self) -> None:
-        """Forget all objects, because this process is a child of fork and has to open them itself."""
+        """Forget all objects, because a forked child has to open them again."""
         self._known.clear()
 
     def get(self, kind: str, name: str, value: int = 0, bounded: bool = False) -> SyncObject:
         """Create or open the object of that kind and name."""
         if name is None:
-            raise UsageError(f"name of the {kind} is None; pass a string, the same in every worker")
+            raise UsageError(f"name of the {kind} is None; pass the same string in every worker")
         arguments.check_name(name, f"the {kind}")
         if (kind, name) == ("atomic", FENCE):
             raise UsageError(
@@ -86,7 +86,7 @@ class ObjectTable:
 
 
 def _conflicts(known: SyncObject, value: int, bounded: bool) -> bool:
-    """Whether the arguments contradict the object that is already open; the coordinator then refuses them."""
+    """Whether the arguments conflict with the open object, in which case the coordinator rejects them."""
     if known.kind in ("semaphore", "condition"):
         return (known.value, known.bounded) != (value, bounded)
     return False
@@ -96,7 +96,7 @@ def _conflicts(known: SyncObject, value: int, bounded: bool) -> bool:
 
 
 def explain(info: SyncObject, status: int, result: int) -> str | None:
-    """Explain why a call of this object failed and what to do; None if the status needs none.
+    """Explain why a call on this object failed and what to do; return None to use the default message.
 
     `result` contains the cause from the home's reply (`dsm.wire.calls.Cause`).
     """
@@ -104,13 +104,13 @@ def explain(info: SyncObject, status: int, result: int) -> str | None:
         return _explain_timeout(info, result)
     cause, node, number = cause_of(result)
     if cause is Cause.HOME_DIED or status == Status.PAGE_LOST:
-        return f"node {info.home}, which kept it, has died. Use another name"
+        return f"its home, node {info.home}, has died. Use another name"
     if status == Status.OWNER_DIED:
         return _explain_death(info, cause, node, number)
     if status == Status.BROKEN:
         return _explain_break(cause, node, number)
     if info.kind == "semaphore" and status == Status.NOT_OWNER:
-        return f"this process holds only {result} of its {info.value} units. Release what it has acquired"
+        return f"this process holds only {result} of its {info.value} units. Release at most that many"
     if info.kind == "semaphore" and status == Status.USAGE:
         return "it would have more than 2**63 - 1 units. Release fewer"
     return None
@@ -141,13 +141,13 @@ def _explain_break(cause: Cause, node: int, number: int) -> str:
         )
     happened = {
         Cause.DIED: f"{_worker(number, node)} died",
-        Cause.LEFT: f"{_worker(number, node)} exited while it waited",
-        Cause.NODE_DIED: f"node {node} died, and a party with it",
+        Cause.LEFT: f"{_worker(number, node)} exited while waiting",
+        Cause.NODE_DIED: f"node {node} died, and one of the parties was running there",
         Cause.STOPPED_WAITING: f"worker {number} on node {node} stopped waiting (timeout or interruption)",
         Cause.RESET: f"worker {number} on node {node} reset the barrier",
         Cause.ABORTED: f"worker {number} on node {node} aborted the barrier",
     }.get(cause, "another party left before all had arrived")
-    return f"{happened}. The barrier works again once every party has got this error"
+    return f"{happened}. The barrier works again once every party has received this error"
 
 
 def _explain_timeout(info: SyncObject, stage: int) -> str:
@@ -160,10 +160,10 @@ def _explain_timeout(info: SyncObject, stage: int) -> str:
     if stage == ACQUIRE_TIMEOUT:
         return (
             "the operation was performed, but this node could not invalidate old copies of pages in time, "
-            "because a process on this node is stopped or pins them, or a home is stopped or unreachable "
-            "(see `dsm status`)"
+            "because a process on this node is stopped or has pinned them, or a home is stopped or "
+            "unreachable (see `dsm status`)"
         )
     return (
-        f"node {info.home}, which keeps it, did not answer in time (see `dsm status`). The operation may or "
+        f"its home, node {info.home}, did not answer in time (see `dsm status`). The operation may or "
         "may not have been performed: check before you repeat it, or raise DSM_PAGE_TIMEOUT"
     )

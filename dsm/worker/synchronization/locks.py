@@ -1,7 +1,8 @@
 """Locks, readers-writer locks and conditions: objects that belong to the thread or task that acquired them.
 
-Records which locks each owner in this process holds.  If a process dies while it holds a lock, the next
-owner gets the lock together with `OwnerDiedError`.  It repairs the data and then calls `consistent`.
+This module records which locks each owner in this process holds.  If a process dies while it holds a lock,
+the next owner gets the lock together with `OwnerDiedError`.  The new owner should repair the data and then
+call `consistent`.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class HeldLocks:
         self._holds: dict[tuple[int, int], LockHold] = {}
 
     def clear(self) -> None:
-        """Forget all holds: the node was closed, or this process is a child of fork and holds no lock."""
+        """Forget all held locks, because the node was closed or this process is a newly forked child."""
         self._holds.clear()
 
     def of(self, number: int, token: int) -> LockHold | None:
@@ -67,10 +68,10 @@ class HeldLocks:
         return self._holds.get((number, token))
 
     def find(self, number: int) -> tuple[int, LockHold] | None:
-        """Return the token and hold through which the caller may use a lock; None if there is none.
+        """Return the owner token and `LockHold` of a lock that the caller may release; otherwise None.
 
         `asyncio.to_thread` and `asyncio.wait_for` acquire on behalf of a task that dsm cannot identify.  So
-        once a task or call has ended, any caller may use its hold.
+        once a task or call has ended, any caller may release the locks that it acquired.
         """
         for token in owners.own_tokens():
             hold = self._holds.get((number, token))
@@ -82,7 +83,7 @@ class HeldLocks:
         return None
 
     def add(self, number: int, token: int, hold: LockHold) -> None:
-        """Record that a thread holds a lock in this way."""
+        """Record that a thread holds a lock in the mode `hold`."""
         self._holds[number, token] = hold
 
     def restore(self, number: int, token: int, hold: LockHold) -> None:
@@ -91,7 +92,7 @@ class HeldLocks:
             self._holds[number, token] = hold
 
     def remove(self, number: int, token: int) -> LockHold | None:
-        """Record that a thread no longer holds a lock; return how it held it."""
+        """Record that a thread no longer holds a lock; return the previous `LockHold`, if any."""
         return self._holds.pop((number, token), None)
 
 
@@ -101,7 +102,7 @@ class RobustLock(SyncHandle):
     Parameters
     ----------
     cluster, info
-        Id of the cluster, and the lock.
+        The cluster's id and the lock's description.
     held
         The locks that this process holds.
     timeout
@@ -126,7 +127,7 @@ class RobustLock(SyncHandle):
         return self._resume(op, token) or await self._request_async(op, token, seconds)
 
     def _resume(self, op: Op, token: int) -> bool:
-        """Return True if the owner keeps a lock that it has repaired; refuse any other second acquire."""
+        """Return True if the owner is reacquiring after `consistent`; raise on any other nested acquire."""
         hold = self._held.of(self._number, token)
         if hold is LockHold.REPAIRED:
             self._held.add(self._number, token, LockHold.NORMAL)
@@ -141,7 +142,7 @@ class RobustLock(SyncHandle):
         return False
 
     def _why_not_again(self, op: Op, hold: LockHold) -> str:
-        return "this thread holds it already, and a dsm lock is not reentrant. Release it first"
+        return "this thread already holds it, and a dsm lock is not reentrant. Release it first"
 
     async def _request_async(self, op: Op, token: int, seconds: float | None) -> bool:
         from dsm.worker.synchronization import coroutines
@@ -178,16 +179,18 @@ class RobustLock(SyncHandle):
 
     def _granted(self, op: Op, token: int, status: int) -> None:
         """Record that this thread holds the lock."""
-        if _native.worker_lost():  # it was stopped, and may have lost the lock meanwhile
-            raise NodeLostError(f"cannot acquire {self._what}: the manager of this node is gone. Start again")
+        if _native.worker_lost():  # this process may have lost the lock while it was stopped
+            raise NodeLostError(
+                f"cannot acquire {self._what}: the manager of this node is gone. Start the program again"
+            )
         shared = LockHold.SHARED if op == Op.RW_READ else LockHold.NORMAL
         self._held.add(self._number, token, LockHold.INCONSISTENT if status == Status.OWNER_DIED else shared)
 
     def consistent(self) -> None:
-        """Declare the data repaired after `OwnerDiedError`.
+        """Mark the data as repaired after `OwnerDiedError`.
 
-        The thread still holds the lock.  It can release it, or acquire it once more (as a ``with`` block
-        does), which succeeds immediately.
+        The thread still holds the lock.  It can release the lock, or acquire it once more (as a ``with``
+        block does), which succeeds immediately.
 
         Raises
         ------
@@ -202,7 +205,7 @@ class RobustLock(SyncHandle):
         token, hold = found
         if hold is not LockHold.INCONSISTENT:
             raise UsageError(
-                f"cannot call consistent() for {self._what}: it is consistent already. Call it once, after "
+                f"cannot call consistent() for {self._what}: it is already consistent. Call it once, after "
                 "OwnerDiedError"
             )
         self._held.add(self._number, token, LockHold.REPAIRED)
@@ -210,7 +213,8 @@ class RobustLock(SyncHandle):
     def release(self) -> None:
         """Release the lock.
 
-        After `OwnerDiedError` without `consistent`, the next owner gets that error as well.
+        If this thread got `OwnerDiedError` and has not called `consistent`, the next owner gets the same
+        error.
 
         Raises
         ------
@@ -218,12 +222,12 @@ class RobustLock(SyncHandle):
             If this thread does not hold the lock.
         """
         while found := self._held.find(self._number):
-            if self._release(found[0]):  # otherwise, another thread has released that hold first
+            if self._release(found[0]):  # otherwise, another thread released it first
                 return
         raise self._not_owner("release", "Release it in the thread or task that acquired it")
 
     def _release(self, token: int) -> bool:
-        """Release the hold of `token`; return False if it has none."""
+        """Release the lock for the owner `token`; return False if that owner does not hold it."""
         hold = self._held.of(self._number, token)
         inconsistent = int(hold is LockHold.INCONSISTENT)
         if hold is None or self._held.remove(self._number, token) is None:
@@ -232,7 +236,7 @@ class RobustLock(SyncHandle):
             calls.post(self._release_op, self._number, token, inconsistent, what=f"releasing {self._what}")
         except ClosedError:
             raise
-        except BaseException:  # interrupted: if the release was sent, its home ignores a second one
+        except BaseException:  # interrupted: if the release was sent, the home ignores a duplicate
             self._held.restore(self._number, token, hold)
             raise
         return True
@@ -242,21 +246,21 @@ class RobustLock(SyncHandle):
         return NotOwnerError(f"cannot {verb} {self._what}: thread {thread!r} does not hold it. {advice}")
 
     def _exit(self, error: BaseException | None) -> None:
-        """Leave a ``with`` block; do not replace its exception by a `NotOwnerError` that results from it."""
+        """Release the lock after a ``with`` block, without masking `error` with a `NotOwnerError`."""
         if error is None or self._held.find(self._number) is not None:
             self.release()
 
 
 class Lock(RobustLock):
-    """A mutual exclusion lock of the cluster, owned by one thread at a time; `Node.lock` returns it.
+    """A cluster-wide mutual exclusion lock, owned by one thread at a time; `Node.lock` returns it.
 
     It is not reentrant: a thread that acquires it twice gets an error, not a deadlock.  Waiting threads get
     it in turn (`dsm.sync.queue` explains the order).
 
-    It is robust: if the process of the owner dies, the next thread in turn gets `OwnerDiedError` *and holds
+    It is robust: if the owner's process dies, the next waiter gets `OwnerDiedError` *and holds
     the lock*.  That thread checks and repairs the data, and calls `consistent`; then it releases the lock, or
-    acquires it once more, which succeeds immediately.  If it releases the lock without `consistent`, the next
-    owner gets `OwnerDiedError` as well.
+    acquires it once more, which succeeds immediately.  If it releases the lock without calling `consistent`,
+    the next owner gets `OwnerDiedError` as well.
 
     Examples
     --------
@@ -291,9 +295,9 @@ class Lock(RobustLock):
             If the process that held the lock died: the data may be half written.  This thread holds the lock,
             and must call `consistent` or `release`.
         PageLostError
-            If the node that kept the lock has died.
+            If the lock's home node has died.
         UsageError
-            If this thread holds the lock already.
+            If this thread already holds the lock.
         """
         return self._acquire(Op.LOCK_ACQUIRE, timeout)
 
@@ -333,15 +337,16 @@ class Lock(RobustLock):
 
 
 class RWLock(RobustLock):
-    """A lock that many threads of the cluster hold for reading, or one for writing; `Node.rwlock` returns it.
+    """A cluster-wide lock that allows many readers or one writer; `Node.rwlock` returns it.
 
-    No thread starves: after a writer all waiting readers enter together, and after them one writer.  A reader
-    that arrives while a writer waits has to wait, too.  The lock is not reentrant, and a reader cannot become
-    a writer without releasing it first, because two threads that tried would wait for each other.
+    No thread starves: when a writer releases the lock, all waiting readers get it together, followed by the
+    next writer.  A reader that arrives while a writer waits has to wait, too.  The lock is not reentrant, and
+    a reader cannot become a writer without releasing it first, because two threads that tried would wait for
+    each other.
 
-    It is robust: if the process of a writer dies, the next thread in turn gets `OwnerDiedError` and holds the
+    It is robust: if a writer's process dies, the next waiter gets `OwnerDiedError` and holds the
     lock *exclusively*, even if it asked to read.  That thread repairs the data and calls `consistent`; then
-    it releases the lock, or acquires it once more for reading or writing (the hold stays exclusive until it
+    it releases the lock, or acquires it once more for reading or writing (the lock stays exclusive until it
     is released).  A reader that dies has changed nothing, so no thread gets an error.
 
     Examples
@@ -372,14 +377,14 @@ class RWLock(RobustLock):
         OwnerDiedError
             If the process that held the lock exclusively died.  This thread now holds it exclusively.
         PageLostError
-            If the node that kept the lock has died.
+            If the lock's home node has died.
         UsageError
-            If this thread holds the lock already.
+            If this thread already holds the lock.
         """
         return self._acquire(Op.RW_READ, timeout)
 
     def acquire_write(self, timeout: float | None = None) -> bool:
-        """Wait until the lock is free, and hold it exclusively; otherwise as `acquire_read`."""
+        """Wait until the lock is free, and hold it exclusively.  See `acquire_read` for details."""
         return self._acquire(Op.RW_WRITE, timeout)
 
     async def acquire_read_async(self, timeout: float | None = None) -> bool:
@@ -398,18 +403,18 @@ class RWLock(RobustLock):
         return RWLockSection(self, Op.RW_READ, timeout, "for reading")
 
     def write(self, timeout: float | None = None) -> RWLockSection:
-        """Return a context manager that holds the lock exclusively; otherwise as `read`."""
+        """Return a context manager that holds the lock exclusively.  See `read` for details."""
         return RWLockSection(self, Op.RW_WRITE, timeout, "for writing")
 
     def _why_not_again(self, op: Op, hold: LockHold) -> str:
         if hold is not LockHold.SHARED:
             return (
-                "this thread holds it exclusively already, and a dsm rwlock is not reentrant. Release it "
+                "this thread already holds it exclusively, and a dsm rwlock is not reentrant. Release it "
                 "first"
             )
         if op == Op.RW_READ:
             return (
-                "this thread holds it for reading already, and a dsm rwlock is not reentrant. Release it "
+                "this thread already holds it for reading, and a dsm rwlock is not reentrant. Release it "
                 "first"
             )
         return (
@@ -460,12 +465,12 @@ class RWLockSection:
 
 
 class Condition(SyncHandle):
-    """Lets threads of the cluster wait until data under a lock change; `Node.condition` returns it.
+    """Lets threads on any node wait for a change to lock-protected data; `Node.condition` returns it.
 
-    It works like `threading.Condition`.  A thread acquires the lock and checks the data; if they are not
-    ready, it calls `wait`.  A thread that changes the data calls `notify` while it holds the same lock.
-    `wait` releases the lock, and acquires it again before it returns.  Check the data again afterwards: other
-    threads may have held the lock in between.
+    It works like `threading.Condition`.  A thread acquires the lock and checks the data; if the data is not
+    ready, the thread calls `wait`.  A thread that changes the data calls `notify` while it holds the same
+    lock.  `wait` releases the lock, and acquires it again before it returns.  Check the data again
+    afterwards: other threads may have held the lock in between.
 
     Examples
     --------
@@ -480,12 +485,13 @@ class Condition(SyncHandle):
     def __init__(self, cluster: str, info: SyncObject, lock: Lock, own: bool) -> None:
         super().__init__(cluster, info)
         self._lock = lock
-        #: True if the lock was created for this condition; then it is not pickled with it.
+        #: True if the lock was created for this condition.  Such a lock is left out of the condition's
+        #: pickle.
         self._own = own
 
     @property
     def lock(self) -> Lock:
-        """The lock of the condition."""
+        """The condition's lock."""
         return self._lock
 
     def acquire(self, timeout: float | None = None) -> bool:
@@ -501,20 +507,20 @@ class Condition(SyncHandle):
         self._lock.release()
 
     def consistent(self) -> None:
-        """Declare the data under the lock repaired, as `Lock.consistent` does."""
+        """Mark the protected data as repaired, as `Lock.consistent` does."""
         self._lock.consistent()
 
     def wait(self, timeout: float | None = None) -> bool:
         """Release the lock, wait for a notification, and acquire the lock again.
 
         If Ctrl-C or another exception ends the wait, this thread also acquires the lock before it continues.
-        A notification that arrives while this thread stops waiting goes to another waiting thread.
+        If a notification arrives just as the wait is interrupted, it is passed on to another waiter.
 
         Parameters
         ----------
         timeout
-            Seconds to wait for a notification; None (default) waits indefinitely.  The wait for the lock that
-            follows has no timeout.
+            Seconds to wait for a notification; None (default) waits indefinitely.  The timeout does not apply
+            to reacquiring the lock.
 
         Returns
         -------
@@ -531,7 +537,7 @@ class Condition(SyncHandle):
         UsageError
             If this thread got `OwnerDiedError` with the lock and has not called `consistent`.
         PageLostError, NodeLostError, ClosedError
-            If the lock is lost; then this thread does not hold it.
+            If the lock is lost.  This thread no longer holds it.
         """
         return self._wait(arguments.check_timeout(timeout), self._waiter())
 
@@ -572,7 +578,7 @@ class Condition(SyncHandle):
         return woken
 
     def _waiter(self) -> int:
-        """Return the token with which the caller holds the lock, after checking that it may wait."""
+        """Check that the caller may wait, and return its owner token."""
         token, hold = self._check_held("wait for")
         if hold is LockHold.INCONSISTENT:
             raise UsageError(
@@ -593,7 +599,7 @@ class Condition(SyncHandle):
         return hold
 
     def _request(self, token: int, seconds: float | None, stop: calls.Cancellation | None = None) -> bool:
-        """Release the lock and wait; return True with the lock, or False without it after the timeout."""
+        """Release the lock and wait; return True if notified (lock held), False on timeout (not held)."""
         lock = self._lock
         granted = functools.partial(lock._granted, Op.LOCK_ACQUIRE, token)
         try:
@@ -643,7 +649,7 @@ class Condition(SyncHandle):
         predicate
             Called with the lock held: immediately, and after each notification.
         timeout
-            Seconds to wait for that; None (default) waits indefinitely.
+            Total number of seconds to wait; None (default) waits indefinitely.
 
         Returns
         -------
@@ -653,7 +659,7 @@ class Condition(SyncHandle):
         Raises
         ------
         OwnerDiedError, NotOwnerError, UsageError, PageLostError, NodeLostError, ClosedError
-            As `wait`.
+            For the same reasons as in `wait`.
         """
         remaining = self._countdown(timeout)
         while not (result := predicate()) and (left := remaining()) != 0:
@@ -668,7 +674,7 @@ class Condition(SyncHandle):
         return result
 
     def _countdown(self, timeout: float | None) -> Callable[[], float | None]:
-        """Check that the caller holds the lock; return a function that tells how many seconds are left."""
+        """Check that the caller holds the lock; return a function that computes the seconds left."""
         seconds, began = arguments.check_timeout(timeout), time.monotonic()
         self._check_held("wait for")
         return lambda: None if seconds is None else max(0, began + seconds - time.monotonic())
@@ -676,7 +682,7 @@ class Condition(SyncHandle):
     def notify(self, n: SupportsIndex = 1) -> None:
         """Wake up to `n` waiting threads, in the order in which they began to wait.
 
-        They continue once they have acquired the lock, which this thread holds.
+        Each of them has to reacquire the lock, so none continues until this thread releases it.
 
         Raises
         ------
@@ -686,7 +692,7 @@ class Condition(SyncHandle):
         self._notify(arguments.check_count(n, "n", 1, NOTIFY_ALL), self._check_held("notify")[0])
 
     def notify_all(self) -> None:
-        """Wake all waiting threads; otherwise as `notify`."""
+        """Wake all waiting threads.  See `notify` for details."""
         self._notify(NOTIFY_ALL, self._check_held("notify")[0])
 
     def _notify(self, count: int, token: int) -> None:

@@ -17,18 +17,18 @@ from dsm.worker.synchronization.owners import task_token, thread_token
 
 
 class Semaphore(SyncHandle):
-    """Units that the threads of the cluster acquire and release; `Node.semaphore` returns it.
+    """A cluster-wide semaphore, whose units threads acquire and release; `Node.semaphore` returns it.
 
     Waiting threads get their units in order: a thread that wants many units is not overtaken by one that
     wants few.
 
     *Unbounded* (the default), like `threading.Semaphore`: units belong to no process, and any thread may
-    release some, for example to signal that there is work.  Units that a process had acquired when it died
-    are lost, because it is unknown whether it had used them.
+    release some, for example to signal that there is work.  If a process dies, the units that it acquired are
+    lost, because dsm cannot know whether the process used them.
 
     *Bounded*, like `threading.BoundedSemaphore`: the number of units is fixed, and each acquired unit belongs
-    to a process.  Only that process can release it, and its units become free when it dies or exits.  Use
-    this to limit how many processes do something at the same time.
+    to a process.  Only that process can release the unit.  When a process dies or exits, its units become
+    free.  Use this to limit how many processes do something at the same time.
     """
 
     def __init__(self, cluster: str, info: SyncObject, timeout: float | None) -> None:
@@ -53,14 +53,14 @@ class Semaphore(SyncHandle):
         Returns
         -------
         bool
-            True if the units were acquired, False after the timeout; then this thread acquired none.
+            True if the units were acquired; False if the timeout expired, in which case none were acquired.
 
         Raises
         ------
         UsageError
-            If `n` is not a positive integer, or more than a bounded semaphore has.
+            If `n` is not a positive integer, or exceeds the size of a bounded semaphore.
         PageLostError
-            If the node that kept the semaphore has died.
+            If the semaphore's home node has died.
         """
         return self._request(self._wanted(n), thread_token(), arguments.check_timeout(timeout))
 
@@ -109,7 +109,7 @@ class Semaphore(SyncHandle):
         return True
 
     def release(self, n: SupportsIndex = 1) -> None:
-        """Release `n` units; an unbounded semaphore may get more than it had at first.
+        """Release `n` units; an unbounded semaphore may exceed its initial value.
 
         Raises
         ------
@@ -165,7 +165,7 @@ class Semaphore(SyncHandle):
 
 
 class Event(SyncHandle):
-    """A flag that threads of the cluster wait for, like `threading.Event`; `Node.event` returns it.
+    """A flag that threads on any node can wait for, like `threading.Event`; `Node.event` returns it.
 
     A thread that finds the event set sees everything that was written before `set`.  If the process that
     should set the event dies, the waiting threads keep waiting: pass a timeout to `wait` where that can
@@ -200,7 +200,7 @@ class Event(SyncHandle):
         Raises
         ------
         PageLostError
-            If the node that kept the event has died.
+            If the event's home node has died.
         """
         return self._wait(thread_token(), arguments.check_timeout(timeout))
 
@@ -234,11 +234,11 @@ class Event(SyncHandle):
 
 
 class Atomic(SyncHandle):
-    """A signed 64-bit integer of the cluster with atomic operations; `Node.atomic` returns it.
+    """A cluster-wide signed 64-bit integer with atomic operations; `Node.atomic` returns it.
 
-    Operations are linearizable: each takes effect at one moment between call and return, the same for every
-    process.  Unless the handle is *relaxed*, they also order memory accesses: a thread that sees a change of
-    the value sees everything that was written before that change.
+    Operations are linearizable: each takes effect at a single instant between its call and its return, and
+    all processes see the same order.  Unless the handle is *relaxed*, they also order memory accesses: a
+    thread that sees a change of the value sees everything that was written before that change.
     """
 
     def __init__(self, cluster: str, info: SyncObject, relaxed: bool = False) -> None:
@@ -247,7 +247,7 @@ class Atomic(SyncHandle):
 
     @property
     def relaxed(self) -> bool:
-        """Whether operations through this handle do not order memory accesses."""
+        """True if operations on this handle impose no ordering on other memory accesses."""
         return self._relaxed
 
     def load(self) -> int:
@@ -272,7 +272,7 @@ class Atomic(SyncHandle):
         Returns
         -------
         bool
-            True if the value was `expected` and was replaced; False if it was another one and stays unchanged
+            True if the value was `expected` and was replaced; False if it differed and was left unchanged
             (like C++'s ``compare_exchange_strong``).
         """
         a, b = arguments.check_int64(expected, "expected"), arguments.check_int64(desired, "desired")
@@ -311,9 +311,9 @@ class Barrier(SyncHandle):
     Parameters
     ----------
     cluster, info
-        Id of the cluster, and the barrier.
+        The cluster's id and the barrier's description.
     of_ranks
-        True if its parties are the ranks of the job: it is broken while one of them has no process.
+        True if the parties are the job's ranks.  Such a barrier is broken while any rank has no process.
     """
 
     def __init__(self, cluster: str, info: SyncObject, of_ranks: bool) -> None:
@@ -324,7 +324,7 @@ class Barrier(SyncHandle):
     def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
         """Create or open a barrier.
 
-        `name` None means the barrier of the job, and `parties` None all workers of the job.
+        If `name` is None, open the job's barrier.  If `parties` is None, use the size of the job.
         """
         launched, size = attachment.attached.launched, attachment.job_size
         of_ranks = launched and parties is None
@@ -332,7 +332,7 @@ class Barrier(SyncHandle):
             parties = _lone_worker(attachment) if size is None else size
         count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
         if name is None:
-            # Nodes that were started by hand serve jobs of several sizes.
+            # A manually started node may serve jobs of different sizes, so each size gets its own barrier.
             name = JOB_BARRIER if launched else f"{JOB_BARRIER}.{count}"
         info = objects.get("barrier", name, count)
         if info.value != count:
@@ -364,7 +364,7 @@ class Barrier(SyncHandle):
         )  # fmt: skip
 
     def reset(self) -> None:
-        """Make the barrier usable again; threads that wait now get `BrokenBarrierError`."""
+        """Make the barrier usable again; threads that are currently waiting get `BrokenBarrierError`."""
         what = f"resetting {self._what}"
         calls.ask(
             Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
@@ -378,6 +378,6 @@ def _lone_worker(attachment: Attachment) -> int:
         workers = "another worker is" if others == 1 else f"{others} other workers are"
         raise UsageError(
             f"barrier() needs parties= here: {workers} attached, and the size of this job is not known. "
-            f"Pass parties=, or: {HOW_TO_START}"
+            f"{HOW_TO_START}. Alternatively, pass parties="
         )
     return 1

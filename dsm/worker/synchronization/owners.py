@@ -1,7 +1,7 @@
 """Tokens that identify the owners of locks: threads, asyncio tasks and calls of `asyncio.to_thread`.
 
-Many tasks share one thread, and so do many calls that asyncio sends to its thread pool.  To exclude each
-other, they each need their own token.  A token is never reused in a process.
+Many tasks share one thread, and so do many calls that asyncio sends to its thread pool.  For a lock to
+provide mutual exclusion between them, each needs its own token.  A token is never reused in a process.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def task_token() -> int:
 
 
 def blocking_token() -> int:
-    """Return the token with which a blocking method acquires a lock."""
+    """Return the owner token for a blocking acquire by the caller."""
     call = _pool_call() if _thread.may_be_pooled else None
     return _thread.token if call is None else _token_of(call)
 
@@ -92,7 +92,8 @@ def _pool_call() -> Any:
     if item is None:
         return None
     function = item.task[0] if hasattr(item, "task") else item.fn  # `task` since Python 3.14
-    # `to_thread` submits partial(context.run, ...); `run_in_executor(None, ...)` shows in the thread's name.
+    # `to_thread` submits partial(context.run, ...); `run_in_executor(None, ...)` is recognized by the
+    # thread's name.
     context = getattr(getattr(function, "func", None), "__self__", None)
     if isinstance(context, contextvars.Context) or threading.current_thread().name.startswith("asyncio_"):
         return item.future
