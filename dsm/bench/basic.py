@@ -1,6 +1,6 @@
-"""The rows of single operations: faults, scans, locks, barriers, atomics, local access, metadata.
+"""Benchmarks of single operations: faults, scans, locks, barriers, atomics, local access, metadata.
 
-Each row starts a cluster of two nodes.  The second part of this file has what their workers do.
+Each benchmark starts a cluster of two nodes.  The functions that run in the workers are at the end.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _FAULT_BYTES = 16 << 20
 _SCAN_BYTES = 256 << 20
 _METADATA_PAGES = 1 << 20
 _OPERATIONS = 1000
-#: Items of 8 bytes in a page of 4 KiB.
+#: Number of 8-byte items in a 4 KiB page.
 _ITEMS_PER_PAGE = 512
 
 
 def _fault(write: bool, progress: Progress) -> Iterator[BenchRow]:
-    """Cold faults on random pages that the other node owns, against a request over TCP and a bare fault."""
+    """Compare faults on random remote pages with a TCP round trip plus a bare fault."""
     kind = "fault --write" if write else "fault"
     for placement, cpus in placements():
         for mapped in (False, True):
@@ -49,7 +49,7 @@ def _fault(write: bool, progress: Progress) -> Iterator[BenchRow]:
 
 
 def _scan(progress: Progress) -> Iterator[BenchRow]:
-    """Read an array that the other node has written, against a TCP stream of its size."""
+    """Compare reading a remote array with receiving the same number of bytes over TCP."""
     values, bases = [], []
     with floors.Stream(_SCAN_BYTES, None) as stream, Cluster(nodes=2) as cluster:
         reader, owner = cluster.workers
@@ -65,7 +65,7 @@ def _scan(progress: Progress) -> Iterator[BenchRow]:
 def _synchronization(
     name: str, operation_us: Callable[[Cluster], float], target: float | None, progress: Progress
 ) -> Iterator[BenchRow]:
-    """An operation that involves both nodes, against a request and its reply over TCP."""
+    """Compare an operation that involves both nodes with a TCP round trip."""
     for placement, cpus in placements():
         values, bases = [], []
         with floors.Pair(64, 64, cpus) as pair, Cluster(nodes=2, cpus=cpus) as cluster:
@@ -91,7 +91,7 @@ def _atomic_us(cluster: Cluster) -> float:
 
 
 def _hit(progress: Progress) -> Iterator[BenchRow]:
-    """Access to pages that are already here, against ordinary memory."""
+    """Compare access to pages that are present on this node with access to ordinary memory."""
     progress("hit")
     with Cluster(nodes=2, workers=1) as cluster:
         seconds = cluster.workers[0].call(_hits, 32 << 20, 200_000)
@@ -103,7 +103,7 @@ def _hit(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _metadata(progress: Progress) -> Iterator[BenchRow]:
-    """Memory of a manager for each page."""
+    """Measure how much bookkeeping memory a manager needs per page."""
     progress("metadata")
     with Cluster(nodes=2) as cluster:
         cluster.workers[0].call(_own_pages, "small", 1)
@@ -152,9 +152,9 @@ def destroy(node: Any, name: str) -> None:
 
 
 def _fault_samples(node: Any, name: str, nbytes: int, write: bool, seed: int) -> list[int]:
-    """Touch pages in random order; return the nanoseconds of each touch."""
+    """Touch pages in random order; return the duration of each access in nanoseconds."""
     array = node.array(name, nbytes // 8, "f8")
-    # Skip neighbours: two touches in a row would look like a sequence and start read-ahead.
+    # Skip adjacent pages, because accessing two of them in a row would trigger read-ahead.
     pages = list(range(0, len(array) // _ITEMS_PER_PAGE, 3))
     random.Random(seed).shuffle(pages)
     items = [page * _ITEMS_PER_PAGE for page in pages]
@@ -212,7 +212,7 @@ def _atomics(node: Any, name: str, count: int) -> float:
 
 
 def _hits(node: Any, nbytes: int, items: int) -> dict[tuple[str, str], list[float]]:
-    """Return the seconds of `sum` and of a loop over items: shared array, plain shared memory, np.ones."""
+    """Time `sum` and an indexing loop on a dsm array, on plain shared memory and on an ordinary array."""
     shared = node.array("hit", nbytes // 8, "f8")
     shared[:] = 1.0
     fd = os.memfd_create("bench")

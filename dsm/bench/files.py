@@ -1,4 +1,4 @@
-"""The rows of system calls: saving a remote array, and the cost of intercepting a call."""
+"""Benchmarks of system calls: saving a remote array, and the cost of intercepting a call."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _CALLS = 20_000
 
 
 def _save(progress: Progress) -> Iterator[BenchRow]:
-    """Save an array that the other node has written, against scanning it and saving an ordinary array."""
+    """Compare saving a remote array with the time to read it plus the time to save an ordinary array."""
     values, floors = [], []
     with Cluster(nodes=2) as cluster:
         reader, owner = cluster.workers
@@ -38,7 +38,7 @@ def _save(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _syscalls(progress: Progress) -> Iterator[BenchRow]:
-    """Write 4 KiB to /dev/null in a worker, against the same call in this process, which is not attached."""
+    """Compare a 4 KiB write to /dev/null in a worker with the same call in an unattached process."""
     with Cluster(nodes=1) as cluster:
         for call in ("write", "writev"):
             for memory in ("ordinary", "shared"):

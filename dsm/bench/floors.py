@@ -1,7 +1,7 @@
-"""What this machine does at best without dsm.
+"""Measures *floors*: the best times that this machine achieves without dsm.
 
-The floors are a request and its reply over loopback TCP between two processes that run C code, a bare SIGSEGV
-with `mprotect`, and one TCP stream into untouched memory.
+There are three floors: a loopback TCP round trip between two processes that run C code, a bare SIGSEGV with
+`mprotect`, and one TCP stream into untouched memory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def listen() -> socket.socket:
 
 
 def connect(port: int) -> socket.socket:
-    """Return a connection to that port on loopback."""
+    """Return a connection to `port` on loopback."""
     sock = socket.create_connection(("127.0.0.1", port))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
@@ -42,9 +42,9 @@ class Pair:
     Parameters
     ----------
     request, reply : int
-        Bytes of a request and of its reply.
+        Sizes of a request and its reply, in bytes.
     cpus : set of int or None
-        Processors that both may use.
+        Processors that the two processes may use.
     """
 
     def __init__(self, request: int, reply: int, cpus: set[int] | None) -> None:
@@ -59,13 +59,13 @@ class Pair:
         asker.close()
 
     def samples(self, count: int) -> list[int]:
-        """Return the nanoseconds of `count` requests."""
+        """Time `count` round trips; return their durations in nanoseconds."""
         self._pipe.send(count)
         samples: list[int] = self._pipe.recv()
         return samples
 
     def p50_us(self, count: int = 2000) -> float:
-        """Return the median in microseconds."""
+        """Return the median round-trip time in microseconds."""
         return statistics.median(self.samples(count)) / 1000
 
     def __enter__(self) -> Self:
@@ -101,7 +101,7 @@ def _ask(pipe: Connection, port: int, request: int, reply: int, cpus: set[int] |
 
 
 def bare_fault_us(count: int = 2000) -> float:
-    """Return the median microseconds of SIGSEGV, mprotect and return, measured in a new process."""
+    """Return the median time in µs to handle a SIGSEGV with mprotect, measured in a new process."""
     pipe, theirs = _CONTEXT.Pipe()
     process = _CONTEXT.Process(target=_fault, args=(theirs, count), daemon=True)
     process.start()
@@ -125,7 +125,7 @@ class Stream:
         self._sock = connect(pipe.recv())
 
     def seconds(self) -> float:
-        """Return the time to receive them into untouched memory."""
+        """Return how many seconds it takes to receive `nbytes` into untouched memory."""
         memory = mmap.mmap(-1, self._nbytes)
         view = memoryview(memory)
         start = time.perf_counter()

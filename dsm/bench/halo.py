@@ -1,4 +1,4 @@
-"""Jacobi's method with halo rows sent by MPI: what the row `jacobi` is compared with.
+"""Jacobi's method with halo rows sent by MPI: the baseline for the `jacobi` benchmark.
 
 ``mpirun -n RANKS python -m dsm.bench.halo SIZE SWEEPS`` prints one line of JSON, a `HaloResult`.  The shared
 program in `dsm.bench.jacobi` uses the same kernels, so that the two differ only in how rows are exchanged.
@@ -20,9 +20,9 @@ class HaloResult(msgspec.Struct, frozen=True):
     Attributes
     ----------
     seconds : float
-        Of the slowest rank.
+        Elapsed time of the slowest rank.
     processor : float
-        Processor seconds of all processes.
+        Total processor time of all processes, in seconds.
     total : float
         Sum over the grid, the same for every correct program.
     """
@@ -33,7 +33,7 @@ class HaloResult(msgspec.Struct, frozen=True):
 
 
 def sweep(old: Any, new: Any, first: int, last: int, rows: int = 16) -> None:
-    """Replace rows first to last by the means of their four neighbours, `rows` at a time for the caches."""
+    """Average the four neighbours of each point.  Process `rows` rows at a time to stay in the cache."""
     for low in range(first, last, rows):
         high = min(low + rows, last)
         mean = new[low:high, 1:-1]
@@ -44,13 +44,13 @@ def sweep(old: Any, new: Any, first: int, last: int, rows: int = 16) -> None:
 
 
 def block(size: int, rank: int, parties: int) -> tuple[int, int]:
-    """Return the first row of a rank and the first one after its rows; the rim of the grid stays as it is."""
+    """Return the (start, stop) range of a rank's rows, excluding the fixed border of the grid."""
     inner = size - 2
     return 1 + inner * rank // parties, 1 + inner * (rank + 1) // parties
 
 
 def start(rows: Any, first: int, size: int) -> None:
-    """Write the initial values of some rows, of which `first` is the number of the first."""
+    """Initialize `rows`, a slice of the grid that starts at row `first`."""
     row = np.arange(first, first + len(rows))[:, None]
     rows[:] = (row * 7919 + np.arange(size) * 104729) % 101
 

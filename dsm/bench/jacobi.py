@@ -1,4 +1,4 @@
-"""The row `jacobi`: Jacobi's method on a shared grid, against the same kernels with halo rows sent by MPI.
+"""Compares Jacobi's method on a shared grid with a version that exchanges halo rows through MPI.
 
 The comparison needs mpi4py and Open MPI (the extra ``bench``); without them the row has no floor.
 """
@@ -30,7 +30,7 @@ _TIMEOUT_S = 120.0
 
 
 def _jacobi(progress: Progress) -> Iterator[BenchRow]:
-    """Run the shared program under each model, and that with MPI."""
+    """Run the dsm version under each consistency model, and compare it with the MPI version."""
     mpirun, missing = find_mpi()
     models = ("release", "sequential")
     results: dict[str, list[HaloResult]] = {name: [] for name in (*models, "mpi", "mpi, small pages")}
@@ -58,8 +58,8 @@ def _jacobi(progress: Progress) -> Iterator[BenchRow]:
 
 
 def find_mpi() -> tuple[str | None, str]:
-    """Return Open MPI's ``mpirun``, or None and what has to be installed."""
-    own = Path(sys.executable).parent / "mpirun"  # that of the extra
+    """Return (path of Open MPI's ``mpirun``, ""), or (None, installation advice) if it is unavailable."""
+    own = Path(sys.executable).parent / "mpirun"  # installed by dsm[bench]
     mpirun = str(own) if own.exists() else shutil.which("mpirun")
     if importlib.util.find_spec("mpi4py") is None:
         return None, "no floor: mpi4py is not installed; pip install 'dsm[bench]'"
@@ -72,7 +72,7 @@ def find_mpi() -> tuple[str | None, str]:
 
 
 def _run_mpi(mpirun: str, huge_pages: bool) -> HaloResult:
-    """Run the program with MPI over TCP, as dsm does, on the processors that the system chooses.
+    """Run the MPI version under the same conditions as dsm: over TCP, and without binding to cores.
 
     numpy uses huge pages for its own arrays, but shared memory has pages of 4 KiB, unless the system's
     ``transparent_hugepage/shmem_enabled`` is set.
@@ -110,7 +110,7 @@ def _run_shared(cluster: Cluster, name: str, model: str) -> HaloResult:
 
 def _processor_seconds(pid: int) -> float:
     """Return the processor time of a process, including system calls."""
-    # The clock id of another process, see clock_getcpuclockid(3); /proc has steps of 10 ms.
+    # Compute the clock id as clock_getcpuclockid(3) does.  The times in /proc are accurate only to 10 ms.
     return time.clock_gettime(~pid << 3 | 2)
 
 

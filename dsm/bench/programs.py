@@ -1,4 +1,4 @@
-"""The rows of whole programs: the examples on several nodes, and the placement of their pages.
+"""Benchmarks of whole programs: runs the examples with different node counts and page placements.
 
 An example runs under `dsm.bench.tally`, which reports its time and the messages of its node, from the first
 array to the last barrier.  The floor is the same program on plain numpy arrays in one process.
@@ -33,18 +33,18 @@ PLACED: dict[str, tuple[str, ...]] = {
     "jacobi": ("--size", "1024", "--sweeps", "50"),
     "terrain": ("--size", "1024", "--sweeps", "20", "--output", os.devnull),
 }
-#: Examples that do more or less work by chance: what counts is their time for a task.
+#: These examples do a varying amount of work, so they are compared by their time per task.
 _SEARCHES = ("tsp",)
 _PLACEMENTS = ("block", "cyclic", "0")
 _NODES = (1, 2, 4)
 _WORKERS = 4
-#: Rounds of a program on several numbers of nodes, which are slow because each starts a job.
+#: Number of rounds for each node count.  It is small because each round has to start new jobs.
 _ROUNDS = 3
 _TIMEOUT_S = 180.0
 
 
 class ProgramRun(msgspec.Struct, frozen=True):
-    """One run of a program: its time (for a task, if it counts tasks), and what all nodes have sent."""
+    """The duration of one run (per task, if it counts tasks), and the total traffic between nodes."""
 
     seconds: float
     messages: int = 0
@@ -68,7 +68,7 @@ def _program(name: str, progress: Progress) -> Iterator[BenchRow]:
 def _placement(progress: Progress) -> Iterator[BenchRow]:
     """Compare the default placement of each example with the best one, under release consistency.
 
-    The fastest round of each placement counts: the best of several medians would only be the luckiest one.
+    Use the fastest round of each placement, because medians are too noisy to identify the best placement.
     """
     for name, options in PLACED.items():
         runs: dict[str | None, list[ProgramRun]] = {home: [] for home in (None, *_PLACEMENTS)}
@@ -105,7 +105,7 @@ def _run_shared(
     placed = [] if home is None else ["--home", home]
     program = [find_example(name), *options, "--consistency", model]
     costs = _run(module_command("dsm", *launcher, *placed, *program))
-    # The workers of a node report the same counters; the last one has them all.
+    # The workers of a node share its counters, so the highest count is the most complete one.
     by_node = {cost.node: cost for cost in sorted(costs, key=lambda cost: cost.messages)}.values()
     messages, sent = sum(cost.messages for cost in by_node), sum(cost.bytes for cost in by_node)
     return ProgramRun(_seconds(name, costs), messages, sent)
@@ -117,7 +117,7 @@ def _run_plain(name: str, options: Sequence[str]) -> ProgramRun:
 
 
 def _seconds(name: str, costs: list[Cost]) -> float:
-    """Return the time that one of the workers has printed, or that time for a task."""
+    """Return the time that the program printed, divided by the number of tasks if it counts them."""
     for cost in costs:
         if cost.seconds is not None:
             return cost.seconds / max(1, cost.tasks)
@@ -125,7 +125,7 @@ def _seconds(name: str, costs: list[Cost]) -> float:
 
 
 def find_example(name: str) -> str:
-    """Return the file of an example: beside this package, or in the current directory.
+    """Return the path of an example, searching next to this package and then in the current directory.
 
     Raises
     ------

@@ -1,6 +1,6 @@
-"""The rows of release consistency: false sharing, releases of many pages, and filling a remote array.
+"""Benchmarks of release consistency: false sharing, releases of many pages, and filling a remote array.
 
-`dsm.bench.jacobi` has another one, a program with a halo exchange.
+`dsm.bench.jacobi` also measures release consistency, using a program with a halo exchange.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dsm.testing import Cluster
 _TIMEOUT_S = 120.0
 _PAGE = 4096
 
-# -- sharing: two nodes count in one page, and meet every 100 increments ----------------------------------
+# -- sharing: two nodes increment counters on one page, with a barrier every 100 increments ---------------
 
 _BARRIERS = 5
 _INCREMENTS = 100
@@ -27,7 +27,7 @@ _PAUSE_S = 0.002
 
 
 def _sharing(progress: Progress) -> Iterator[BenchRow]:
-    """Messages of both nodes and time under `release`, against those under `sequential`."""
+    """Compare the message count and elapsed time under `release` with those under `sequential`."""
     with Cluster(nodes=2) as cluster:
         for pause in (_PAUSE_S, 0.0):
             when = f"an increment every {pause * 1000:g} ms" if pause else "increments at once"
@@ -37,7 +37,7 @@ def _sharing(progress: Progress) -> Iterator[BenchRow]:
             for number in rounds(label, progress):
                 for model in counts:
                     name = f"{label} {model} {number}"
-                    before = sum(cluster.all(_messages, name, model))  # without those for creating the array
+                    before = sum(cluster.all(_messages, name, model))  # exclude the setup messages
                     seconds = cluster.all(_count, name, model, _BARRIERS, pause)
                     counts[model].append(sum(cluster.all(_messages, name, model)) - before)
                     times[model].append(max(seconds) * 1000)
@@ -74,7 +74,7 @@ _PAGES = 10_000
 
 
 def _write_word(pages: Any) -> None:
-    # At another place in each page, as in a tree or a table.
+    # Write at a different offset in each page, as updates to a tree or a table would.
     numbers = np.arange(len(pages))
     pages.view("i8")[numbers, numbers * 37 % (_PAGE // 8)] += 1
 
@@ -95,7 +95,7 @@ _PATTERNS: dict[str, Callable[[Any], None]] = {
 
 
 def _dirty(progress: Progress) -> Iterator[BenchRow]:
-    """The time of a release for each pattern of changes, against copying the pages twice."""
+    """Time a release for each write pattern, and compare it with copying the pages twice."""
     for placement, cpus in placements():
         values: dict[str, list[float]] = {pattern: [] for pattern in _PATTERNS}
         copies: list[float] = []
@@ -159,15 +159,15 @@ def _copy_twice(node: Any, pages: int) -> float:
     return time.perf_counter() - started
 
 
-# -- fill: write an array whose home is the other node, then meet -----------------------------------------
+# -- fill: write an array whose home is the other node, then wait at a barrier ----------------------------
 
 _FILL_BYTES = 64 << 20
-#: Differs from the previous contents (0 or 1) in every byte, so that changes are as large as the pages.
+#: Differs from the previous contents (0 or 1) in every byte, so that diffs are as large as the pages.
 _FILL_VALUE = np.pi
 
 
 def _fill(progress: Progress) -> Iterator[BenchRow]:
-    """Fill untouched pages, which need not be fetched, and written ones, against one TCP stream."""
+    """Compare filling a remote array with a TCP stream, for both untouched and previously written pages."""
     cases = [(model, touched) for touched in (False, True) for model in ("release", "sequential")]
     with floors.Stream(_FILL_BYTES, None) as stream, Cluster(nodes=2) as cluster:
         for model, touched in cases:
@@ -207,7 +207,7 @@ def _fill_seconds(node: Any, name: str, model: str, nbytes: int) -> float:
 def _check_array(node: Any, name: str, model: str, nbytes: int) -> None:
     wrong = np.count_nonzero(_array(node, name, model, nbytes) != _FILL_VALUE)
     if wrong:
-        raise AssertionError(f"{wrong} items of the home are not {_FILL_VALUE}")
+        raise AssertionError(f"{wrong} items on the home node are not {_FILL_VALUE}")
     node.destroy(name)
 
 

@@ -1,8 +1,8 @@
-"""Rows of ``dsm bench``: how rounds of a measurement become one row, and how rows are printed.
+"""Combines the rounds of a benchmark into one row of results, and formats the rows as a table.
 
-Every row compares dsm with a floor: what the machine does at best without it.  A round measures both, one
+Every row compares dsm with a floor: the machine's best result without dsm.  A round measures both, one
 right after the other.  The value and the floor of a row are medians over the rounds.  Its ratio is the median
-of the rounds' ratios, so that it holds on a machine that is sometimes slower.
+of the rounds' ratios, so it stays meaningful even if the machine's speed varies between rounds.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-#: Rounds of each measurement.
+#: Number of rounds in each measurement.
 ROUNDS = 5
 
 #: Shows what is being measured.
@@ -21,14 +21,14 @@ Progress = Callable[[str], None]
 
 
 class BenchRow(msgspec.Struct, frozen=True):
-    """One row, and one object of ``--json``.
+    """One row of the results table, which ``--json`` writes as one object.
 
     Attributes
     ----------
     row : str
         What was measured.
     value, floor : float
-        In `unit`.  There is no floor if what is needed to measure it is not installed.
+        The results with and without dsm, in `unit`.  `floor` is None if no baseline is available.
     ratio : float or None
         value / floor.
     target : float or None
@@ -36,13 +36,13 @@ class BenchRow(msgspec.Struct, frozen=True):
     spread : float or None
         (largest - smallest) / median of the rounds' floors.
     pager, fabric : str
-        How pages are caught, and what connects the nodes.
+        How page faults are caught, and how the nodes are connected.
     placement : str
-        ``one core``: all processes on one processor; ``unpinned``: where the system runs them.
+        ``one core``: all processes on one processor; ``unpinned``: the scheduler places them.
     messages, bytes : int or None
-        Sent between all nodes, if the row counts them.
+        Total traffic between nodes, if the benchmark measures it.
     note : str
-        Why there is no floor, for example.
+        A remark, such as the reason why there is no floor.
     """
 
     row: str
@@ -61,9 +61,9 @@ class BenchRow(msgspec.Struct, frozen=True):
 
     @property
     def reached(self) -> bool | None:
-        """Whether the target was reached; None without one.
+        """Whether the target was reached; None if there is no target.
 
-        A target of 1 means as fast as the floor, so a ratio within the spread of the floor reaches it.
+        A target of 1 means "as fast as the floor".  To allow for noise, the ratio may exceed it by `spread`.
         """
         if self.target is None:
             return None
@@ -96,14 +96,14 @@ def combine(
     fabric: str = "tcp loopback",
     missing: str = "",
 ) -> BenchRow:
-    """Return the row of some rounds.
+    """Combine the results of several rounds into one row.
 
     Parameters
     ----------
     name, unit, target, placement, fabric
         See `BenchRow`.
     values, floors
-        What each round has measured.
+        The measurements with and without dsm, one per round.
     missing
         Why there are no floors; such a row has no target.
     """

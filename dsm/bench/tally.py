@@ -3,7 +3,7 @@
     dsm run -n 4 --nodes 2 -m dsm.bench.tally FILE arguments…       # shared
     python -m dsm.bench.tally --plain FILE arguments…               # on plain numpy arrays
 
-Only the program knows where its work begins, so its time is the first "… s" that it prints itself.  The rest
+Only the program knows where its work begins, so the first "… s" that it prints is used as its time.  The rest
 of its output is dropped.
 """
 
@@ -29,18 +29,18 @@ _TASKS = re.compile(r"tasks of each worker: \[([\d, ]+)\]")
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """What a program cost.
+    """The run time and network traffic of a program.
 
     Attributes
     ----------
     node : int
-        Node of the worker.
+        The number of the worker's node.
     seconds : float or None
         The time that the program printed; only one worker prints it.
     tasks : int
-        The number of tasks of all workers that it printed, if any.
+        The total number of tasks that the program reported, or 0.
     messages, bytes : int
-        Sent by the node to others, for all its workers.
+        The traffic that this node sent to other nodes, on behalf of all its workers.
     """
 
     node: int
@@ -51,7 +51,7 @@ class Cost(msgspec.Struct, frozen=True):
 
 
 class PlainNode:
-    """Stands in for `dsm.Node` in a program of one worker, with plain numpy arrays."""
+    """Stands in for `dsm.Node` in a single-worker program, with plain numpy arrays."""
 
     rank, size, node_id, nodes = 0, 1, 0, (0,)
 
@@ -63,19 +63,19 @@ class PlainNode:
         """Return immediately."""
 
     def lock(self, name: str) -> contextlib.AbstractContextManager[None]:
-        """Return a lock that no other worker wants."""
+        """Return a dummy lock, since there are no other workers."""
         return contextlib.nullcontext()
 
     def prefetch(self, array: Any, write: bool = False) -> None:
         """Do nothing: the array is local."""
 
     def statistics(self) -> Statistics:
-        """Return counters of zero."""
+        """Return statistics in which every counter is zero."""
         return Statistics()
 
 
 def _place_arrays(home: str | int) -> None:
-    """Give every array of the program this placement."""
+    """Override the `home` option of every array that the program creates."""
     array = dsm.Node.array
 
     def placed(node: dsm.Node, *arguments: Any, **options: Any) -> Any:

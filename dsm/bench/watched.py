@@ -1,7 +1,7 @@
-"""The row `watched`: a step of a simulation while another node reads what it writes.
+"""The `watched` benchmark: times the steps of a simulation while another node reads its data.
 
-The floor is the same simulation without a reader.  The mean of all steps counts: most steps meet no read, and
-those that do carry the whole cost.
+The floor is the same simulation without a reader.  The result is the mean step time, because the median would
+hide the cost of the few steps that overlap with a read.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def _field(node: Any, model: str) -> Any:
 
 
 def _simulate(node: Any, model: str, seconds: float) -> float:
-    """Write the whole field in every step; return the mean milliseconds of a step."""
+    """Write the whole field in every step; return the mean step time in milliseconds."""
     field = _field(node, model)
     field[:] = 0
     steps = 0
@@ -60,7 +60,7 @@ def _simulate(node: Any, model: str, seconds: float) -> float:
 
 
 def _read(node: Any, model: str, seconds: float) -> None:
-    """Read the whole field some times a second."""
+    """Read the whole field several times per second."""
     field = _field(node, model)
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
