@@ -1,8 +1,8 @@
 """Real clusters on this machine, for tests and benchmarks.
 
-A `Cluster` starts managers and workers, runs functions in the workers, and ends all processes in the end.  A
-worker calls ``function(node, *arguments)``, so it must be able to import the function.  Define functions in a
-module, not in the program that is run::
+A `Cluster` starts managers and workers, runs functions in the workers, and stops all its processes when it is
+closed.  A worker calls ``function(node, *arguments)``, so it must be able to import the function.  Define
+functions in a module, not in the main script::
 
     # steps.py
     def put(node, value):
@@ -39,9 +39,9 @@ from dsm.manager_process import manager_command, manager_environment, wait_ready
 from dsm.testing.network import Network
 from dsm.testing.starting import Process, start
 
-#: Seconds that starting a process, or a call without its own timeout, may take.
+#: Timeout in seconds for starting a process, and the default timeout for calls.
 DEFAULT_TIMEOUT_S = 60.0
-#: Seconds that a process may take to end before it is killed.
+#: How many seconds a process has to exit before it is killed.
 _END_S = 5.0
 
 
@@ -54,7 +54,7 @@ class Future:
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        #: True and what the function returned, or False and the exception that it raised; None while it runs.
+        #: ``(True, result)`` or ``(False, exception)``; None while the function is running.
         self._answer: tuple[bool, Any] | None = None
 
     def result(self, timeout: float = DEFAULT_TIMEOUT_S) -> Any:
@@ -63,7 +63,7 @@ class Future:
         Raises
         ------
         Exception
-            The function raised this exception; a note has its traceback.
+            The function raised this exception.  The worker's traceback is attached as a note.
         PageTimeoutError
             The function did not return within `timeout` seconds.  You can call `result` again.
         NodeLostError
@@ -86,7 +86,7 @@ class Worker:
     ) -> None:
         ours, theirs = socket.socketpair()
         self._pipe = Connection(ours.detach())
-        #: Functions without a result yet, oldest first.  The worker's first answer is that it has attached.
+        #: Pending calls, oldest first.  The first one completes when the worker has attached.
         self._attached = Future(self)
         self._unanswered = deque([self._attached])
         self.rank = rank
@@ -108,9 +108,9 @@ class Worker:
         return self.process.pid
 
     def start(self, function: Callable[..., Any], *arguments: Any) -> Future:
-        """Start ``function(node, *arguments)`` in the worker after those started before it."""
+        """Queue ``function(node, *arguments)`` in the worker, which runs calls in order."""
         future = Future(self)
-        with contextlib.suppress(ConnectionError):  # it has ended; `Future.result` reports it
+        with contextlib.suppress(ConnectionError):  # `Future.result` reports that the worker has exited
             self._pipe.send((function, arguments))
         self._unanswered.append(future)
         return future
@@ -128,7 +128,7 @@ class Worker:
         self._attached.result(timeout)
 
     def _receive(self, left: float, timeout: float) -> None:
-        """Receive the next answer in the `left` seconds that remain of `timeout`."""
+        """Wait up to `left` seconds for the next answer.  `timeout` is only for the error message."""
         if not self._pipe.poll(left):
             raise PageTimeoutError(
                 f"worker {self.rank} (process {self.pid}) did not return a result within {timeout:g} s. "
@@ -145,7 +145,7 @@ class Worker:
         except Exception as error:
             future._answer = (
                 False,
-                WorkerFailed(f"this process cannot load the result of a worker: {error!r}"),
+                WorkerFailed(f"cannot load the result of a worker: {error!r}"),
             )
 
     def _end(self) -> None:
@@ -188,7 +188,7 @@ class ManagerProcess:
         return self.process.pid
 
     def end(self) -> None:
-        """Ask the process to end; kill it if it does not."""
+        """Ask the process to exit; kill it if it does not."""
         if self._guard >= 0:
             os.close(self._guard)
             self._guard = -1
@@ -205,7 +205,7 @@ class Cluster:
     nodes : int, default 1
         Number of nodes.
     workers : int, default 1
-        Workers of each node; the first ranks are on the first node, and so on.
+        Number of workers per node.  Ranks are assigned to nodes in order.
     cpus : set of int, optional
         Processors that the processes may use; default: all.
     network : Network, optional
@@ -214,9 +214,9 @@ class Cluster:
     Attributes
     ----------
     workers : list of Worker
-        By rank.
+        The workers, indexed by rank.
     managers : list of ManagerProcess
-        By node.
+        The managers, indexed by node number.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class Cluster:
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
-                f"cannot start {nodes} nodes with {workers} workers each: pass at least 1 node and 0 workers"
+                f"cannot start {nodes} nodes with {workers} workers each: pass nodes >= 1 and workers >= 0"
             )
         self.managers: list[ManagerProcess] = []
         self.workers: list[Worker] = []
@@ -260,7 +260,7 @@ class Cluster:
         return [future.result(timeout) for future in futures]
 
     def close(self) -> None:
-        """End every process."""
+        """Stop all workers and managers."""
         for worker in self.workers:
             worker._end()
         for manager in reversed(self.managers):
@@ -276,7 +276,7 @@ class Cluster:
 
 
 def _wait(process: Process) -> int:
-    """Return the exit code of a process; kill it if it does not end by itself."""
+    """Wait for a process and return its exit code; kill it if it does not exit in time."""
     try:
         return process.wait(_END_S)
     except subprocess.TimeoutExpired:

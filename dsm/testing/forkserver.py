@@ -1,11 +1,11 @@
 """The fork server: ``python -m dsm.testing.forkserver DESCRIPTOR PARENT MODULE ...``.
 
 The server imports the modules and then forks a process for each request that `dsm.testing.starting` sends
-over the descriptor, a SOCK_SEQPACKET socket.  It ends when the parent closes the socket or ends.
+over the descriptor, a SOCK_SEQPACKET socket.  The server exits when its parent closes the socket or exits.
 
-The new process must become a child of the parent, which waits for it and may take it down with itself.  So
-the server forks twice: the first fork starts the second one and ends, and the parent adopts the orphan
-(prctl(2), PR_SET_CHILD_SUBREAPER).
+The new process must become a child of the server's parent, so that the parent can wait for it and the kernel
+can signal it when the parent dies.  The server therefore forks twice.  The intermediate process exits, and
+the parent adopts the orphan (prctl(2), PR_SET_CHILD_SUBREAPER).
 """
 
 from __future__ import annotations
@@ -58,17 +58,17 @@ def _end(status: int) -> NoReturn:
 
 
 def _module(command: Sequence[str]) -> str:
-    """Return the name of the module with the ``main`` of a command."""
+    """Return the name of the module that defines the command's ``main`` function."""
     name = command[command.index("-m") + 1]
     return f"{name}.__main__" if f"{name}.__main__" in sys.modules else name
 
 
 def _serve(control: socket.socket, starter: int) -> list[str] | None:
-    """Fork a process for each request; return its command in the new process, or None at the end.
+    """Fork a process for each request.  Return the command in that process, and None at shutdown.
 
-    The server watches the parent's process descriptor.  The socket alone does not tell: forks of the parent
-    may keep it open.  A parent death signal would come too early, when the thread that started the server
-    ends.
+    The server uses a pidfd to detect that its parent has exited.  Watching the socket is not enough, because
+    forks of the parent may keep it open.  A parent death signal would arrive too early, as soon as the thread
+    that started the server exits.
     """
     interrupt = signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is meant for the forked processes
     while True:
@@ -116,13 +116,13 @@ def _fork_again(request: dict[str, Any], descriptors: list[int], server: socket.
             os.setpgid(child, child)
         os.write(gate, str(child).encode())
         os._exit(0)
-    os.read(gate, 1)  # returns when the first fork has ended, so that the parent has adopted this process
+    os.read(gate, 1)  # wait until the intermediate process has exited and this one has been adopted
     os.close(gate)
     return command
 
 
 def _place(descriptors: list[int], wanted: list[int], gate: int) -> int:
-    """Change the numbers of the descriptors to `wanted`; return the new number of `gate`."""
+    """Move the descriptors to the numbers in `wanted`; return the new number of `gate`."""
     above = max(wanted) + 1
     *moved, kept = (
         fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, above) for descriptor in (*descriptors, gate)
@@ -136,7 +136,7 @@ def _place(descriptors: list[int], wanted: list[int], gate: int) -> int:
 
 
 def _show_environment() -> None:
-    """Write the environment over that of the server, where /proc reads it."""
+    """Overwrite the environment block inherited from the server, so that /proc shows the new values."""
     with open("/proc/self/stat") as file:
         fields = file.read().rpartition(")")[2].split()
     start, end = int(fields[47]), int(fields[48])  # proc_pid_stat(5), (50) env_start and (51) env_end

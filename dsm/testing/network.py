@@ -3,8 +3,8 @@
 To cut the link between two hosts, their two ports of the bridge are isolated.  Isolated ports exchange no
 packets with each other, but still reach all others.  As with a broken cable, neither end gets an error.
 
-The name of a namespace contains the process that created it, so the next process can remove the namespaces
-of one that was killed.
+The name of a namespace contains the id of the process that created it.  If that process is killed, a later
+run can identify and remove the leftover namespaces.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Self
 
 from dsm.errors import LimitError
 
-#: Where iproute2 keeps the names.
+#: The directory in which iproute2 keeps named network namespaces.
 _NAMESPACES = "/run/netns"
 
 
@@ -59,7 +59,7 @@ class Network:
     Raises
     ------
     LimitError
-        This process cannot create network namespaces, which needs root.
+        This process cannot create network namespaces; doing so requires root.
     """
 
     def __init__(self, nodes: int) -> None:
@@ -96,7 +96,7 @@ class Network:
         return f"10.213.8.{node + 1}"
 
     def command(self, node: int) -> list[str]:
-        """Return the beginning of a command line that runs a program on a host, with the same process id."""
+        """Return a command prefix that runs a program on a host.  It uses exec, so the pid is preserved."""
         return ["ip", "netns", "exec", self.hosts[node]]
 
     def cut(self, one: int, other: int) -> None:
@@ -123,7 +123,7 @@ class Network:
             subprocess.run(["ip", "netns", "del", name], capture_output=True)
 
     def remains(self) -> list[str]:
-        """Return which of the namespaces still exist."""
+        """Return the names of this network's namespaces that still exist."""
         return [name for name in (*self.hosts, self._switch) if os.path.exists(f"{_NAMESPACES}/{name}")]
 
     def __enter__(self) -> Self:

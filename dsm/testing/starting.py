@@ -1,11 +1,11 @@
 """Start the processes of a cluster: as new interpreters, or as forks of a fork server.
 
-An interpreter needs a third of a second of processor time to import a manager or a worker.  The fork server
-(`dsm.testing.forkserver`) has imported them, and a fork takes milliseconds.
+A new interpreter needs a third of a second of processor time to import the modules of a manager or worker.
+The fork server (`dsm.testing.forkserver`) has already imported them, so a fork takes only milliseconds.
 
-A forked program finds the same environment (also in /proc), directory, module path, descriptors, process
-group and parent as in an interpreter of its own.  Two things differ: its command line in /proc is that of the
-server, and variables that the interpreter reads at its start, such as PYTHONHASHSEED, have no effect.
+A forked program has the same environment (including in /proc), working directory, module path, descriptors,
+process group and parent as it would in a new interpreter.  Two things differ: /proc shows the server's
+command line, and variables that Python reads at startup, such as PYTHONHASHSEED, have no effect.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from dsm.launch.processes import become_subreaper
 
 #: Modules that every manager or worker needs.
 _IMPORTED = ("dsm.manager.__main__", "dsm.testing.serving", "dsm.worker.attach", "numpy")
-#: The largest request; most of it is the environment.
+#: Maximum size of a request, which consists mostly of environment variables.
 MAX_BYTES = 1 << 17
 MAX_DESCRIPTORS = 16
-#: This variable reserves memory for the environments of forks, where /proc reads them.
+#: This variable pads the server's environment block, so that a fork can overwrite it with a larger one.
 _ROOM = "DSM_FORK_SERVER_ROOM"
 _ROOM_BYTES = 1 << 15
 
@@ -42,7 +42,7 @@ class Forked:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        #: Its exit code, negative for a signal; None until its end has been noticed.
+        #: The exit code (negative if a signal killed the process); None until the process is reaped.
         self.returncode: int | None = None
         self._pidfd = os.pidfd_open(pid)
 
@@ -58,7 +58,7 @@ class Forked:
         Raises
         ------
         subprocess.TimeoutExpired
-            It did not end within `timeout` seconds.
+            The process did not exit within `timeout` seconds.
         """
         if self.returncode is None:
             poll = select.poll()
@@ -85,8 +85,8 @@ Process: TypeAlias = subprocess.Popen[bytes] | Forked
 class ForkServer:
     """A context manager in which clusters start in a tenth of the time.
 
-    Their processes are forks of a server that has already imported the modules.  On the hosts of a `Network`,
-    processes are still started as new interpreters.
+    Managers and workers are forked from a server that has already imported their modules.  On the hosts of a
+    `Network`, processes are still started as new interpreters.
 
     Parameters
     ----------
@@ -102,7 +102,7 @@ class ForkServer:
 
     def __init__(self, modules: Sequence[str] = ()) -> None:
         self._modules = [*_IMPORTED, *modules]
-        #: Environment of the server, which starts with the first process.
+        #: The server's environment.  The server is started on first use.
         self._environment = {**os.environ, "PYTHONPATH": search_path(), _ROOM: "." * _ROOM_BYTES}
         self._server: subprocess.Popen[bytes] | None = None
         self._starter = os.getpid()
@@ -111,13 +111,13 @@ class ForkServer:
         self._before: ForkServer | None = None
 
     def can_start(self, command: Sequence[str]) -> bool:
-        """Return whether this server can start the command.  A fork of its parent cannot use it."""
+        """Return whether this server can start the command.  Only the process that created it can use it."""
         return command[0] == sys.executable and "-m" in command and os.getpid() == self._starter
 
     def start(
         self, command: Sequence[str], *, env: Mapping[str, str], pass_fds: Sequence[int], own_group: bool
     ) -> Forked:
-        """Start a command of `dsm.interpreter.module_command`, with this process's standard output.
+        """Start a command built by `dsm.interpreter.module_command`, with this process's standard output.
 
         Raises
         ------
@@ -140,7 +140,7 @@ class ForkServer:
                     socket.send_fds(self._control, [json.dumps(request).encode()], [1, 2, *pass_fds])
                     answer = self._control.recv(64)
             finally:
-                if not answer:  # the server has ended, or a signal interrupted the request before its answer
+                if not answer:  # the server has ended, or a signal interrupted the wait for its answer
                     self.close()
         if not answer:
             raise NodeLostError(
@@ -160,7 +160,7 @@ class ForkServer:
             )
 
     def close(self) -> None:
-        """End the server; the processes that it has started continue."""
+        """Stop the server.  The processes that it started keep running."""
         if self._server is not None:
             self._control.close()
             self._server.wait()
@@ -185,7 +185,7 @@ _current: ForkServer | None = None
 
 @contextmanager
 def _adopting() -> Iterator[None]:
-    """Adopt orphaned descendants: so a process that the server has forked becomes a child of this one."""
+    """Adopt orphaned descendants, so that a process forked by the server becomes a child of this one."""
     was = become_subreaper(True)
     try:
         yield
