@@ -1,7 +1,7 @@
 """``dsm doctor``: check this machine and its settings, and suggest a command for every problem.
 
-The checks of the machine are in `dsm.cli.machine`, those of the user's settings here.  The last check starts
-a private node and lets a page fault.
+This module checks the user's settings, and `dsm.cli.machine` checks the machine.  The last check, the
+*trial*, starts a private node and triggers a page fault.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
 
 
 def command_in(message: str) -> str:
-    """Return the last command that an error message has in backquotes, or an empty string."""
+    """Return the last backquoted command in an error message, or "" if there is none."""
     found: list[str] = re.findall(r"`([^`]+)`", message)
     return found[-1] if found else ""
 
@@ -129,7 +129,7 @@ def lease_bytes() -> Iterator[Finding]:
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_LEASE_BYTES")
         return
-    size = "without a limit" if limit is None else f"up to {show_bytes(limit)} together"
+    size = "without a limit" if limit is None else f"up to {show_bytes(limit)} in total"
     yield Finding(OK, f"mapped leases of a cluster: {size} (DSM_LEASE_BYTES of its first node)")
 
 
@@ -151,7 +151,7 @@ def secret() -> Iterator[Finding]:
             "(umask 077; echo $DSM_SECRET > ~/.dsm-secret); unset DSM_SECRET",
         )
     else:
-        yield Finding(OK, "only this user can read the secret's file")
+        yield Finding(OK, "only this user can read the secret file")
 
 
 def node() -> Iterator[Finding]:
@@ -163,7 +163,7 @@ def node() -> Iterator[Finding]:
         answer = inspection.ask_status(inspection.socket_name(name))
     except (OSError, DSMError) as error:
         reason = inspection.failure_reason(error)
-        yield Finding(NOTE, f"DSM_NODE is {name}, where no manager answers: {reason}", "unset DSM_NODE")
+        yield Finding(NOTE, f"DSM_NODE is {name}, but no manager answers there: {reason}", "unset DSM_NODE")
         return
     if isinstance(answer, inspection.SilentManager):
         fix = f"kill -CONT {answer.pid}" if answer.state == "T" else ""
@@ -192,7 +192,7 @@ def _listenable(host: str, port: int, name: str) -> Finding:
             listener.bind(address)
             listener.listen(1)
     except socket.gaierror as error:
-        return Finding(BAD, f"the name {host} has no address: {error.strerror}", f"getent hosts {host}")
+        return Finding(BAD, f"cannot resolve {host}: {error.strerror}", f"getent hosts {host}")
     except OSError as error:
         fix = {
             errno.EADDRINUSE: f"ss -ltnp 'sport = :{port}'   # shows the process; or use another port",
@@ -209,7 +209,7 @@ def _listenable(host: str, port: int, name: str) -> Finding:
 
 
 def _trial() -> Iterator[Finding]:
-    """Start a private node, let a page fault, and pass an absent page to a system call."""
+    """Start a private node, trigger a page fault, and pass an absent page to a system call."""
     kept = {name: os.environ.pop(name, None) for name in _SETTINGS}
     os.environ["DSM_PRIVATE"] = "1"
     try:
@@ -232,7 +232,7 @@ def _trial() -> Iterator[Finding]:
     if total == expected:
         yield Finding(OK, "a private node starts and serves pages")
     else:
-        yield Finding(BAD, f"a private node serves wrong contents: the sum is {total}, not {expected}")
+        yield Finding(BAD, f"a private node returned wrong data: the sum is {total}, not {expected}")
 
 
 def _system_call(array: Any) -> Finding:

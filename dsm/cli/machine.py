@@ -1,4 +1,4 @@
-"""Check what this machine and its limits allow; ``dsm doctor`` prints the findings.
+"""Checks this machine's capabilities and resource limits for ``dsm doctor``.
 
 Each check yields one or more findings and changes nothing.
 """
@@ -30,13 +30,13 @@ _BUILD = "pip install --force-reinstall --no-deps ."
 _USERFAULTFD = {"x86_64": 323, "aarch64": 282}
 _UFFD_USER_MODE_ONLY = 1
 _CLOCKS = "/sys/devices/system/clocksource/clocksource0"
-#: Reading the clock takes longer than this if the system uses a slow device for it.
+#: A clock source counts as slow if reading it takes longer than this.
 _SLOW_CLOCK_NS = 500
-#: Page faults to measure.
+#: Number of page faults to measure.
 _PROBES = 200
-#: Enough memory maps for every program seen so far.
+#: The recommended value of vm.max_map_count.
 _MANY_MAPS = 1 << 20
-#: With fewer descriptors than the first a manager cannot start; with fewer than the second it soon has none.
+#: A manager needs `_MIN_FILES` descriptors to start, and soon runs out with fewer than `_FEW_FILES`.
 _MIN_FILES, _FEW_FILES = 64, 1024
 _LITTLE_MEMORY = 256 * 2**20
 
@@ -44,7 +44,7 @@ _LITTLE_MEMORY = 256 * 2**20
 class Finding(NamedTuple):
     """The result of a check."""
 
-    #: `OK`; `NOTE`: a limit that a program may reach; `BAD`: dsm does not work like this.
+    #: `OK`, `NOTE` (a program may hit this limit) or `BAD` (dsm will not work until this is fixed).
     verdict: str
     text: str
     #: A command that solves the problem; empty if there is none.
@@ -52,7 +52,7 @@ class Finding(NamedTuple):
 
 
 def read(path: str) -> str:
-    """Return the stripped contents of a small file of the kernel; empty if it cannot be read."""
+    """Return the stripped contents of a file in /proc or /sys, or "" if it cannot be read."""
     try:
         return Path(path).read_text(errors="replace").strip()
     except OSError:
@@ -72,7 +72,7 @@ def kernel() -> Iterator[Finding]:
         + ("" if supported else ": dsm needs Linux on x86-64 or aarch64"),
     )
     if mmap.PAGESIZE != limits.OS_PAGE_BYTES:
-        yield Finding(BAD, f"the OS page has {mmap.PAGESIZE} bytes; dsm needs {limits.OS_PAGE_BYTES}")
+        yield Finding(BAD, f"the OS page size is {mmap.PAGESIZE} bytes; dsm needs {limits.OS_PAGE_BYTES}")
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (OSError, AttributeError) as error:
@@ -112,7 +112,7 @@ def pager() -> Iterator[Finding]:
 
 
 def userfaultfd() -> str:
-    """Return whether this process may use userfaultfd, in words."""
+    """Describe whether this process can use userfaultfd."""
     number = _USERFAULTFD.get(platform.machine())
     if number is None:
         return "unknown on this processor"
@@ -172,22 +172,22 @@ def memory_maps() -> Iterator[Finding]:
     enough = count >= _MANY_MAPS
     yield Finding(
         OK if enough else NOTE,
-        f"vm.max_map_count is {count}: every boundary between pages of different access takes a map. After "
-        f"touching about {show_bytes(usable)} in alternating pages, dsm frees maps, which costs faults. "
-        "Larger pages (page_size=) avoid that too",
+        f"vm.max_map_count is {count}: each boundary between access levels uses one map. Once a worker has "
+        f"touched about {show_bytes(usable)} in alternating pages, dsm must free maps, which causes extra "
+        "faults. A larger page_size= needs fewer maps",
         "" if enough else f"sudo sysctl -w vm.max_map_count={_MANY_MAPS}",
     )
 
 
 def files() -> Iterator[Finding]:
-    """Check the limits of open files (a manager raises its soft limit to the hard one) and of file size."""
+    """Check the limits on open files and file size.  A manager can open files up to the hard limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = hard if hard != resource.RLIM_INFINITY else 1 << 20
     verdict = BAD if most < _MIN_FILES else NOTE if most < _FEW_FILES else OK
     yield Finding(
         verdict,
         f"ulimit -n is {soft} (at most {most}), enough for about {max(0, most - 32) // 3} regions: a manager "
-        "needs 3 descriptors for a region, 4 for a worker and 1 for another node",
+        "needs 3 descriptors per region, 4 per worker and 1 for each other node",
         "" if verdict == OK else "ulimit -n 65536",
     )
     largest, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -228,7 +228,7 @@ def _free_address(mapped: Iterable[tuple[int, int, str]]) -> int:
 
 
 def memory() -> Iterator[Finding]:
-    """Check the free memory and what limits it."""
+    """Check how much memory is free, and the settings that limit its use."""
     values = {}
     for line in read("/proc/meminfo").splitlines():
         name, _, rest = line.partition(":")
@@ -263,7 +263,7 @@ def memory() -> Iterator[Finding]:
 
 
 def cgroup_memory(root: str = "/sys/fs/cgroup", of: str = "/proc/self/cgroup") -> tuple[int, int]:
-    """Return the smallest memory limit of this process's control groups and its use; (0, 0) if unlimited."""
+    """Return (limit, usage) of this process's most restrictive memory cgroup; (0, 0) if unlimited."""
     smallest = (0, 0)
     for line in read(of).splitlines():
         number, controllers, path = line.split(":", 2)
@@ -278,7 +278,7 @@ def cgroup_memory(root: str = "/sys/fs/cgroup", of: str = "/proc/self/cgroup") -
             if directory != base and base not in directory.parents:
                 break
             limit, used = (read(str(directory / name)) for name in names)
-            # Version 1 writes "unlimited" as a number close to 2**63.
+            # cgroup v1 reports "unlimited" as a number close to 2**63.
             if limit.isdecimal() and int(limit) < 1 << 60 and (not smallest[0] or int(limit) < smallest[0]):
                 smallest = (int(limit), int(used) if used.isdecimal() else 0)
     return smallest

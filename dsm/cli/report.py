@@ -187,7 +187,7 @@ def scrub(text: str) -> str:
 
 
 def _secrets() -> list[str]:
-    """Return the secrets in the environment and in the secret's file, longest first."""
+    """Return the secrets in the environment and in the secret file, longest first."""
     found = {value for name, value in os.environ.items() if name.startswith("DSM_") and _PRIVATE.search(name)}
     path = os.environ.get("DSM_SECRET_FILE")
     if path:

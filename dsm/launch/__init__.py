@@ -1,7 +1,7 @@
 """The launchers ``dsm run`` and ``dsm node``, which start managers and workers on this machine.
 
-A launcher passes options to a manager on the command line, and the manager answers with a ready line.
-Workers get their settings from environment variables.
+A launcher passes options to a manager on the command line.  Once it has started, the manager writes one line
+of JSON, its *ready line*.  Workers get their settings from environment variables.
 
 ==============  =====================================================================================
 `run`, `node`   the two subcommands: their options and what they print

@@ -181,8 +181,8 @@ class _ProgramRun:
     def _open_input(self) -> tuple[int, int]:
         """Open rank 0's standard input.
 
-        Returns the descriptor for rank 0, and the write end of a pipe to it if this process reads from a
-        terminal; otherwise -1.
+        Returns the descriptor for rank 0 and the write end of a pipe to rank 0.  The pipe is needed only for
+        input from a terminal; without it, the second value is -1.
         """
         try:
             status = os.fstat(0)

@@ -19,7 +19,7 @@ from dsm.loop import Loop
 from dsm.manager_process import manager_environment, parse_ready
 from dsm.wire.secret import make_secret
 
-#: How many seconds a manager has to become ready, and to exit when it is asked to.
+#: How many seconds a manager has to start up and to shut down, respectively.
 READY_S = 30.0
 END_S = 2.0
 #: Maximum length of a ready line.

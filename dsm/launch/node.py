@@ -267,7 +267,7 @@ class _Foreground:
             print(f"dsm node: {text}", file=sys.stderr)
 
     def run(self) -> int:
-        """Wait until the manager exits, which a signal can request; return the exit status."""
+        """Wait until the manager exits, on its own or because of a signal; return the exit status."""
         manager = self._manager
         with self._signals:
             self._loop.call_later(READY_S, self._check_ready)

@@ -24,7 +24,7 @@ _CHUNK_BYTES = 4096
 _BACKLOG_BYTES = 1 << 20
 #: Longer lines are passed on in pieces.
 MAX_LINE_BYTES = 1 << 20
-#: How many bytes a relay keeps of the most recent output.
+#: How many bytes of the most recent output a relay keeps.
 TAIL_BYTES = 1 << 16
 #: On a terminal, an unfinished line, such as a prompt, is shown after this many seconds.
 _PROMPT_S = 0.1

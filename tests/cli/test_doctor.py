@@ -84,7 +84,7 @@ def test_a_fix_is_printed_below_its_finding(tmp_path):
         ("nonsense", "is not HOST:PORT", ""),
         ("127.0.0.1:70000", "is not HOST:PORT", ""),
         ("192.0.2.1:7000", "cannot listen on", "ip -brief address"),
-        ("no.such.name.invalid:7000", "has no address", "getent hosts no.such.name.invalid"),
+        ("no.such.name.invalid:7000", "cannot resolve", "getent hosts no.such.name.invalid"),
     ],
 )
 def test_addresses_to_listen_on(listen, text, mend):
