@@ -1,7 +1,7 @@
-"""Adds the system calls that some builds of Python lack to `os` and `signal`.
+"""Adds system calls to `os` and `signal` if this build of Python lacks them.
 
-Python has a system call only if the machine that built it had it.  Portable builds, such as conda-forge's,
-target old systems, so they may lack memory files and process descriptors although the kernel has both.
+Python exposes a system call only if it was available at build time.  Portable builds, such as conda-forge's,
+target old systems, so they may lack memfds and pidfds even though the running kernel supports both.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _pidfd_send_signal(pidfd: int, number: int, info: None = None, flags: int = 
 
 
 def _call(function: str, *arguments: object) -> int:
-    import ctypes  # here, to keep `import dsm` fast
+    import ctypes  # imported here to keep `import dsm` fast
 
     result: int = ctypes.CDLL(None, use_errno=True)[function](*arguments)
     if result < 0:

@@ -24,7 +24,7 @@ from dsm.proc import descriptors, manager_sockets, process_state
 from dsm.wire import control
 from dsm.wire.status import STOPPED, ClusterStatus, SilentNode
 
-#: How many seconds a manager has to answer.  It waits slightly less for the other managers in its cluster.
+#: How many seconds a manager has to answer.  The manager uses a shorter timeout to query other nodes.
 ANSWER_S = 3.0
 _CREDENTIALS = struct.Struct("iII")
 R = TypeVar("R")
@@ -204,12 +204,13 @@ class ManagerConnection:
             self._socket.connect("\0" + self.address.removeprefix("@"))
         except BlockingIOError:
             # The listener's queue is full.  Without a connection, there is no way to find the process.
-            raise PageTimeoutError(f"the manager at {self.address} accepts no connection") from None
+            raise PageTimeoutError(f"the manager at {self.address} is not accepting connections") from None
         credentials = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
         pid, uid, _ = _CREDENTIALS.unpack(credentials)
         if uid != os.geteuid():
             raise AuthenticationError(
-                f"the manager at {self.address} belongs to user {uid}, this process to {os.geteuid()}"
+                f"the manager at {self.address} belongs to user {uid}, but this process runs as user "
+                f"{os.geteuid()}"
             )
         return int(pid)
 

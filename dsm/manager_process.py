@@ -3,14 +3,15 @@
 Managers are started by launchers, by workers without a node (`start_private`) and by tests, as
 ``python -m dsm.manager``:
 
-* The environment is `manager_environment`, with the cluster's secret.  SIGTERM ends a manager cleanly.
-* On ``--ready-fd`` the manager writes one line of JSON: ``{"node", "socket", "listen", "pid"}`` when it is
-  ready, or ``{"error", "status"}``.
-* ``--guard-fd`` is the read end of a pipe from the starter, which writes lines ``group N`` with the numbers
-  of process groups.  When the pipe closes for any reason, the manager kills these groups and exits.
-* ``--socket-fd`` is the local socket, if the starter has already bound it (`listen_at`).
+* The environment comes from `manager_environment` and includes the cluster's secret.
+* SIGTERM shuts a manager down cleanly.
+* The manager writes one line of JSON to ``--ready-fd``: ``{"node", "socket", "listen", "pid"}`` when it is
+  ready, or ``{"error", "status"}`` if it cannot start.
+* ``--guard-fd`` is the read end of a pipe.  The starting process writes a line ``group N`` to it for each
+  worker's process group.  When the pipe closes for any reason, the manager kills these groups and exits.
+* ``--socket-fd`` is the local socket, if the starting process has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting (`dsm.parent`).  A manager that is
-  ready requests SIGCONT instead, so that it notices the end of the pipe even when it is stopped.
+  ready gets SIGCONT instead, so that it notices the closed pipe even if it was stopped.
 """
 
 from __future__ import annotations
@@ -42,16 +43,16 @@ _PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE")
 class Ready(NamedTuple):
     """What a manager reports when it is ready."""
 
-    #: Its number in the cluster.
+    #: The node's number in the cluster.
     node: int
-    #: Its local socket, ``@dsm-…``.
+    #: The manager's local socket, ``@dsm-…``.
     socket: str
-    #: ``host:port`` where it accepts other nodes; empty if it accepts none.
+    #: The ``host:port`` at which the manager listens for other nodes; empty if it is not listening.
     listen: str
 
 
 def cluster_address(cluster: str) -> str:
-    """Return the additional address of a cluster's first manager on a host."""
+    """Return the socket alias through which local processes can find a manager of `cluster`."""
     return f"@dsm.cluster-{cluster}"
 
 
@@ -79,7 +80,7 @@ def manager_command() -> list[str]:
 
 
 def manager_environment(secret: str | None = None) -> dict[str, str]:
-    """Return the environment of a manager: that of this process without its job, and with `secret`."""
+    """Return a copy of this process's environment for a manager: remove job settings and add `secret`."""
     environment = {key: value for key, value in os.environ.items() if key not in _PLACE}
     if secret is not None:
         environment["DSM_SECRET"] = secret
@@ -90,12 +91,12 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
 
 
 def ready_line(ready: Ready) -> bytes:
-    """Return the line that this process, a manager, writes when it is ready."""
+    """Return the line that a manager writes when it is ready."""
     return _encode({**ready._asdict(), "listen": ready.listen or None, "pid": os.getpid()})
 
 
 def error_line(error: Exception) -> bytes:
-    """Return the line that a manager writes when it cannot serve."""
+    """Return the line that a manager writes when it cannot start."""
     return _encode({"error": str(error), "status": int(status_of(error))})
 
 
@@ -104,19 +105,19 @@ def _encode(message: dict[str, object]) -> bytes:
 
 
 def parse_ready(line: bytes) -> Ready:
-    """Return what a manager has reported.
+    """Parse a manager's ready line.
 
     Parameters
     ----------
     line
-        Everything it wrote up to the end of the line or of the pipe.
+        The bytes that the manager wrote, up to a newline or end of file.
 
     Raises
     ------
     NodeLostError
-        It ended before it wrote a line, or the line is malformed.
+        The manager exited before it wrote a line, or the line is malformed.
     DSMError
-        The error that it reported, with its original class.
+        The error that the manager reported, with its original class.
     """
     if not line:
         raise NodeLostError("it ended before it was ready")
@@ -145,7 +146,7 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
     NodeLostError
         The manager ended, or wrote nothing in time.
     DSMError
-        The error that it reported.
+        The error that the manager reported.
     """
     deadline, line = time.monotonic() + timeout_s, b""
     while b"\n" not in line:
@@ -170,16 +171,16 @@ def start_private(listener: socket.socket | None = None, owner: int | None = Non
     listener
         The manager's socket, which this function closes.  By default, the manager picks a random address.
     owner
-        A process for which the manager waits: it keeps running until that process has attached or exited.
+        A process id.  The manager keeps running at least until that process has attached or exited.
     ranks
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
 
     Raises
     ------
     NodeLostError
         The manager did not start.
     DSMError
-        The error that the manager reported.  Both messages quote its error output.
+        The error that the manager reported.  Either exception includes the manager's error output.
     """
     command = [*manager_command(), "--private", "--ranks", str(ranks)]
     passed = []

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-#: PF_FORKNOEXEC among the flags of a process.
+#: The kernel's process flag PF_FORKNOEXEC.
 _FORKED = 0x40
 #: The fixed inode of the host's PID namespace.
 _HOST_PID_NAMESPACE = 0xEFFFFFFC
@@ -39,13 +39,13 @@ class Origin(NamedTuple):
 
     pid: int
     parent: int
-    #: The first 15 bytes of its program's name.
+    #: The first 15 bytes of the program's name.
     name: str
-    #: Clock ticks from boot to its start.
+    #: The start time, in clock ticks since boot.
     started: int
-    #: True if it has not called exec since it was forked.
+    #: True if the process has not called exec since it was forked.
     is_fork: bool
-    #: Address of its stack, which fork preserves.
+    #: Address of the process's stack, which fork preserves.
     stack: int
 
 
@@ -174,6 +174,6 @@ def _read(pid: int | str, name: str) -> bytes:
         with open(f"/proc/{pid}/{name}", "rb") as file:
             return file.read()
     except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):  # says nothing about that process
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # out of descriptors; the process may still exist
             raise
         return b""

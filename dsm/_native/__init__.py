@@ -39,13 +39,13 @@ OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_DONE, OP_CALL = 1, 2, 3, 15, 16
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 
-#: Words of one event of `Board.wait`: worker, slot, op, object, a, b, c, ip.
+#: Number of words in each event from `Board.wait`: worker, slot, op, object, a, b, c, ip.
 EVENT_WORDS = 8
-#: Words of one `SlotWait`, and the number of slots of a worker.
+#: Number of words in a `SlotWait`, and number of slots per worker.
 WAIT_WORDS, SLOTS = 8, SLOTS_PER_WORKER
 #: Buckets of the latency histogram.  Bucket i counts faults that took 2^i to 2^(i+1) ns.
 BUCKETS = 40
-#: Counters of a worker, in the order of its board.
+#: A worker's counters, in the order in which they are stored on its board.
 COUNTERS = ("faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns")
 
 _NO_MARK = (1 << 64) - 1
@@ -101,7 +101,7 @@ def worker_board_bytes() -> int:
 
 
 class SlotWait(NamedTuple):
-    """A thread that waits in a slot, `since` a CLOCK_MONOTONIC time in ns (0: it does not wait yet)."""
+    """A thread waiting at a slot.  `since` is in CLOCK_MONOTONIC ns, or 0 if the wait has not begun."""
 
     slot: int
     op: int
@@ -187,7 +187,7 @@ class Board:
         return events, [(word & 0xFFFFFFFF, word >> 32) for word in _unpack(self._ready, count)]
 
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
-        """Answer the question in a slot; `result` is an unsigned 64-bit number."""
+        """Reply to the request in a slot; `result` is an unsigned 64-bit number."""
         self._c_complete(self._board, worker, slot, status, result)
 
     def unapplied(self, worker: int, slot: int) -> bool:
@@ -205,7 +205,7 @@ class Board:
         return dict(zip(COUNTERS, numbers, strict=False)), numbers[len(COUNTERS) :]
 
     def waits(self, worker: int) -> list[SlotWait]:
-        """Return the threads of a worker that wait for an answer."""
+        """Return the threads of a worker that are waiting for an answer."""
         words = ffi.new("uint64_t[]", WAIT_WORDS * SLOTS)
         count = check(lib.dsm_worker_waits(self._board, worker, words, SLOTS), f"read board {worker}")
         numbers = _unpack(words, WAIT_WORDS * count) if count else []
@@ -213,7 +213,7 @@ class Board:
 
 
 class Tables:
-    """The access to a region's pages: its wanted table, and the applied tables of its workers."""
+    """A region's access tables: its wanted table, and the applied table of each worker."""
 
     __slots__ = ("_awaited", "_c_lower", "_c_lower_runs", "_c_raise", "_tables", "pages", "region")
 
@@ -281,14 +281,14 @@ class Tables:
 
 
 def load_words(shared: memoryview) -> bytearray:
-    """Copy frames that workers may be writing.  Each aligned word of eight bytes is copied whole."""
+    """Copy frames that workers may be writing to.  Each aligned 8-byte word is read atomically."""
     copy = bytearray(len(shared))
     lib.dsm_words_load(ffi.from_buffer(copy), ffi.from_buffer(shared), len(copy))
     return copy
 
 
 def store_words(shared: memoryview, data: memoryview) -> None:
-    """Store bytes in frames that workers may be reading.  Each aligned word of eight bytes stays whole."""
+    """Write to frames that workers may be reading.  Each aligned 8-byte word is written atomically."""
     lib.dsm_words_store(ffi.from_buffer(shared), ffi.from_buffer(data), len(shared))
 
 
@@ -316,7 +316,7 @@ class PageError(NamedTuple):
     page: int
     region: int
     status: int
-    #: 1 + the node that caused the failure; 0: no node.
+    #: The number of the node that caused the failure, plus 1; 0 if no node caused it.
     peer: int
     #: The thread as `threading.get_ident` identifies it.
     ident: int
@@ -337,7 +337,7 @@ def worker_start(
     """Map the boards, install the SIGSEGV handler and start the service thread.
 
     The caller may close `node_fd` and `worker_fd` afterwards.  `error_fd` must stay open as long as the
-    program may access arrays, the other descriptors until `worker_stop` returns.
+    program may access arrays.  The other descriptors must stay open until `worker_stop` returns.
     """
     options = ffi.new("struct dsm_worker_options *")
     options.node_fd = node_fd
@@ -378,7 +378,7 @@ def syscalls_enable(enabled: bool) -> None:
 
 
 def syscalls_state() -> int:
-    """Return 1 if system calls fetch pages, 0 if that is disabled, or the negative errno of the filter."""
+    """Return 1 if system calls fetch pages, 0 if that is disabled, or -errno if the filter failed."""
     return int(lib.dsm_syscalls_state())
 
 
@@ -394,8 +394,8 @@ def region_map(
 ) -> None:
     """Map a region at `address`, without access.  The descriptors may be closed afterwards.
 
-    If the region's copies expire, `expiry_guard_ns` is above 0.  Access that outlasts its expiry by more than
-    that is counted as late.
+    Pass a positive `expiry_guard_ns` if the region's copies expire.  If a page stays accessible for longer
+    than this after its expiry, the delay is counted in the statistics.
     """
     code = lib.dsm_region_map(
         region, address, pages, page_shift, frames_fd, wanted_fd, applied_fd, expiry_guard_ns
@@ -410,7 +410,7 @@ def region_close(region: int) -> None:
 
 
 def region_apply(region: int, page: int, count: int, pin: int = -1) -> None:
-    """Map pages as wanted now.  `pin`: 1 keeps them mapped, 0 ends that, -1 changes nothing."""
+    """Map pages with their wanted access.  `pin` is 1 to pin them, 0 to unpin them, or -1 for neither."""
     code = lib.dsm_region_apply(region, page, count, pin)
     if code < 0:
         check(code, f"map pages {page} to {page + count} of region {region}")
@@ -428,9 +428,10 @@ def region_closed_end(address: int) -> int:
 
 
 def region_poison_count(address: int) -> int:
-    """Return how often a page of the region at `address` was poisoned; -1 while one is, or if it is closed.
+    """Return how many times pages of the region at `address` have been poisoned.
 
-    If two calls return the same count, and not -1, then no thread can have read poison between them.
+    Returns -1 if a page is currently poisoned or the region is closed.  If two calls return the same
+    non-negative count, no thread can have read poison between them.
     """
     return int(lib.dsm_region_poison_count(address))
 
@@ -444,12 +445,12 @@ def error_take() -> PageError | None:
 
 
 def error_pending(error: PageError) -> None:
-    """Let the thread continue: its exception is pending.  It gets no other error until `error_raised`."""
+    """Resume a thread whose exception is now pending.  It gets no further errors until `error_raised`."""
     lib.dsm_error_pending(ffi.new("struct dsm_error *", error._asdict()))
 
 
 def error_raised(error: PageError) -> None:
-    """Restore the thread's pages: its exception was raised, or cannot be."""
+    """Restore a thread's poisoned pages once its exception has been raised or cannot be delivered."""
     code = lib.dsm_error_raised(ffi.new("struct dsm_error *", error._asdict()))
     if code != -errno.ENOENT:  # a forked child does not know its parent's errors
         check(code, "finish a page error")
@@ -474,7 +475,7 @@ def call_post(op: int, object: int, a: int = 0, b: int = 0, c: int = 0) -> bool:
 
 
 def call_wait(call: int, timeout_ns: int) -> tuple[int, int] | None:
-    """Wait up to `timeout_ns` (-1: without limit) for the answer of a call.
+    """Wait up to `timeout_ns` (-1: without limit) for the answer to a call.
 
     Returns
     -------
@@ -486,7 +487,7 @@ def call_wait(call: int, timeout_ns: int) -> tuple[int, int] | None:
     if code == 1:
         return status[0], result[0]
     if code != -errno.EINTR:
-        check(code, f"wait for the answer of call {call}")
+        check(code, f"wait for the answer to call {call}")
     return None
 
 

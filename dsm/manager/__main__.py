@@ -37,7 +37,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--join", metavar="HOST:PORT", help="join the cluster of the node at this address")
     parser.add_argument("--ranks", type=int, default=0, help="number of ranks of the job")
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
-    parser.add_argument("--guard-fd", type=int, help="end the job when this pipe of the launcher closes")
+    parser.add_argument("--guard-fd", type=int, help="end the job when the launcher closes this pipe")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")

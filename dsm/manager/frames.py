@@ -1,7 +1,7 @@
 """The memory of one region's pages on this node.
 
 The frame of each page is at the page's offset in a memory file, which the workers also map.  The manager
-completes a frame before it lets any worker access the page.
+finishes writing a frame before it lets any worker access the page.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Frames:
         self.freeing = False
 
     def view(self, page: int, count: int) -> memoryview:
-        """Return the frames of these pages, writable."""
+        """Return a writable view of the frames of these pages."""
         size = self.page_size
         return self._view[page * size : (page + count) * size]
 
@@ -137,7 +137,7 @@ class Frames:
             while low < high:
                 stop = high
                 if not self.allocates_ahead:
-                    # Skip holes: finding the next data is cheaper than punching holes into holes.
+                    # Skip holes: finding the next data is cheaper than punching an empty range.
                     try:
                         low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
                     except OSError:
@@ -164,7 +164,7 @@ class Frames:
                 self._map.close()
             except BufferError:
                 return False
-            os.ftruncate(self.frames_fd, self.region.size - 1)  # a worker that maps the file later notices
+            os.ftruncate(self.frames_fd, self.region.size - 1)  # tells workers that the region is gone
             self._freed = 0
         if self._free_part(self._punch):
             return False

@@ -113,7 +113,7 @@ class Link:
 
     @property
     def sending(self) -> bool:
-        """Whether data is waiting for the socket.  Frames may be part of it, so they must not change."""
+        """Whether data is queued for sending.  The queue may refer to frames, which must not change."""
         return bool(self._queue)
 
     @property
@@ -170,8 +170,8 @@ class Link:
         except BlockingIOError:
             sent = 0
         except OSError as error:
-            # Don't close it immediately: the caller may be carrying out the engine's effects, and losing a
-            # node changes those.
+            # Close the link later.  The caller may be carrying out the engine's effects, and losing a node
+            # would modify the list of effects.
             reason = f"sending failed: {error.strerror}"
             self.loop.call_later(0.0, lambda: self._broken(reason))
             return
@@ -288,10 +288,10 @@ class Link:
     def check_silence(self) -> None:
         """Close the link if the peer's host has not acknowledged any sent data for `PEER_SILENCE_S`.
 
-        A stopped process lets its window fill up.  Its host still answers the probes of that window, but the
-        kernel sends them less and less often.  So silence counts only if data had to be sent again, or if two
-        probes in a row have no answer; a single one may be in flight.  TCP_USER_TIMEOUT would close the
-        connection even if every probe is answered.
+        When a process is stopped, its receive window fills up.  Its host still answers window probes, but the
+        kernel sends them less and less often.  So the host counts as silent only after a retransmission or
+        two unanswered probes in a row (a single probe may still be in flight).  TCP_USER_TIMEOUT is
+        unsuitable, because it closes the connection even if every probe is answered.
         """
         queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
         info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
@@ -300,7 +300,7 @@ class Link:
             self.lose(f"its host has not answered for {silent_ms / 1000:.0f} s")
 
     def _broken(self, reason: str) -> None:
-        """Close the link after sending failed.  First read what it sent: it may have announced its exit."""
+        """Close the link after a failed send.  Read first, in case the peer has announced its exit."""
         if not self.closed:
             self._receive()
         self.lose(reason)
@@ -322,7 +322,7 @@ class Link:
 
 
 def _cost(part: memoryview) -> int:
-    """Return the memory that a part of the queue uses.  Frames count as 0, because they exist anyway."""
+    """Return the memory that a queue entry uses, excluding frames, which are not copied."""
     return _ENTRY_BYTES + (len(part) if isinstance(part.obj, bytes) else 0)
 
 

@@ -25,8 +25,8 @@ from dsm.wire import membership as meta
 from dsm.wire.header import Family, Fields, pack
 from dsm.wire.membership import MetaKind
 
-#: ``handler(link, request, body)``.  `request` is the number that a question shares with its reply.  `body`
-#: is the decoded payload or, for a kind without one, the number in the header's region field.
+#: ``handler(link, request, body)``.  `request` is the number that matches a reply to its request.  `body` is
+#: the decoded payload or, if the message has no payload, the number in the header's region field.
 Handler = Callable[[Link, int, Any], None]
 #: ``handler(body, done)`` carries out a change that the coordinator announced, then calls ``done()``.
 AnnouncementHandler = Callable[[Any, Callable[[], None]], None]
@@ -61,7 +61,7 @@ class Membership:
         self.node = 0
         self.epoch = 1
         self.cluster = secrets.token_bytes(16)
-        #: ``host:port`` at which this node accepts others; empty if it accepts none.
+        #: The ``host:port`` at which this node listens for other nodes; empty if it is not listening.
         self.address = ""
         #: Open links by node number.
         self.links: dict[int, Link] = {}
@@ -71,7 +71,7 @@ class Membership:
         self.decided = 1
         #: Called with each link that has closed.
         self.on_link_lost: Callable[[Link], None] = lambda link: None
-        #: Called as ``(link, reason)`` when the link to a node with a number has closed.
+        #: Called with ``(link, reason)`` when a link closes, if the peer had been assigned a node number.
         self.on_unreachable: Callable[[Link, str], None] = self._report_unreachable
         #: Called with each node that the coordinator declares dead.
         self.on_node_lost: Callable[[int], None] = lambda node: None
@@ -152,7 +152,7 @@ class Membership:
     def adopt(self, node: int, link: Link) -> None:
         """Register `link` as the link to `node`, which must not have one yet."""
         if node in self.links:
-            raise InternalError(f"node {node} has a link already")
+            raise InternalError(f"node {node} already has a link")
         link.node = node
         self.links[node] = link
 
@@ -198,7 +198,7 @@ class Membership:
         return True
 
     def _report_unreachable(self, link: Link, reason: str) -> None:
-        """Report an unreachable member to the coordinator.  Shut down if it is the coordinator itself."""
+        """Report an unreachable member to the coordinator, or shut down if the coordinator is unreachable."""
         if link.node == 0:
             self.shut_down("" if link.leaving else f"the coordinator is lost: {reason}")
         elif link.node in self.nodes:

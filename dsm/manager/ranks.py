@@ -26,7 +26,7 @@ class JobRanks:
     announcer
         Sends the missing ranks to all nodes.
     count
-        Ranks of the job; 0 without a launcher.
+        Number of ranks in the job; 0 without a launcher.
     """
 
     def __init__(self, store: MetadataStore, announcer: Announcer, count: int) -> None:

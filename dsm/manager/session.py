@@ -54,7 +54,7 @@ class WorkerSession:
         self.pidfd = -1
         self.worker = -1
         self.rank = -1
-        #: True if the worker announced that it was exiting, so it did not die.
+        #: True if the worker announced its exit, which distinguishes a normal exit from a crash.
         self.left = False
         self.board_fd = -1
         #: Wakes the worker's service thread.
@@ -196,7 +196,7 @@ class Sessions:
         self._handlers[request] = handler
 
     def accept_workers(self, alias: str) -> None:
-        """Start accepting connections, also at `alias` unless another manager on this host has it."""
+        """Start accepting connections.  Also listen at `alias`, unless another manager is using it."""
         try:
             self._listeners.append(listen_at(alias))
         except OSError as error:
@@ -204,7 +204,7 @@ class Sessions:
                 raise
         for listener in self._listeners:
             listener.setblocking(False)
-            listener.listen()  # peers see the id of the process that called this last
+            listener.listen()  # SO_PEERCRED reports the last process that called listen()
             self._loop.accept(listener, self._begin, self._exhausted)
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
@@ -244,7 +244,7 @@ class Sessions:
         self._loop.watch(sock.fileno(), lambda events: self._ready(session, events))
 
     def _watch(self, session: WorkerSession) -> None:
-        """Watch the socket for room to send answers, for requests, or only for its end."""
+        """Watch the socket for room to send answers, for requests, or only for a hangup."""
         events = OUT if session.unsent else 0 if session.is_behind else IN
         if events != session.events and not session.closed:
             session.events = events
@@ -254,7 +254,7 @@ class Sessions:
         if events & OUT:
             session.drain()
         if events & HANGUP and session.is_behind:
-            session.drop_answers()  # the process reads no more answers, but its last requests still count
+            session.drop_answers()  # the process has hung up, but its last requests must be handled
             session.unanswered = 0
         if events & (IN | HANGUP) and not session.is_behind:
             self._receive(session)
@@ -358,7 +358,7 @@ class Sessions:
             os.close(session.pidfd)
         session.sock.close()
         if session.worker >= 0:
-            self._loop.dispatch_posted()  # the worker's last calls still count
+            self._loop.dispatch_posted()  # handle the calls that the worker posted before it exited
             del self.workers[session.worker]
             self.on_ended(session)
             self._board.remove(session.worker)

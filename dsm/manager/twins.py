@@ -1,5 +1,6 @@
-"""Manages twins: copies of pages made before workers write to them.  `release` consistency compares pages
-with their twins to compute diffs.
+"""Manages twins: copies of pages made before workers write to them.
+
+Under release consistency, the manager compares pages with their twins to compute diffs.
 
 The twins of a region are in one private map of the region's size, each at the same offset as its page.  The
 map is created when the first twin is made.  A dropped twin keeps its memory for the next twin of its page, up
