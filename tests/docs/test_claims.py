@@ -12,7 +12,7 @@ from dsm.cli import VERBS
 from helpers import documentation
 
 SOURCE = documentation.ROOT / "dsm"
-#: Headings that quote somebody else, and a word of ours whose value is shown.
+#: Quoted messages that do not appear literally in the source, and where each one comes from.
 FOREIGN = {
     "Bad address": "the kernel (EFAULT)",
     "Killed": "a shell",
@@ -21,10 +21,10 @@ FOREIGN = {
 }
 #: Options of other programs.
 FOREIGN_OPTIONS = {"--shm-size", "--pid"}
-#: These are met as one of their subclasses, or by nobody.
+#: These errors need no example program, because they are base classes or indicate a bug in dsm.
 WITHOUT_PROGRAM = {"DSMError", "PeerError", "InternalError"}
 
-#: Texts for the project's developers, whose links and file names are checked, too.
+#: Additional documents whose links and file names are checked.
 INTERNALS = [
     documentation.ROOT / "README.md",
     documentation.ROOT / "ARCHITECTURE.md",
@@ -38,7 +38,7 @@ every_page = pytest.mark.parametrize("path", documentation.PAGES, ids=lambda pat
 
 
 def _strings():
-    """Yield the texts of the source, a NUL where a value is filled in."""
+    """Yield the string literals in the source, with a NUL in place of each placeholder."""
     for path in sorted(SOURCE.rglob("*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.JoinedStr):
@@ -55,42 +55,42 @@ def source():
     return "\n".join(" ".join(text.split(" ")) for text in _strings())
 
 
-def _is_said(part, source, pieces=3):
-    """Whether a text is put together from at most so many texts of the source."""
+def _in_source(part, source, pieces=3):
+    """Return whether `part` can be assembled from at most `pieces` substrings of `source`."""
     if part in source:
         return True
     return pieces > 1 and any(
-        part[:end] in source and _is_said(part[end:], source, pieces - 1)
+        part[:end] in source and _in_source(part[end:], source, pieces - 1)
         for end in range(len(part) - 1, 2, -1)
     )
 
 
-def _unsaid(quote, source):
+def _missing(quote, source):
     parts = (part.strip() for part in quote.split("…"))
-    return [part for part in parts if len(re.sub(r"\W", "", part)) > 2 and not _is_said(part, source)]
+    return [part for part in parts if len(re.sub(r"\W", "", part)) > 2 and not _in_source(part, source)]
 
 
-def test_a_message_that_nobody_says_is_found(source):
-    assert _unsaid("page … of … went for a walk with …", source) == ["went for a walk with"]
-    assert _unsaid("dsm run: the manager of node … ended with … before its workers did", source) == []
+def test_a_message_missing_from_the_source_is_detected(source):
+    assert _missing("page … of … went for a walk with …", source) == ["went for a walk with"]
+    assert _missing("dsm run: the manager of node … ended with … before its workers did", source) == []
 
 
 @every_page
 def test_quoted_messages_are_in_the_source(path, source):
     text = path.read_text()
     quoted = [quote for heading in documentation.headings(text) for quote in re.findall(r'"(.+?)"', heading)]
-    assert [part for quote in quoted if quote not in FOREIGN for part in _unsaid(quote, source)] == []
-    assert [part for quote in documentation.quotes(text) for part in _unsaid(quote, source)] == []
+    assert [part for quote in quoted if quote not in FOREIGN for part in _missing(quote, source)] == []
+    assert [part for quote in documentation.quotes(text) for part in _missing(quote, source)] == []
 
 
 def _sections(text):
-    """Return the text of each heading's section, by its heading without marks."""
+    """Return the text of each section, keyed by its heading without backquotes."""
     parts = re.split(r"^#+ +(.*)$", text, flags=re.MULTILINE)
     return {heading.strip("`"): body for heading, body in zip(parts[1::2], parts[2::2], strict=True)}
 
 
-def test_every_exception_has_a_section_and_a_program_that_provokes_it():
-    # A line of a program that begins with # is no heading: programs are put back after the split.
+def test_every_exception_has_a_section_and_a_program_that_raises_it():
+    # Remove the space after a leading #, so that comments in programs are not mistaken for headings.
     text = (documentation.ROOT / "docs" / "errors.md").read_text()
     sections = _sections(re.sub(r"^# ", "#", text, flags=re.MULTILINE))
     classes = {
@@ -104,7 +104,7 @@ def test_every_exception_has_a_section_and_a_program_that_provokes_it():
 
 
 @every_text
-def test_links_lead_somewhere(path):
+def test_link_targets_exist(path):
     text = documentation.outside(path.read_text())
     for target in re.findall(r"\]\(([^)]+)\)", text):
         if target.startswith("https://"):
@@ -160,7 +160,7 @@ def test_the_reference_has_every_public_name():
     assert {name for name in classes - errors if name not in text} == set()
 
 
-def test_the_readme_leads_to_every_page_and_a_source_distribution_has_them():
+def test_every_page_is_linked_from_the_readme_and_included_in_the_source_distribution():
     readme = (documentation.ROOT / "README.md").read_text()
     assert [path.name for path in documentation.PAGES if f"(docs/{path.name})" not in readme] == []
     assert "recursive-include docs *.md" in (documentation.ROOT / "MANIFEST.in").read_text()
