@@ -261,11 +261,11 @@ class Tables:
         list of (worker, sequence)
             A worker has lost the access when an `OP_DONE` event reports its sequence or a later one.
         """
-        count = self._c_lower(self._tables, page, count, level, self._awaited)
-        if count == 0:
+        workers = self._c_lower(self._tables, page, count, level, self._awaited)
+        if workers == 0:
             return []
-        check(count, f"revoke access to pages {page} to {page + count} of region {self.region}")
-        return self._sequences(count)
+        check(workers, f"revoke access to pages {page} to {page + count} of region {self.region}")
+        return self._sequences(workers)
 
     def lower_runs(self, runs: npt.NDArray[np.int64], level: int) -> list[tuple[int, int]]:
         """Lower many runs of pages, given as rows (page, count).  Returns the same as `lower`."""

@@ -4,8 +4,8 @@
  * wherever they are made: in stdio, in a static library, or by a raw system call.  libc.c covers the vectored calls.
  *
  * A filter cannot be removed, and programs that this process executes inherit it without the handler.  One of them
- * would be killed if it had a buffer at a trapped address.  So a filter covers only the blocks of addresses around a
- * region, and a region outside of them gets another filter.  The blocks grow, so that few filters are needed.
+ * would be killed if it had a buffer at a trapped address.  So a filter covers only the ranges of addresses around a
+ * region, and a region outside of them gets another filter.  The ranges grow, so that few filters are needed.
  */
 #include "worker.h"
 
@@ -18,7 +18,7 @@
 #define TRAP_MARK 0x4453 /* arrives in si_errno, and tells our traps from those of other filters */
 #define BY_SECCOMP 1     /* si_code of a trap */
 #define PROBE_FD (-TRAP_MARK)
-#define MOST_DOUBLINGS 7 /* blocks grow from 4 GiB to 512 GiB */
+#define MAX_DOUBLINGS 7 /* ranges grow from 4 GiB to 512 GiB */
 
 /* ---- the handler ---- */
 
@@ -56,6 +56,7 @@ SIGNAL_SAFE void dsm_handle_trap(int signal, siginfo_t *info, void *context) {
 /* Trap calls if the high half of their buffer's address is between `first` and `last`. */
 static int install(uint32_t first, uint32_t last) {
   struct sock_filter code[] = {
+      /* Allow the call unless it is one of these six, which skip to the second part. */
       LOAD(arch),
       SKIP(BPF_JEQ, ARCHITECTURE, 0, 7),
       LOAD(nr),
@@ -67,6 +68,7 @@ static int install(uint32_t first, uint32_t last) {
       SKIP(BPF_JEQ, SYS_sendto, 1, 0),
       RETURN(SECCOMP_RET_ALLOW),
 
+      /* Skip to the last line if the buffer is outside the range, or the call is the handler's own. */
       LOAD_HIGH_HALF(args[1]),
       SKIP(BPF_JGE, first, 0, 4),
       SKIP(BPF_JGT, last, 3, 0),
@@ -80,7 +82,7 @@ static int install(uint32_t first, uint32_t last) {
   /* Without SPEC_ALLOW, older kernels would slow the whole process down with a mitigation for Spectre. */
   uint32_t flags = SECCOMP_FILTER_FLAG_TSYNC | SECCOMP_FILTER_FLAG_SPEC_ALLOW;
   long result = syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, flags, &program);
-  if (result > 0) return -EBUSY; /* that thread has a filter of its own */
+  if (result > 0) return -EBUSY; /* another thread has a filter that this thread lacks */
   return result == 0 ? 0 : -errno;
 }
 
@@ -96,7 +98,7 @@ void dsm_filter_cover(uint64_t address, uint64_t end) {
   dsm_chain_check(); /* the probe needs our handler */
   if (is_trapped(first, last)) return;
   uint32_t filters = atomic_fetch_add(&dsm_worker.filters, 1);
-  uint32_t margin = (1u << (filters < MOST_DOUBLINGS ? filters : MOST_DOUBLINGS)) - 1;
+  uint32_t margin = (1u << (filters < MAX_DOUBLINGS ? filters : MAX_DOUBLINGS)) - 1;
   store_ordered(&dsm_worker.filter_error, install(first & ~margin, last | margin));
 }
 

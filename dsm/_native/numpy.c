@@ -23,7 +23,7 @@
 #include "os.h"
 #include "shim.h"
 
-#define PATIENCE_S 60     /* an allocation fails if its job takes longer */
+#define TIMEOUT_S 60      /* an allocation fails if its job takes longer */
 #define HAS_POINTERS 0x05 /* NPY_ITEM_REFCOUNT | NPY_ITEM_IS_POINTER */
 
 #define UNUSED __attribute__((unused))
@@ -52,7 +52,7 @@ static struct {
   sem_t work;              /* wakes the allocator thread */
   pthread_mutex_t mutex;   /* guards the rest; never held during a wait or an access to a page */
   struct dsm_cache *cache; /* NULL while no allocator thread takes jobs */
-  uint64_t generation;     /* counts starts; blocks from an earlier one are not freed */
+  uint64_t generation;     /* numbers the allocator threads; blocks from an earlier thread are not freed */
   uint64_t forks;
   void *blocks; /* search tree of the blocks that arrays use */
   struct block *first, *last;
@@ -133,14 +133,15 @@ static bool wait_for_post(sem_t *semaphore, int seconds) {
   return true;
 }
 
-/* Call this under the mutex, which it releases meanwhile.  False after a timeout; the job then owns the block. */
+/* Call this under the mutex.  The mutex is released during the wait.  False after a timeout; the job then owns the
+ * block. */
 static bool request_block(struct block *block) {
   sem_init(&block->done, 0, 0);
   queue_job(block);
   unlock_hook();
   int state = hook.abi.ensure_gil(); /* the only reliable way to release a lock that this thread may not hold */
   void *thread = hook.abi.save_thread();
-  bool done = wait_for_post(&block->done, PATIENCE_S);
+  bool done = wait_for_post(&block->done, TIMEOUT_S);
   hook.abi.restore_thread(thread);
   hook.abi.release_gil(state);
   lock_hook();

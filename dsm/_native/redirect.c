@@ -1,14 +1,14 @@
 /* Redirecting calls of libc's functions to the shim, as LD_PRELOAD would if the process had been started with it.
  *
- * A library calls libc through a slot in its global offset table, which the dynamic linker fills from libc's symbol
- * table.  Both are data, so no code has to be modified:
+ * A library calls libc through an entry of its global offset table (GOT), which the dynamic linker fills from libc's
+ * symbol table.  Both are data, so no code has to be modified:
  *
- *   1  The function's symbols get the address of the replacement.  This covers libraries that are loaded later, slots
+ *   1  The function's symbols get the address of the replacement.  This covers libraries that are loaded later, entries
  *      that are filled at their first call, and dlsym.
- *   2  Slots that already contain the function's address get the new one.
+ *   2  GOT entries that already contain the function's address get the new one.
  *
- * The shim's own slots stay as they are, so a replacement calls the original by its usual name.  For that, the shim is
- * linked with `-z now`, which fills its slots before any symbol changes.  Calls inside libc are not redirected.
+ * The shim's own entries stay as they are, so a replacement calls the original by its usual name.  For that, the shim
+ * is linked with `-z now`, which fills its entries before any symbol changes.  Calls inside libc are not redirected.
  */
 #include "worker.h"
 
@@ -17,9 +17,9 @@
 #include <sys/mman.h>
 
 #if defined(__x86_64__)
-#define IS_SLOT(type) ((type) == R_X86_64_JUMP_SLOT || (type) == R_X86_64_GLOB_DAT)
+#define IS_GOT_ENTRY(type) ((type) == R_X86_64_JUMP_SLOT || (type) == R_X86_64_GLOB_DAT)
 #else
-#define IS_SLOT(type) ((type) == R_AARCH64_JUMP_SLOT || (type) == R_AARCH64_GLOB_DAT)
+#define IS_GOT_ENTRY(type) ((type) == R_AARCH64_JUMP_SLOT || (type) == R_AARCH64_GLOB_DAT)
 #endif
 
 /* ---- a loaded library ---- */
@@ -50,7 +50,8 @@ static void *dynamic_table(const struct dl_phdr_info *library, int64_t tag) {
   return (void *)(value && value < library->dlpi_addr ? value + library->dlpi_addr : value);
 }
 
-/* ELF records the number of symbols only in its hash tables.  In the GNU table, the last chain ends at the last one. */
+/* ELF records the number of symbols only in its hash tables.  In the GNU table, the chain that starts last ends with
+ * the last symbol. */
 static uint32_t count_symbols(const struct dl_phdr_info *library) {
   const uint32_t *plain = dynamic_table(library, DT_HASH), *gnu = dynamic_table(library, DT_GNU_HASH);
   if (!gnu) return plain ? plain[1] : 0;
@@ -92,23 +93,23 @@ static int change_symbols(struct dl_phdr_info *library, size_t size, void *table
   return 0;
 }
 
-static void change_listed_slots(const struct dl_phdr_info *library, int64_t list_tag, int64_t size_tag,
-                                const struct dsm_redirection *table) {
+static void change_listed_entries(const struct dl_phdr_info *library, int64_t list_tag, int64_t size_tag,
+                                  const struct dsm_redirection *table) {
   const Elf64_Rela *list = dynamic_table(library, list_tag);
   for (uint64_t i = 0, count = dynamic_value(library, size_tag) / sizeof *list; i < count; i++) {
-    if (!IS_SLOT(ELF64_R_TYPE(list[i].r_info))) continue;
-    uint64_t *slot = (uint64_t *)(library->dlpi_addr + list[i].r_offset);
+    if (!IS_GOT_ENTRY(ELF64_R_TYPE(list[i].r_info))) continue;
+    uint64_t *entry = (uint64_t *)(library->dlpi_addr + list[i].r_offset);
     for (const struct dsm_redirection *each = table; each->original; each++) {
-      if (*slot == (uint64_t)each->original) overwrite(library, slot, (uint64_t)each->replacement);
+      if (*entry == (uint64_t)each->original) overwrite(library, entry, (uint64_t)each->replacement);
     }
   }
 }
 
-static int change_slots(struct dl_phdr_info *library, size_t size, void *table) {
+static int change_entries(struct dl_phdr_info *library, size_t size, void *table) {
   (void)size;
   if (segment_at(library, PT_LOAD, (uint64_t)dsm_redirect)) return 0;
-  change_listed_slots(library, DT_JMPREL, DT_PLTRELSZ, table);
-  change_listed_slots(library, DT_RELA, DT_RELASZ, table);
+  change_listed_entries(library, DT_JMPREL, DT_PLTRELSZ, table);
+  change_listed_entries(library, DT_RELA, DT_RELASZ, table);
   return 0;
 }
 
@@ -117,5 +118,5 @@ void dsm_redirect(const struct dsm_redirection *table) {
   /* Another thread may be loading a library with the old symbols.  dladdr takes the linker's lock, so it waits. */
   Dl_info unused;
   dladdr(table, &unused);
-  dl_iterate_phdr(change_slots, (void *)table);
+  dl_iterate_phdr(change_entries, (void *)table);
 }

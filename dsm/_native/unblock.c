@@ -1,7 +1,7 @@
 /* Unblocking SIGSEGV and SIGSYS in threads that already exist.
  *
- * The kernel kills a process if a thread causes one of these signals while it blocks it.  Many libraries block all
- * signals in their background threads.  libc.c prevents that from now on; this file repairs the older threads.
+ * The kernel kills a process if a thread causes one of these signals and has blocked that signal.  Many libraries block
+ * all signals in their background threads.  libc.c prevents that from now on; this file repairs the older threads.
  *
  * Only a thread itself can change its mask, so it has to run a signal handler.  glibc reserves a signal for making all
  * threads change their user id, and never lets a program block it.  We send that signal with a value of our own.  The

@@ -10,7 +10,7 @@ Absolute times mean little on shared machines, so every row has a floor that is 
 `watched`     a simulation that another node reads
 `memory`      blocks of a heap, and leases over the network, against Redis
 `programs`    the examples on several nodes, each run under `tally`
-`rows`        what a row is, and how rounds become one
+`rows`        combines repeated measurements into a row, and prints rows
 `floors`      what the machine can do without dsm
 ============  ========================================================================================
 """

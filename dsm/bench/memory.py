@@ -215,7 +215,7 @@ def _redis_operations() -> Iterator[Operations]:
 
 def _check(found: Any, expected: bytes) -> None:
     if bytes(found) != expected:
-        raise AssertionError("a get returned other bytes than the last set has written")
+        raise AssertionError("get did not return the bytes that set wrote")
 
 
 def _wait_until_it_answers(ask: Callable[[], object], refused: type[Exception]) -> None:

@@ -119,6 +119,8 @@ async def a_lock_belongs_to_its_task(node):
             await stranger
         with pytest.raises(dsm.UsageError, match="not reentrant"):
             await lock.acquire_async()
+        with pytest.raises(dsm.UsageError, match="not reentrant"):
+            lock.acquire()
     assert await asyncio.wait_for(lock.acquire_async(), 10)
     lock.release()
 

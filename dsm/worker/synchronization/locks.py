@@ -119,6 +119,9 @@ class RobustLock(SyncHandle):
     def _acquire(self, op: Op, timeout: float | None) -> bool:
         """Wait for the lock; return False after the timeout."""
         seconds, token = arguments.check_timeout(timeout), owners.blocking_token()
+        task = owners.running_task_token()
+        if task is not None and self._resume(op, task):  # waiting would block the task that holds the lock
+            return True
         return self._resume(op, token) or self._request(op, token, seconds)
 
     async def _acquire_async(self, op: Op, timeout: float | None) -> bool:

@@ -6,6 +6,7 @@ provide mutual exclusion between them, each needs its own token.  A token is nev
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import itertools
 import sys
@@ -50,6 +51,15 @@ def thread_token() -> int:
 def task_token() -> int:
     """Return the token of the running task."""
     return _token_of(sys.modules["asyncio"].current_task())
+
+
+def running_task_token() -> int | None:
+    """Return the token of the task that is running in this thread; None outside a task."""
+    if _lineage.get() and "asyncio" in sys.modules:
+        with contextlib.suppress(RuntimeError):  # no event loop is running
+            if sys.modules["asyncio"].current_task() is not None:
+                return task_token()
+    return None
 
 
 def blocking_token() -> int:
