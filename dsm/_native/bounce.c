@@ -207,7 +207,7 @@ SIGNAL_SAFE static bool copy_part(struct iovec part, char *bounce, bool input) {
   }
 }
 
-/* Between two pieces of a stream: return whether the kernel would end the call here, because a signal has arrived or
+/* Before the next piece of a stream: return whether the kernel would end the call here, because a signal has arrived or
  * the connection has failed.  The connection's error is left for the next call. */
 SIGNAL_SAFE static bool is_interrupted(const struct transfer *transfer, const sigset_t *mask) {
   struct pollfd connection = {.fd = transfer->socket ? transfer->fd : -1};
@@ -234,8 +234,7 @@ SIGNAL_SAFE static int copy_piece(const struct transfer *transfer, char *bounce,
     bounce += part.iov_len;
     bytes -= part.iov_len;
   }
-  bool between = transfer->stream && !transfer->once && (input || transfer->done);
-  if (result == 0 && between && is_interrupted(transfer, &old)) result = -EINTR;
+  if (result == 0 && transfer->stream && !transfer->once && is_interrupted(transfer, &old)) result = -EINTR;
   dsm_restore_signals(&old);
   return result;
 }
@@ -265,6 +264,10 @@ SIGNAL_SAFE static void return_bounce(void *bounce, uint64_t bytes, bool reuse) 
 SIGNAL_SAFE static int64_t move_piece(struct transfer *transfer, struct iovec piece) {
   if (!transfer->signature->input) {
     int copied = copy_piece(transfer, piece.iov_base, piece.iov_len);
+    if (copied == -EINTR && !transfer->done) { /* unlike EINTR, a short count is valid with SA_RESTART too */
+      piece.iov_len = PIPE_BUF;
+      copied = 0;
+    }
     return copied < 0 ? copied : call_piece(transfer, piece);
   }
   int64_t count = call_piece(transfer, piece); /* with MSG_TRUNC, it can exceed the size of the piece */

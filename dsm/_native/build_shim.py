@@ -48,7 +48,7 @@ def builder(base: Path) -> FFI:
             "-fvisibility=hidden",
         ],
         extra_link_args=["-s", "-Wl,-z,now"],  # redirect.c explains `-z now`
-        libraries=["pthread", "dl"],
+        libraries=["pthread", "dl", "rt"],
     )
     return ffi
 

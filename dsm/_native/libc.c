@@ -2,12 +2,14 @@
  *
  *   - Our handlers for SIGSEGV and SIGSYS stay installed when the program installs its own (chain.c).
  *   - No thread blocks these two signals, because the kernel would kill the process at the thread's first fault.
- *   - Vectored system calls work on regions (bounce.c).  The seccomp filter cannot see their buffers.
+ *   - Vectored and asynchronous I/O works on regions (bounce.c), although the seccomp filter cannot handle it.
  *
  * In every other case, a replacement calls the original.
  */
 #include "worker.h"
 
+#include <aio.h>
+#include <stdlib.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
 
@@ -122,11 +124,57 @@ static ssize_t our_process_vm_writev(pid_t pid, const struct iovec *buffers, siz
   return BOUNCE(SYS_process_vm_writev, pid, buffers, count, (uint64_t)remote, remote_count, flags);
 }
 
+/* ---- POSIX asynchronous I/O ---- */
+
+#ifdef __GLIBC__
+
+/* glibc serves these requests in threads that block all signals, where a trap would kill the process.  So complete a
+ * request on a region immediately.  Returns false for any other request. */
+static bool complete_now(struct aiocb *request, int operation) {
+  struct iovec buffer = {(void *)request->aio_buf, request->aio_nbytes}, first_byte = {buffer.iov_base, 1};
+  if ((operation != LIO_READ && operation != LIO_WRITE) || !dsm_needs_bounce(&first_byte, 1)) return false;
+  uint64_t arguments[6] = {request->aio_fildes, (uint64_t)&buffer, 1, request->aio_offset};
+  int64_t result;
+  do {
+    result = dsm_bounce(operation == LIO_READ ? SYS_preadv : SYS_pwritev, arguments);
+    if (result == -ESPIPE) result = dsm_bounce(operation == LIO_READ ? SYS_readv : SYS_writev, arguments);
+  } while (result == -EINTR);
+  request->__return_value = result < 0 ? -1 : result;
+  request->__error_code = result < 0 ? (int)-result : 0;
+  lio_listio(LIO_NOWAIT, (struct aiocb *[]){NULL}, 1, &request->aio_sigevent); /* sends only the notification */
+  return true;
+}
+
+static int our_aio_read(struct aiocb *request) { return complete_now(request, LIO_READ) ? 0 : aio_read(request); }
+
+static int our_aio_write(struct aiocb *request) { return complete_now(request, LIO_WRITE) ? 0 : aio_write(request); }
+
+static int our_lio_listio(int mode, struct aiocb *const requests[], int count, struct sigevent *event) {
+  struct aiocb **rest = calloc(count > 0 ? (size_t)count : 1, sizeof *rest);
+  if (!rest) return (int)with_errno(-EAGAIN);
+  bool failed = false;
+  for (int i = 0; i < count; i++) {
+    if (requests[i] && complete_now(requests[i], requests[i]->aio_lio_opcode)) {
+      failed |= requests[i]->__error_code != 0;
+    } else {
+      rest[i] = requests[i];
+    }
+  }
+  int result = lio_listio(mode, rest, count, event);
+  free(rest);
+  return failed && mode == LIO_WAIT ? (int)with_errno(-EIO) : result;
+}
+
+#endif
+
 const struct dsm_redirection dsm_libc_replacements[] = {
     {sigaction, our_sigaction},
     {signal, our_signal},
 #ifdef __GLIBC__
     {sysv_signal, our_sysv_signal},
+    {aio_read, our_aio_read},
+    {aio_write, our_aio_write},
+    {lio_listio, our_lio_listio},
 #endif
     {pthread_sigmask, our_pthread_sigmask},
     {sigprocmask, our_sigprocmask},

@@ -5,7 +5,7 @@
  *
  *   1  The function's symbols get the address of the replacement.  This covers libraries that are loaded later, entries
  *      that are filled at their first call, and dlsym.
- *   2  GOT entries that already contain the function's address get the new one.
+ *   2  GOT entries and static function pointers that already contain the function's address get the new one.
  *
  * The shim's own entries stay as they are, so a replacement calls the original by its usual name.  For that, the shim
  * is linked with `-z now`, which fills its entries before any symbol changes.  Calls inside libc are not redirected.
@@ -17,9 +17,9 @@
 #include <sys/mman.h>
 
 #if defined(__x86_64__)
-#define IS_GOT_ENTRY(type) ((type) == R_X86_64_JUMP_SLOT || (type) == R_X86_64_GLOB_DAT)
+#define HOLDS_ADDRESS(type) ((type) == R_X86_64_JUMP_SLOT || (type) == R_X86_64_GLOB_DAT || (type) == R_X86_64_64)
 #else
-#define IS_GOT_ENTRY(type) ((type) == R_AARCH64_JUMP_SLOT || (type) == R_AARCH64_GLOB_DAT)
+#define HOLDS_ADDRESS(type) ((type) == R_AARCH64_JUMP_SLOT || (type) == R_AARCH64_GLOB_DAT || (type) == R_AARCH64_ABS64)
 #endif
 
 /* ---- a loaded library ---- */
@@ -97,7 +97,7 @@ static void change_listed_entries(const struct dl_phdr_info *library, int64_t li
                                   const struct dsm_redirection *table) {
   const Elf64_Rela *list = dynamic_table(library, list_tag);
   for (uint64_t i = 0, count = dynamic_value(library, size_tag) / sizeof *list; i < count; i++) {
-    if (!IS_GOT_ENTRY(ELF64_R_TYPE(list[i].r_info))) continue;
+    if (!HOLDS_ADDRESS(ELF64_R_TYPE(list[i].r_info))) continue;
     uint64_t *entry = (uint64_t *)(library->dlpi_addr + list[i].r_offset);
     for (const struct dsm_redirection *each = table; each->original; each++) {
       if (*entry == (uint64_t)each->original) overwrite(library, entry, (uint64_t)each->replacement);

@@ -1,6 +1,7 @@
 /* Helpers for the tests of the shim: code that must run in many threads without the interpreter's lock, and
  * replacements for functions of libc. */
 #define _GNU_SOURCE
+#include <aio.h>
 #include <errno.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
@@ -15,6 +16,7 @@
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -99,6 +101,21 @@ uint64_t bounce(_Atomic uint64_t *base, uint64_t pages, uint64_t page_bytes, uin
     if (i % 4 == 0) sched_yield();
   }
   return lost;
+}
+
+/* Write through a function pointer in this library's data. */
+long write_through_pointer(int fd, void *buffer, int bytes) {
+  static ssize_t (*volatile pointer)(int, const struct iovec *, int) = writev;
+  return pointer(fd, &(struct iovec){buffer, (size_t)bytes}, 1);
+}
+
+/* Write with POSIX asynchronous I/O, which sends SIGUSR1 when it is done. */
+long write_asynchronously(int fd, void *buffer, int bytes, int as_list) {
+  struct aiocb request = {.aio_fildes = fd, .aio_buf = buffer, .aio_nbytes = bytes, .aio_lio_opcode = LIO_WRITE};
+  request.aio_sigevent = (struct sigevent){.sigev_notify = SIGEV_SIGNAL, .sigev_signo = SIGUSR1};
+  if (as_list ? lio_listio(LIO_NOWAIT, (struct aiocb *[]){&request}, 1, NULL) : aio_write(&request)) return -1;
+  aio_suspend((const struct aiocb *[]){&request}, 1, NULL);
+  return aio_return(&request);
 }
 
 /* SIGSEGV handlers like those of other libraries. */

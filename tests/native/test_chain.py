@@ -124,6 +124,20 @@ def test_another_filter_and_its_handler_keep_working(run, before):
     """)
 
 
+def test_function_pointers_and_asynchronous_io_fetch_pages(run):
+    run("""
+        _native.syscalls_enable(True)
+        node = Node(); r = node.region(pages=4)
+        notified = []
+        signal.signal(signal.SIGUSR1, lambda *_: notified.append(1))
+        with running(node) as manager:
+            assert helper.write_through_pointer(os.pipe()[1], u64(r.address), 9) == 9
+            for as_list, fd in enumerate((os.memfd_create("x"), os.pipe()[1])):
+                assert helper.write_asynchronously(fd, u64(r.address), 4 * PAGE, as_list) == 4 * PAGE
+                until(lambda: len(notified) == as_list + 1)
+    """)
+
+
 def test_a_trap_of_another_filter_kills_if_it_has_no_handler(run):
     run(
         """
