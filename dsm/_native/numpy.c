@@ -9,6 +9,10 @@
  * interpreter.  numpy does not pass the dtype to the hook.  So this file wraps ndarray's tp_alloc and tp_dealloc to
  * learn which array is being created.  All other requests go to libc.
  *
+ * numpy overwrites a large operand with the result if the operand owns its data and has no other reference.  It cannot
+ * see the references of other processes.  So after dsm.ref or a fork, such an array loses its OWNDATA flag until it is
+ * deleted.
+ *
  * Python passes in the addresses of the interpreter's functions, so this file needs no headers of Python or numpy.
  */
 #include <errno.h>
@@ -25,12 +29,16 @@
 
 #define TIMEOUT_S 60      /* an allocation fails if its job takes longer */
 #define HAS_POINTERS 0x05 /* NPY_ITEM_REFCOUNT | NPY_ITEM_IS_POINTER */
+#define OWNS_DATA 0x04    /* NPY_ARRAY_OWNDATA */
+#define REUSED_BYTES (256 * 1024) /* NPY_MIN_ELIDE_BYTES: numpy never overwrites a smaller operand */
 
 #define UNUSED __attribute__((unused))
 
 struct block {
   struct dsm_numpy_job job;
   uint64_t generation;
+  struct array_fields *array; /* the array for which it was allocated, while that exists */
+  bool disowned;  /* this file has cleared the array's OWNS_DATA */
   bool kept;      /* another process may have a reference, so it is never freed */
   bool abandoned; /* the thread that requested it has stopped waiting */
   sem_t done;
@@ -43,6 +51,7 @@ struct array_fields {
   int nd;
   void *dimensions, *strides, *base;
   const uint8_t *dtype;
+  int flags;
 };
 
 static struct {
@@ -74,17 +83,15 @@ static void *array_created(void *type, intptr_t items) {
   return array;
 }
 
-static void array_deleted(void *array) {
-  if (load_relaxed(&newest) == array) store_relaxed(&newest, NULL);
-  hook.delete_array(array);
-}
+static struct array_fields *fields_of(void *array) { return (void *)((char *)array + hook.abi.object_bytes); }
 
-/* numpy keeps the interpreter's lock from the creation of an array until it requests the data. */
-static bool may_share(void) {
-  const char *array = load_acquire(&newest);
-  if (!array || !pthread_equal(load_relaxed(&creator), pthread_self())) return false;
-  const struct array_fields *fields = (const void *)(array + hook.abi.object_bytes);
-  return !fields->data && fields->dtype && !(fields->dtype[hook.abi.flags_offset] & HAS_POINTERS);
+/* The array that is requesting its data, or NULL if the data must stay private.  numpy keeps the interpreter's lock
+ * from the creation of an array until this request. */
+static struct array_fields *array_to_share(void) {
+  void *array = load_acquire(&newest);
+  if (!array || !pthread_equal(load_relaxed(&creator), pthread_self())) return NULL;
+  struct array_fields *fields = fields_of(array);
+  return !fields->data && fields->dtype && !(fields->dtype[hook.abi.flags_offset] & HAS_POINTERS) ? fields : NULL;
 }
 
 /* ---- blocks, under the mutex ---- */
@@ -121,7 +128,26 @@ static void free_block(struct block *block) {
   }
 }
 
+static void disown(struct block *block) {
+  if (block->disowned || block->job.nbytes < REUSED_BYTES || !block->array) return;
+  block->disowned = block->array->flags & OWNS_DATA;
+  block->array->flags &= ~OWNS_DATA;
+}
+
 /* ---- the functions that numpy calls ---- */
+
+static void array_deleted(void *array) {
+  if (load_relaxed(&newest) == array) store_relaxed(&newest, NULL);
+  struct array_fields *fields = fields_of(array);
+  lock_hook();
+  struct block *block = block_at((uint64_t)fields->data);
+  if (block && block->array == fields) {
+    if (block->disowned) fields->flags |= OWNS_DATA;
+    block->array = NULL;
+  }
+  unlock_hook();
+  hook.delete_array(array);
+}
 
 static bool wait_for_post(sem_t *semaphore, int seconds) {
   struct timespec deadline;
@@ -149,7 +175,7 @@ static bool request_block(struct block *block) {
   return !block->abandoned;
 }
 
-static void *allocate_shared(size_t nbytes, bool zero) {
+static void *allocate_shared(struct array_fields *array, size_t nbytes, bool zero) {
   if (!nbytes) nbytes = 1;
   lock_hook();
   if (!hook.cache) {
@@ -161,6 +187,7 @@ static void *allocate_shared(size_t nbytes, bool zero) {
   if (block) {
     block->job = (struct dsm_numpy_job){dsm_cache_take(hook.cache, nbytes, 0), nbytes, hook.forks, 0};
     block->generation = hook.generation;
+    block->array = array;
   }
   if (block && (block->job.address || request_block(block))) {
     struct block **entry = block->job.address ? tsearch(block, &hook.blocks, compare_blocks) : NULL;
@@ -175,13 +202,15 @@ static void *allocate_shared(size_t nbytes, bool zero) {
 }
 
 static void *hook_malloc(UNUSED void *context, size_t nbytes) {
-  return may_share() ? allocate_shared(nbytes, false) : malloc(nbytes);
+  struct array_fields *array = array_to_share();
+  return array ? allocate_shared(array, nbytes, false) : malloc(nbytes);
 }
 
 static void *hook_calloc(UNUSED void *context, size_t count, size_t size) {
   size_t nbytes;
   if (__builtin_mul_overflow(count, size, &nbytes)) return NULL;
-  return may_share() ? allocate_shared(nbytes, true) : calloc(count, size);
+  struct array_fields *array = array_to_share();
+  return array ? allocate_shared(array, nbytes, true) : calloc(count, size);
 }
 
 static void hook_free(UNUSED void *context, void *data, UNUSED size_t estimated_bytes) {
@@ -201,9 +230,13 @@ static void *hook_realloc(void *context, void *data, size_t nbytes) {
   struct block *block = block_at((uint64_t)data);
   unlock_hook();
   if (!block) return realloc(data, nbytes);
-  void *moved = allocate_shared(nbytes, false);
+  void *moved = allocate_shared(block->array, nbytes, false);
   if (!moved) return NULL;
   memcpy(moved, data, nbytes < block->job.nbytes ? nbytes : block->job.nbytes);
+  lock_hook();
+  if (block->disowned && block->array) block->array->flags |= OWNS_DATA; /* no other process has the new block */
+  block->array = NULL;
+  unlock_hook();
   hook_free(context, data, 0);
   return moved;
 }
@@ -216,6 +249,15 @@ static struct {
 } numpy_handler = {"dsm", 1, NULL, {hook_malloc, hook_calloc, hook_realloc, hook_free}};
 
 /* ---- fork ---- */
+
+static void disown_entry(const void *entry, UNUSED VISIT visit, UNUSED int depth) {
+  disown(*(struct block *const *)entry);
+}
+
+static void before_fork(void) {
+  lock_hook();
+  twalk(hook.blocks, disown_entry);
+}
 
 static void forked_parent(void) {
   hook.forks++;
@@ -238,7 +280,7 @@ void *dsm_numpy_install(const struct dsm_numpy_abi *abi, void **tp_alloc, void *
     hook.new_array = *tp_alloc;
     hook.delete_array = *tp_dealloc;
     sem_init(&hook.work, 0, 0);
-    pthread_atfork(lock_hook, forked_parent, forked_child);
+    pthread_atfork(before_fork, forked_parent, forked_child);
     __atomic_store_n(tp_dealloc, array_deleted, __ATOMIC_RELEASE);
     __atomic_store_n(tp_alloc, array_created, __ATOMIC_RELEASE);
   }
@@ -282,7 +324,10 @@ void dsm_numpy_freed(struct dsm_numpy_job *job) { free(job); }
 void dsm_numpy_keep(uint64_t address) {
   lock_hook();
   struct block *block = block_at(address);
-  if (block) block->kept = true;
+  if (block) {
+    block->kept = true;
+    disown(block);
+  }
   unlock_hook();
 }
 

@@ -9,6 +9,7 @@ from multiprocessing.reduction import ForkingPickler
 import numpy as np
 import pytest
 
+import dsm
 from dsm import _native
 from helpers.waiting import wait_until
 
@@ -103,6 +104,17 @@ def a_forked_child_keeps_arrays_that_its_parent_drops(node):
     assert os.waitpid(child, 0)[1] == 0
 
 
+@scenario
+def neither_side_of_a_fork_reuses_an_inherited_array_as_a_temporary(node):
+    with node.numpy_memory():
+        arrays = [np.ones(32_768)]  # the smallest size that numpy reuses
+    child = os.fork()
+    reused = shared(arrays.pop() * 3)
+    if not child:
+        os._exit(reused)
+    assert (os.waitpid(child, 0)[1], reused) == (0, False)
+
+
 def wait_until_freed(node):
     heap = node.heap("dsm.numpy")
     wait_until(lambda: heap.statistics().in_use == 0)
@@ -133,6 +145,19 @@ def receive(node, references):
 
 def test_a_reference_outlives_its_array(two):
     assert two.workers[1].call(receive, two.workers[0].call(send)) == [size - 1 for size in SIZES]
+
+
+def add_to_a_sent_array(node):
+    with node.numpy_memory() as heap:
+        arrays = [np.ones(100_000)]
+    reference = dsm.ref(arrays[0][1:])
+    values = (arrays.pop() + 5)[0], reference.array()[0]
+    heap.destroy()
+    return values
+
+
+def test_a_sent_array_is_not_reused_as_a_temporary(two):
+    assert two.workers[0].call(add_to_a_sent_array) == (6, 1)
 
 
 OUTLIVES = """
