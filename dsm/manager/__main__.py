@@ -19,6 +19,7 @@ import sys
 from dsm import log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
+from dsm.manager.rankscripts import RankScripts
 from dsm.manager.resources import shortage
 from dsm.manager_process import Ready, error_line, ready_line
 from dsm.parent import continue_on_parent_death
@@ -149,6 +150,8 @@ def main(argv: list[str]) -> int:
         Guard(manager, options.guard_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
+    if options.ranks and options.owner and manager.coordinator:
+        manager.scripts = RankScripts(manager.loop, manager.coordinator.ranks, options.owner)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.collect()

@@ -65,7 +65,7 @@ class Coordinator:
         self._store = store
         self._members = members
         self._announcer = Announcer(members)
-        self._ranks = JobRanks(store, self._announcer, ranks)
+        self.ranks = JobRanks(store, self._announcer, ranks)
         #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
         self._unready: dict[int, list[Answer]] = {}
         #: Regions that at least one node has yet to add.
@@ -76,7 +76,7 @@ class Coordinator:
         #: worker exits.
         self._extent_owners: dict[int, WorkerId] = {}
         self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space)
-        Admission(store, members, acceptor, ranks, lambda: self._ranks.missing, self._node_lost)
+        Admission(store, members, acceptor, ranks, lambda: self.ranks.missing, self._node_lost)
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
@@ -88,6 +88,7 @@ class Coordinator:
             heaps.FindHeap: self._find_heap,
             heaps.DestroyHeap: self._destroy_heap,
             meta.TakeRank: self._take_rank,
+            meta.ReleaseRank: self._release_rank,
             meta.WorkerGone: self._worker_gone,
             meta.ListNamed: self._list_named,
             control.CountWorkers: self._count_workers,
@@ -181,12 +182,16 @@ class Coordinator:
             self._destroy(region.region, done)
 
     def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
-        self._ranks.take(body.rank, worker, body.forked, answer)
+        self.ranks.take(body.rank, worker, body.forked, answer)
+
+    def _release_rank(self, worker: WorkerId, _body: meta.ReleaseRank, answer: Answer) -> None:
+        self.ranks.release(worker)
+        answer(meta.Finished())
 
     def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
         lost = (worker[0], body.worker)
         self._workers_lost(lambda each: each == lost)
-        self._ranks.remove_workers(lambda each: each == lost)
+        self.ranks.remove_workers(lambda each: each == lost)
         self.leases.remove_workers(lambda each: each == lost)
         answer(meta.Finished())
 
@@ -194,7 +199,7 @@ class Coordinator:
         answer(meta.FoundRegions(self._store.list_regions()))
 
     def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
-        answer(control.WorkerCount(len(self._ranks.workers)))
+        answer(control.WorkerCount(len(self.ranks.workers)))
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -270,7 +275,7 @@ class Coordinator:
         self.leases.remove_workers(lambda each: each[0] == node)
         self._announcer.node_lost(node)
         self._workers_lost(lambda each: each[0] == node)
-        self._ranks.remove_workers(lambda each: each[0] == node)
+        self.ranks.remove_workers(lambda each: each[0] == node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that lost workers were filling, and the extents that they owned."""

@@ -32,6 +32,7 @@ from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.manager.pagetable import PageTableRequests
 from dsm.manager.pins import RangeCalls
+from dsm.manager.rankscripts import RankScripts
 from dsm.manager.regions import RegionRequests
 from dsm.manager.release import ReleaseDriver
 from dsm.manager.rpc import CoordinatorClient
@@ -90,6 +91,8 @@ class Manager:
         self.on_empty: Callable[[], None] = lambda: None
         #: The process for which this node was started, until it attaches or exits.
         self.owner: int | None = None
+        #: Set under mpirun, mpiexec and srun.
+        self.scripts: RankScripts | None = None
 
     def start(self, listen: str | None, join: str | None) -> None:
         """Join the cluster of the coordinator at `join`, or create one, and accept workers and nodes."""
@@ -174,6 +177,7 @@ class Manager:
 
         self.sessions.on_ended = self._worker_gone
         self.sessions.on(control.Attach, self._attach)
+        self.sessions.on(control.Retire, self._retire)
         self.sessions.on(control.FindAncestor, self._find_ancestor)
         self.sessions.on(control.OpenSync, self._open_object)
         self.sessions.on(control.ListNodes, self._list_nodes)
@@ -287,6 +291,8 @@ class Manager:
                 session.refuse(number, reply)
                 return
             session.rank = reply.rank
+            if self.scripts:
+                self.scripts.add_worker(session)
             log.logger.info(
                 "worker %d (rank %d, process %d) attached", session.worker, reply.rank, session.pid
             )
@@ -334,8 +340,17 @@ class Manager:
 
         self._client.ask(session.worker, body, counted)
 
+    def _retire(self, session: WorkerSession, number: int, body: control.Retire) -> None:
+        self.loop.dispatch_posted()  # the worker's last releases come first
+        self._client.ask(session.worker, meta.ReleaseRank(), lambda reply: None)
+        if body.unlock:
+            self.sync.remove_worker(session.worker, session.rank, died=not session.left)
+        session.answer(number, control.Done())
+
     def _worker_gone(self, session: WorkerSession) -> None:
         log.logger.info("worker %d (rank %d, process %d) left", session.worker, session.rank, session.pid)
+        if self.scripts:
+            self.scripts.remove_worker(session)
         self._heaps.remove_worker(session)
         self._statistics.remove_worker(session.worker)
         self._client.ask(session.worker, meta.WorkerGone(session.worker), lambda reply: None)

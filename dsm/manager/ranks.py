@@ -59,12 +59,33 @@ class JobRanks:
             self._store.forget_ranks()
         rank, size = self._store.take_rank(wanted)
         self.workers.add(worker)
-        if rank < self._count and not forked and rank not in self._holders:
+        if rank < self._count and not forked and (rank not in self._holders or rank in self.missing):
             self._holders[rank] = worker
             if self.missing.pop(rank, None) is not None:
                 self._announce(lambda: answer(meta.RankTaken(rank, size)))
                 return
         answer(meta.RankTaken(rank, size))
+
+    def release(self, worker: WorkerId) -> None:
+        """Announce that the rank of a worker is missing, although the worker is still attached."""
+        for rank, holder in self._holders.items():
+            if holder == worker:
+                self.missing[rank] = worker[0]
+                self._announce(lambda: None)
+                return
+
+    def reserve(self, rank: int, worker: WorkerId) -> None:
+        """If `worker` holds `rank`, keep the rank for a later process, which barriers will wait for."""
+        if self._holders.get(rank) == worker:
+            del self._holders[rank]
+            if self.missing.pop(rank, None) is not None:
+                self._announce(lambda: None)
+
+    def cancel_reservation(self, rank: int, node: int) -> None:
+        """Announce that `rank` is missing, unless a worker holds it."""
+        if rank < self._count and rank not in self._holders:
+            self.missing[rank] = node
+            self._announce(lambda: None)
 
     def remove_workers(self, lost: Callable[[WorkerId], bool]) -> None:
         """Announce that the ranks of workers that have exited are missing."""

@@ -36,6 +36,13 @@ class Leave(msgspec.Struct, frozen=True, tag=True):
     """The worker is about to exit.  If its connection ends without this message, it has died.  No answer."""
 
 
+class Retire(msgspec.Struct, frozen=True, tag=True):
+    """The worker's program has ended.  It releases its rank but keeps its memory.  Answer: `Done`."""
+
+    #: True to also leave all synchronization objects, as if the process had exited.
+    unlock: bool
+
+
 class Attached(msgspec.Struct, frozen=True, tag=True):
     """The identity of the worker and of its cluster."""
 
@@ -225,7 +232,7 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor
-    | mappedleases.Request | heaps.WorkerRequest
+    | mappedleases.Request | heaps.WorkerRequest | Retire
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

@@ -123,6 +123,10 @@ class RankTaken(msgspec.Struct, frozen=True, tag=True):
     size: int
 
 
+class ReleaseRank(msgspec.Struct, frozen=True, tag=True):
+    """The worker's program has ended, so its rank counts as missing although it is still attached."""
+
+
 class WorkerGone(msgspec.Struct, frozen=True, tag=True):
     """A worker of the requesting node has exited, so destroy the regions that it was filling."""
 
@@ -179,7 +183,7 @@ class PageTablePart(msgspec.Struct, frozen=True):
 
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
-    | CountWorkers | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
+    | CountWorkers | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap | ReleaseRank
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | Finished | Failed

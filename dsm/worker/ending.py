@@ -4,6 +4,9 @@ The worker stays attached until its process ends, so `atexit` functions, finaliz
 shared memory like any other memory.  When the process has ended, the manager releases the worker's locks and
 publishes its writes.  It treats the worker as dead unless the worker has announced a normal exit.  This
 module makes that announcement if the program ends without an uncaught exception.
+
+A process that joins its children or calls MPI_Finalize waits for processes that may be waiting for it.  Such
+a worker *retires* first: it releases its rank and its locks, but keeps its memory.
 """
 
 from __future__ import annotations
@@ -11,13 +14,16 @@ from __future__ import annotations
 import atexit
 import contextlib
 import ctypes
-import inspect
+import functools
 import multiprocessing
 import multiprocessing.util  # registers its exit function now, so that it runs after `_at_exit`
 import os
 import sys
 import threading
+from collections.abc import Callable
 
+from dsm.errors import ClosedError, NodeLostError
+from dsm.wire import control
 from dsm.worker.current import current_node
 
 #: The id of this process if it is a multiprocessing child whose target function raised an exception.
@@ -27,28 +33,31 @@ _failed_child: int | None = None
 def install() -> None:
     """Register the functions that run when this process or a forked child exits."""
     atexit.register(_at_exit)
-    with contextlib.suppress(RuntimeError):  # the main thread has already finished
-        threading._register_atexit(_after_main_thread)  # type: ignore[attr-defined]
+    threading._shutdown = functools.partial(_join_threads, threading._shutdown)  # type: ignore[attr-defined]
 
 
-def _after_main_thread() -> None:
-    """Report the outcome of a multiprocessing child, which may exit without running `_at_exit`.
+def _join_threads(shutdown: Callable[[], None]) -> None:
+    """Call `shutdown`, and report the outcome of a multiprocessing child, which may not run `_at_exit`.
 
     `Process._bootstrap` catches any exception from the target function without calling a hook.  It then calls
-    `threading._shutdown`, which runs this function.  The outcome is visible only in the local variables of
-    `_bootstrap`.
+    `threading._shutdown` to join the threads that are not daemons.  The outcome is visible only in the local
+    variables of `_bootstrap`.
     """
     global _failed_child
-    frame = inspect.currentframe()
+    frame = sys._getframe().f_back
     while frame is not None and frame.f_code.co_name != "_bootstrap":
         frame = frame.f_back
     if frame is None:
+        shutdown()
         return
     # sys.exit(1) gives the same status as an exception, but does not make `_bootstrap` import traceback.
     exited = "traceback" in frame.f_code.co_varnames and "traceback" not in frame.f_locals
     if frame.f_locals.get("exitcode") == 1 and not exited:
         _failed_child = os.getpid()
-    _report(failed=_failed_child == os.getpid())
+        _report(failed=True)
+    shutdown()
+    if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
+        _report(failed=False)
 
 
 def _at_exit() -> None:
@@ -67,8 +76,17 @@ def _report(failed: bool) -> None:
         return
     if not failed:
         node._attachment.announce_end()
-    elif _waits_for_others():  # those processes may be waiting for this worker, so report the failure now
-        node._close(failed=True)
+    if _waits_for_others():
+        # Unlocking affects all threads of the worker, so avoid it while daemon threads may be using locks.
+        unlock = failed or node._held.caller_holds_any() or not _has_daemon_threads()
+        with contextlib.suppress(ClosedError, NodeLostError):
+            node._attachment.session.call(control.Retire(unlock), control.Done)
+
+
+def _has_daemon_threads() -> bool:
+    """Whether the program has daemon threads, apart from those of dsm and of multiprocessing's queues."""
+    names = (thread.name for thread in threading.enumerate() if thread.daemon)
+    return any(not name.startswith(("dsm-", "QueueFeederThread")) for name in names)
 
 
 def _waits_for_others() -> bool:

@@ -150,6 +150,73 @@ def test_a_failed_parent_breaks_its_barriers_before_it_joins_its_children(run):
     assert (done.returncode, done.stdout) == (1, "broken\n"), done.stderr
 
 
+WAITING_PARENT = """
+import atexit, multiprocessing
+atexit.register(lambda: print(a.sum()))
+import dsm
+node = dsm.attach()
+a = node.array("a", 4, fill=1)
+def child():
+    try:
+        node.lock("held").acquire(20)
+    except dsm.OwnerDiedError as error:
+        print(" died" in str(error))
+node.lock("held").acquire()
+multiprocessing.get_context("fork").Process(target=child).start()
+"""
+
+
+@pytest.mark.parametrize("end, died", [("", "False"), ("raise KeyError", "True")])
+def test_a_parent_that_joins_its_children_releases_its_locks_and_keeps_its_arrays(run, end, died):
+    done = run(WAITING_PARENT + end)
+    assert done.stdout.split() == [died, "4.0"], done.stderr
+
+
+WAITING_RANK = """
+import atexit, sys, threading
+atexit.register(lambda: node.event("finalize").wait(30))  # stands in for MPI_Finalize
+sys.modules["mpi4py.MPI"] = None
+import dsm
+node = dsm.attach()
+def hold():
+    with node.lock("daemon"):
+        node.event("held").set()
+        threading.Event().wait()
+if node.rank == 1:
+    threading.Thread(target=hold, daemon=True).start()
+node.event("held").wait()
+if node.rank == 0:
+    try:
+        node.barrier(timeout=20)
+    except dsm.BrokenBarrierError:
+        print("acquired:", node.lock("daemon").acquire(0.05))
+    node.event("finalize").set()
+"""
+
+
+def test_a_rank_that_waits_for_mpi_breaks_the_barrier_but_its_daemon_thread_keeps_a_lock(run):
+    done = run(WAITING_RANK, launcher=("-m", "dsm", "run", "-n", "2", "--nodes", "2"))
+    assert "acquired: False" in done.stdout, done.stderr
+
+
+KILLED_LATE = """
+import dsm, multiprocessing, os, threading
+node = dsm.attach()
+def work():
+    threading.main_thread().join()
+    node.lock("held").acquire()
+    os.kill(os.getpid(), 9)
+child = multiprocessing.get_context("fork").Process(target=lambda: threading.Thread(target=work).start())
+child.start()
+child.join()
+node.lock("held").acquire()
+"""
+
+
+def test_a_child_that_is_killed_after_its_target_has_returned_counts_as_dead(run):
+    assert "died while holding it" in run(KILLED_LATE).stderr
+
+
 ATTACH_AGAIN = """
 import dsm
 node = dsm.attach()

@@ -82,6 +82,10 @@ class HeldLocks:
                 return token, hold
         return None
 
+    def caller_holds_any(self) -> bool:
+        """Return whether there is a lock that the caller may release."""
+        return any(self.find(number) for number, _ in self._holds.copy())
+
     def add(self, number: int, token: int, hold: LockHold) -> None:
         """Record that a thread holds a lock in the mode `hold`."""
         self._holds[number, token] = hold

@@ -1,0 +1,50 @@
+"""Keeps a rank of mpirun, mpiexec or srun reserved between its programs.
+
+The process that the launcher starts for a rank may be a script that runs several programs in turn, or that
+runs a helper before it attaches.  When one of these exits normally, the rank is missing only once the script
+has exited too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+from dsm import proc
+from dsm.loop import Loop
+from dsm.manager.ranks import JobRanks
+from dsm.manager.session import WorkerSession
+
+#: Such a job has only one node.
+_NODE = 0
+
+
+class RankScripts:
+    """Watches the children of a launcher's daemon whose descendants have attached."""
+
+    def __init__(self, loop: Loop, ranks: JobRanks, daemon: int) -> None:
+        self._loop = loop
+        self._ranks = ranks
+        self._daemon = daemon
+        #: Rank -> pidfd of its running script.
+        self._running: dict[int, int] = {}
+
+    def add_worker(self, session: WorkerSession) -> None:
+        """Watch the script that started a worker, if there is one."""
+        rank = session.rank
+        with contextlib.suppress(OSError):  # the rank then ends with its worker
+            for ancestor in proc.lineage(session.pid)[1:]:
+                if ancestor.parent == self._daemon and rank not in self._running:
+                    self._running[rank] = os.pidfd_open(ancestor.pid)
+                    self._loop.watch(self._running[rank], lambda _: self._exited(rank))
+
+    def remove_worker(self, session: WorkerSession) -> None:
+        """Reserve the rank of a worker that has left normally, if its script is still running."""
+        if session.left and session.rank in self._running:
+            self._ranks.reserve(session.rank, (_NODE, session.worker))
+
+    def _exited(self, rank: int) -> None:
+        pidfd = self._running.pop(rank)
+        self._loop.unwatch(pidfd)
+        os.close(pidfd)
+        self._ranks.cancel_reservation(rank, _NODE)
