@@ -11,6 +11,8 @@ from typing import NamedTuple
 _TICKS = os.sysconf("SC_CLK_TCK")
 #: The kernel's process flag PF_FORKNOEXEC.
 _FORKED = 0x40
+#: The personality flag ADDR_NO_RANDOMIZE.
+_NOT_RANDOMIZED = 0x40000
 #: The fixed inode of the host's PID namespace.
 _HOST_PID_NAMESPACE = 0xEFFFFFFC
 
@@ -45,7 +47,7 @@ class Origin(NamedTuple):
     started: int
     #: True if the process has not called exec since it was forked.
     is_fork: bool
-    #: Address of the process's stack, which fork preserves.
+    #: Address of the process's stack, which fork preserves; 0 if this process may not inspect it.
     stack: int
 
 
@@ -80,6 +82,19 @@ def in_pid_namespace() -> bool:
     with contextlib.suppress(OSError):
         return os.stat("/proc/self/ns/pid").st_ino != _HOST_PID_NAMESPACE
     return False
+
+
+def in_other_network(pid: int) -> bool:
+    """Return whether a process is known to be in another network namespace than this one."""
+    with contextlib.suppress(OSError):  # unlike ns/net, this file is visible from other user namespaces
+        return not os.path.samefile(f"/proc/{pid}/net/unix", "/proc/self/net/unix")
+    return False
+
+
+def has_random_stack() -> bool:
+    """Return whether the kernel chose the address of this process's stack at random."""
+    personality = int(_read("self", "personality") or b"0", 16)
+    return not personality & _NOT_RANDOMIZED and _read("sys", "kernel/randomize_va_space").strip() != b"0"
 
 
 def outer_user() -> int:
@@ -132,14 +147,13 @@ def descriptors(pid: int | str) -> set[str]:
     return found
 
 
-def manager_sockets() -> dict[str, str]:
-    """Return the local sockets of all managers, as a mapping from name (``@dsm-…``) to inode."""
+def manager_sockets(pid: int | str = "self") -> dict[str, str]:
+    """Return the managers' sockets in a process's network namespace: name (``@dsm-…``) -> inode."""
     found = {}
-    with open("/proc/net/unix", encoding="utf-8", errors="replace") as file:
-        for line in file:
-            fields = line.split()
-            if len(fields) >= 8 and fields[7].startswith("@dsm-"):
-                found[fields[7]] = fields[6]
+    for line in _read(pid, "net/unix").decode(errors="replace").split("\n"):
+        fields = line.split()
+        if len(fields) >= 8 and fields[7].startswith("@dsm-"):
+            found[fields[7]] = fields[6]
     return found
 
 

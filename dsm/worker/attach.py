@@ -41,7 +41,8 @@ def attach() -> Node:
     NodeLostError
         The manager of the node that DSM_NODE names has ended, or a private manager did not start.
     UsageError
-        An environment variable is malformed, or the job spans several hosts and DSM_NODE is not set.
+        An environment variable is malformed, the job spans several hosts and DSM_NODE is not set, or the
+        node is in another network namespace.
     AuthenticationError
         The manager belongs to another user.
     LimitError
@@ -76,6 +77,7 @@ def attach() -> Node:
                 node.close()
                 node = None
             if node is None:
+                _reserve_standard_streams()
                 _prepare()
                 node = current.node = Node(discovery.join(_current_raiser()))
             return node
@@ -85,6 +87,18 @@ def attach() -> Node:
             raise LimitError(f"cannot attach: {error!r}: {oslimits.explain(error)}") from None
         finally:
             _attaching = False
+
+
+def _reserve_standard_streams() -> None:
+    """Open /dev/null for each closed standard stream, so that no descriptor of dsm gets its number.
+
+    Otherwise, output could overwrite shared memory, and a redirection could close one of dsm's sockets.
+    """
+    for number in range(3):
+        try:
+            os.fstat(number)
+        except OSError:
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free number
 
 
 def _prepare() -> None:

@@ -2,7 +2,7 @@
 
 The first matching rule selects the node:
 
-1. ``DSM_PRIVATE=1``: a new private node.
+1. ``DSM_PRIVATE=1``: a separate private node for this program.
 2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended.
 3. Under mpirun, mpiexec or srun (`launchers`): the job's node.
 4. The node of this program or of the nearest ancestor that has one (`relatives`).
@@ -46,7 +46,7 @@ class _NodeSearch:
 
     def __init__(self, raiser: Raiser) -> None:
         self._raiser = raiser
-        self._lineage = proc.lineage("self")
+        self._lineage = relatives.own_lineage()
         self._program = relatives.program(self._lineage)
         #: False if /proc shows another PID namespace, whose process ids cannot be used in system calls.
         self._has_own_ids = self._lineage[0].pid == os.getpid()
@@ -76,12 +76,28 @@ class _NodeSearch:
         return None
 
     def _isolated(self) -> Attachment:
-        """Start a private node, or join the one that a parent in this program started with DSM_PRIVATE."""
-        places = (place for parent in self._program[1:] for place in relatives.published(parent.pid))
-        found = self._first(
-            each for each in places if each.private and not relatives.is_derived(each.address)
-        )
-        return _export(found or Attachment(Place(start_private(), private=True), self._raiser))
+        """Join or start the node for the processes of this program that have DSM_PRIVATE set."""
+        place = Place(relatives.address_of(self._program[-1].pid, "DSM_PRIVATE"), private=True)
+        return _export(self._meet(place.address, lambda: [place], self._start_for_program))
+
+    def _start_for_program(self, listener: socket.socket) -> None:
+        is_worker = len(self._program) > 1 and self._has_own_ids
+        start_private(listener, self._program[-1].pid if is_worker else None)
+
+    def _check_network(self) -> None:
+        """Raise `UsageError` if a network namespace separates this process from its program or node."""
+        named = os.environ.get("DSM_NODE", "").removeprefix("private:")
+        for process in self._lineage[1:]:
+            if not proc.in_other_network(process.pid):
+                continue
+            addresses = {named, relatives.address_of(process.pid)}
+            addresses.update(place.address for place in relatives.published(process.pid))
+            if process in self._program or addresses & proc.manager_sockets(process.pid).keys():
+                raise UsageError(
+                    f"cannot attach to the node of parent process {process.pid}: it is in another network "
+                    "namespace. Run both in one namespace, start `dsm node` in each and set DSM_NODE, or set "
+                    "DSM_PRIVATE=1 for a separate cluster"
+                )
 
     def _named(self) -> Attachment | None:
         value = os.environ.get("DSM_NODE")
@@ -101,6 +117,7 @@ class _NodeSearch:
         try:
             return Attachment(place, self._raiser)
         except (ConnectionError, FileNotFoundError) as error:
+            self._check_network()
             raise NodeLostError(
                 f"no manager answers at DSM_NODE={value} ({error}): its job has ended. "
                 "Start the program with `dsm run`, or unset DSM_NODE for a private node"
@@ -127,6 +144,8 @@ class _NodeSearch:
             if found := self._first(self._of_relatives()):
                 return found
             reason = "this process cannot see the launcher, because it is detached or in a PID namespace"
+        elif proc.in_other_network(job.daemon):
+            reason = "the launcher is in another network namespace"
         else:
             place = self._place_in(job)
 
@@ -155,6 +174,7 @@ class _NodeSearch:
             # them then finds the other.
             if found := self._first(place for place in self._of_relatives() if place.address != address):
                 return found
+            self._check_network()
             for pid in relatives.descendants_with_nodes(main):
                 warnings.warn(
                     f"this program shares no arrays with its child process {pid}, which attached first and "
@@ -163,7 +183,7 @@ class _NodeSearch:
                     RuntimeWarning,
                     stacklevel=1,
                 )
-            start_private(listener, main.pid if len(self._program) > 1 and self._has_own_ids else None)
+            self._start_for_program(listener)
             return None
 
         return self._meet(address, self._of_relatives, start)

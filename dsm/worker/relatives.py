@@ -12,6 +12,7 @@ import contextlib
 import hashlib
 import itertools
 import json
+import multiprocessing
 import os
 import re
 import sys
@@ -56,22 +57,45 @@ def published(pid: int) -> Iterator[Place]:
             yield Place(*json.loads(found[1]))._replace(guest=True)
 
 
+def own_lineage() -> list[proc.Origin]:
+    """Return this process and its ancestors.  An orphaned fork counts as a child of its main process."""
+    lineage = proc.lineage("self")
+    members = program(lineage)
+    top = members[-1]
+    if top.is_fork and top.stack and proc.has_random_stack():
+        copies = (each for each in map(proc.origin, proc.processes()) if each and each.stack == top.stack)
+        oldest = min(copies, key=lambda each: (each.is_fork, each.started, each.pid), default=top)
+        if all(oldest.pid != member.pid for member in members):
+            return members + proc.lineage(oldest.pid)
+    return lineage
+
+
 def program(lineage: list[proc.Origin]) -> list[proc.Origin]:
     """Return the part of this process's lineage that belongs to its program; the main process is last."""
     members = lineage[:1]
     for child, parent in itertools.pairwise(lineage):
         # An unrelated process may have adopted the child, so both branches compare the child with its parent.
         if child.is_fork:
-            related = child.stack == parent.stack
+            related = child.stack == parent.stack or _is_hidden_parent(child, parent)
         else:
             # Libraries may overwrite the command line in /proc.
             words = sys.orig_argv if child.stack == lineage[0].stack else proc.command_line(child.pid)
             is_worker = _POOL_COMMAND.search(" ".join(words)) is not None
-            related = is_worker and proc.executable(child.pid) == proc.executable(parent.pid)
+            related = is_worker and (
+                proc.executable(child.pid) == proc.executable(parent.pid) or _is_hidden_parent(child, parent)
+            )
         if not related:
             break
         members.append(parent)
     return members
+
+
+def _is_hidden_parent(child: proc.Origin, parent: proc.Origin) -> bool:
+    """Whether `parent` started `child`, if /proc hides its stack and executable, as it does after setuid."""
+    starter = multiprocessing.parent_process()
+    return not parent.stack and (
+        child.name == parent.name or (starter is not None and starter.pid == parent.pid)
+    )
 
 
 def address_of(pid: int, job: str = "") -> str:

@@ -119,6 +119,59 @@ def test_siblings_that_attach_at_once_leave_their_arrays_to_the_parent(run):
     assert run(main) == ["3.0", "0", "1"]
 
 
+def test_a_private_program_shares_the_node_of_a_worker_that_attached_first(run):
+    main = """
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            print(pool.apply(count) == count())
+    """
+    assert run(main, DSM_PRIVATE="1") == ["True"]
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_worker_recognizes_a_parent_that_it_may_not_inspect(run, method):
+    main = f"""
+        import ctypes
+        ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)  # PR_SET_DUMPABLE, which setuid clears too
+        with multiprocessing.get_context("{method}").Pool(1) as pool:
+            print(pool.apply(count) == count())
+    """
+    assert run(main, *unshare("--map-user=1000")) == ["True"]
+
+
+@pytest.mark.skipif(not proc.has_random_stack(), reason="address randomization is off")
+def test_an_orphaned_fork_joins_its_program(run):
+    main = """
+        here, there = multiprocessing.Pipe()
+        if not os.fork():
+            if not os.fork():
+                here.close()
+                there.send(there.recv() == count())
+            os._exit(0)
+        os.wait()
+        here.send(count())
+        print(here.recv())
+    """
+    assert run(main) == ["True"]
+
+
+@pytest.mark.parametrize("forget", [[], ["env", "-u", "DSM_NODE"]])
+def test_a_child_in_another_network_namespace_gets_an_error(forget):
+    command = [*unshare("--map-root-user", "--net"), *forget, sys.executable, "-c", CHILD]
+    with dsm.attach():
+        done = subprocess.run(command, input="\n\n", capture_output=True, text=True, timeout=60)
+    assert "in another network namespace" in done.stderr
+
+
+def test_a_process_without_standard_streams_can_attach(run):
+    main = """
+        output = os.dup(1)
+        os.closerange(0, 3)
+        count()
+        os.write(output, b" ".join(os.readlink(b"/proc/self/fd/%d" % number) for number in range(3)))
+    """
+    assert run(main) == ["/dev/null"] * 3
+
+
 def test_separate_programs_get_separate_clusters_and_a_late_parent_is_warned():
     with start_child() as first, start_child() as second:
         assert cluster_of(first) != cluster_of(second)
@@ -172,6 +225,24 @@ def test_a_job_is_one_cluster_with_the_ranks_of_its_launcher(run, launcher):
         os.write(1, b"%d " % node.open("count")[0])
     """
     assert run(main, *launcher) == ["2", "2"]
+
+
+def test_a_rank_lasts_as_long_as_the_script_that_runs_its_programs(run, launcher):
+    main = """
+        import dsm
+        ranks = map(os.environ.get, ["OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"])
+        if next(filter(None, ranks)) == "1":
+            for _ in range(2):
+                subprocess.run([sys.executable, "-c", "import dsm; dsm.attach().barrier(timeout=20)"])
+        else:
+            try:
+                while True:
+                    dsm.attach().barrier(timeout=20)
+                    print("met")
+            except dsm.BrokenBarrierError:
+                print("broken")
+    """
+    assert run(main, *launcher) == ["met", "met", "broken"]
 
 
 def test_a_rank_finds_the_arrays_of_one_that_has_exited(run, launcher):
