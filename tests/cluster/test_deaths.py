@@ -245,7 +245,7 @@ def test_a_barrier_is_broken_for_good_after_its_home_has_died():
         second.call(home_of, "barrier", name, 2)
         wait_until(lambda: waits(first))
         kill(cluster.managers[2])
-        lost = "node 2, its home, has died. Use another name"
+        lost = "its home, node 2, has died. Use another name"
         assert lost in waiting.result(SOON_S)
         for worker in (first, second):
             assert lost in worker.call(meet_or_say, name, 2)

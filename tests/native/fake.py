@@ -27,7 +27,8 @@ import numpy as np
 from dsm import _native
 
 PAGE = 4096
-ADDRESS = 0x6900_0000_0000
+#: Outside the default range, which the seccomp filters inherited from pytest may cover.
+ADDRESS = 0x6E00_0000_0000
 LOST, CLOSED, LIMIT = 2, 1, 5
 
 

@@ -60,13 +60,11 @@ def sources(tmp_path):
 
 @pytest.fixture
 def python(tmp_path):
-    """The interpreter of a new environment."""
+    """The interpreter of a new environment, which borrows pip and the dependencies from this one."""
     place = tmp_path / "environment"
-    venv.create(place, with_pip=True)
+    venv.create(place)
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
     seen = sysconfig.get_path("purelib")
-    # An older interpreter installs its own setuptools, which may be too old.
-    _run(place / "bin" / "python", "-m", "pip", "uninstall", "--yes", "setuptools", cwd=tmp_path)
     (place / "lib" / version / "site-packages" / "ours.pth").write_text(seen + "\n")
     return place / "bin" / "python"
 
