@@ -22,8 +22,7 @@ VERSIONS ?= 3.14 3.13 3.12 3.11
 SHIM_SOURCES := $(wildcard dsm/_native/*.c dsm/_native/*.h dsm/_native/build_shim.py)
 LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
-VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,errors fork handlers reference) \
-	$(patsubst %,tests/cluster/test_%.py,exit finalizers handlers)
+VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,errors fork handlers) tests/cluster/test_exit.py
 
 # Variables of the caller must not change what the interpreter in .venv imports.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
@@ -88,7 +87,7 @@ versions: setup  ## run the test suite with every version of Python: VERSIONS="3
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
 
 libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
-	@DSM_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
 
 $(VENV)/.libraries: $(VENV)/.shim
 	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'

@@ -31,6 +31,7 @@ FLOORS = {
     "dsm.depot": 1,
     "dsm.sockets": 2,
     "dsm._native": 2,
+    "dsm.backports": 2,
     "dsm.log": 2,
     "dsm.manager_process": 2,
     "dsm.parent": 2,

@@ -13,7 +13,7 @@ Absolute times mean little on shared machines, so every row has a floor that is 
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
 `programs`    the examples on several nodes, each run under `tally`
-`rows`        what a row is, and how rounds become one
+`rows`        combines repeated measurements into a row, and prints rows
 `floors`      what the machine can do without dsm
 ============  ========================================================================================
 """

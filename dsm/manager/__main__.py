@@ -19,6 +19,7 @@ import sys
 from dsm import log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
+from dsm.manager.rankscripts import RankScripts
 from dsm.manager.resources import shortage
 from dsm.manager_process import Ready, error_line, ready_line
 from dsm.parent import continue_on_parent_death
@@ -37,7 +38,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--join", metavar="HOST:PORT", help="join the cluster of the node at this address")
     parser.add_argument("--ranks", type=int, default=0, help="number of ranks of the job")
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
-    parser.add_argument("--guard-fd", type=int, help="end the job when this pipe of the launcher closes")
+    parser.add_argument("--guard-fd", type=int, help="end the job when the launcher closes this pipe")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
@@ -149,6 +150,8 @@ def main(argv: list[str]) -> int:
         Guard(manager, options.guard_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
+    if options.ranks and options.owner and manager.coordinator:
+        manager.scripts = RankScripts(manager.loop, manager.coordinator.ranks, options.owner)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.collect()

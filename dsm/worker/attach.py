@@ -1,7 +1,7 @@
 """`attach`: connect this process to a node.
 
 A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`) and is attached again
-in a child of fork.
+in a forked child.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsm.worker.faulterrors import Raiser
 from dsm.worker.node import Node
 from dsm.worker.threads import RequestLock
 
-#: Guards the variables below and `current.node`; a child of fork makes a new one.
+#: Guards the variables below and `current.node`; a forked child creates a new lock.
 _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
@@ -26,21 +26,23 @@ _prepared = False
 def attach() -> Node:
     """Attach this process to its node and return the node.
 
-    A program that `dsm run` started joins the node of the job.  Otherwise, this starts a private node, which
-    ends with its last worker.  Child processes (multiprocessing, subprocess, joblib) join the same node; in a
-    child of fork, the arrays of the parent stay valid.
+    The process joins the node of its job (`dsm run`, mpirun, srun), of its program or of its parent.  If
+    there is no such node, it starts a private one, which ends with its last worker.  In a forked child, the
+    arrays of the parent stay valid.
 
     Returns
     -------
     Node
-        The same object until it is closed.  It is also a context manager, which closes it.
+        Every call returns the same object until that object is closed.  If you use it in a ``with``
+        statement, it is closed at the end of the block.
 
     Raises
     ------
     NodeLostError
         The manager of the node that DSM_NODE names has ended, or a private manager did not start.
     UsageError
-        DSM_NODE, DSM_RANK or DSM_SIZE is malformed.
+        An environment variable is malformed, the job spans several hosts and DSM_NODE is not set, or the
+        node is in another network namespace.
     AuthenticationError
         The manager belongs to another user.
     LimitError
@@ -59,7 +61,7 @@ def attach() -> Node:
         return node
     if sys.is_finalizing():
         raise UsageError(
-            "cannot attach: Python is shutting down and starts no more threads. Attach before the program "
+            "cannot attach: Python is shutting down and cannot start threads. Attach before the program "
             "ends, and leave the node open"
         )
     with _lock:
@@ -75,6 +77,7 @@ def attach() -> Node:
                 node.close()
                 node = None
             if node is None:
+                _reserve_standard_streams()
                 _prepare()
                 node = current.node = Node(discovery.join(_current_raiser()))
             return node
@@ -86,13 +89,25 @@ def attach() -> Node:
             _attaching = False
 
 
+def _reserve_standard_streams() -> None:
+    """Open /dev/null for each closed standard stream, so that no descriptor of dsm gets its number.
+
+    Otherwise, output could overwrite shared memory, and a redirection could close one of dsm's sockets.
+    """
+    for number in range(3):
+        try:
+            os.fstat(number)
+        except OSError:
+            os.open(os.devnull, os.O_RDWR)  # gets the lowest free number
+
+
 def _prepare() -> None:
-    """Install the hooks that this process needs once, for all its nodes."""
+    """Install the hooks for this process, unless an earlier `attach` has installed them."""
     global _prepared
     if _prepared:
         return
+    hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
-    hooks.install()
     reference.install()
     ending.install()
     os.register_at_fork(after_in_child=_after_fork)
@@ -106,7 +121,7 @@ def _current_raiser() -> Raiser:
 
 
 def _after_fork() -> None:
-    """Attach a child of fork as a worker of its own, with the parent's regions at the same addresses."""
+    """Attach a forked child as a separate worker, with the parent's regions at the same addresses."""
     global _lock, _attaching
     _lock, _attaching = RequestLock(), False
     if _raiser is not None:

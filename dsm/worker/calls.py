@@ -9,9 +9,9 @@ the manager has granted the call in the meantime, the worker undoes it, for exam
 The withdrawal runs in a separate thread, where Python never raises KeyboardInterrupt.  The callback `granted`
 records that the thread owns a lock before another interruption can occur.
 
-Python can raise KeyboardInterrupt between any two bytecodes in the main thread.  Where this would leak a
-slot, the code does everything in a single call into C: `map` calls the function, and `extend` stores its
-result.
+Python can raise KeyboardInterrupt between any two bytecodes in the main thread.  To avoid leaking a slot,
+`_Call.begin` claims the slot and records it in a single call into C: `map` calls `dsm_call_begin`, and
+`extend` stores the result.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -50,7 +51,7 @@ _GRANTED = (Status.OK, Status.OWNER_DIED)
 
 
 class _Pins(threading.local):
-    """For each thread, the number of pins that forbid it to acquire anything."""
+    """For each thread, the number of pins that it holds with ``consistency="release"``."""
 
     held = 0
 
@@ -154,7 +155,7 @@ def ask(
 
 
 def check_unpinned(what: str) -> None:
-    """Raise `UsageError` if the calling thread holds a pin that forbids it to acquire anything."""
+    """Raise `UsageError` if the calling thread holds a pin with ``consistency="release"``."""
     if _pins.held:
         raise UsageError(
             f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
@@ -249,7 +250,7 @@ class _Call:
             self.end()
 
     def cancel(self) -> None:
-        """Make the manager end the call, which must keep its slot until this returns.
+        """Ask the manager to cancel the call.  Do not free the call's slot until this method returns.
 
         The manager reads slots in the order of their numbers.  It can therefore see a CANCEL before the call
         itself, and then ignores it.  So send CANCEL until the call has an answer; duplicates have no effect.
@@ -266,7 +267,7 @@ class _Call:
 
 
 class Cancellation:
-    """Lets one thread cancel the call for which another thread is waiting."""
+    """Lets one thread cancel a call that another thread is waiting for."""
 
     def __init__(self) -> None:
         #: Held while the call is being cancelled, so that its slot is not reused meanwhile.
@@ -313,6 +314,8 @@ def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:
 
 def _in_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new thread, which continues if the caller is interrupted; return the result."""
+    if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+        return work()
     outcome: list[T] = []
     failed: list[BaseException] = []
 

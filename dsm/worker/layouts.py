@@ -68,7 +68,7 @@ def describe(region: RegionInfo) -> ArrayInfo:
 
 
 def default_consistency() -> str:
-    """Return the consistency of arrays and regions that do not name one."""
+    """Return the consistency of arrays and regions that do not specify one."""
     text = os.environ.get("DSM_CONSISTENCY") or "sequential"
     if text not in ("sequential", "release"):
         raise UsageError(
@@ -256,7 +256,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     ]
     raise UsageError(
         f"cannot open {requested.name!r}: it exists with {'; '.join(different) or 'other options'}. "
-        f"Use the same, call node.open({requested.name!r}), or choose another name"
+        f"Use the same options, call node.open({requested.name!r}), or choose another name"
     )
 
 

@@ -205,7 +205,7 @@ def test_requests_before_a_malformed_one_are_counted(running):
         keys = raw.ask(LeaseOp.LEASE, offset=60_000, count=100)[2]
         store = wire.request(LeaseOp.SET, 1, payload=1, count=1, token=keys[:32]) + b"x"
         load = wire.request(LeaseOp.GET, 1, count=1, token=keys[:32])
-        raw.sock.sendall(store + load + load + wire.request(10, 1))
+        raw.sock.sendall(store + load + load + wire.request(99, 1))
         raw.exactly(32 + 33 + 33)
         assert raw.reply()[0] == Status.WIRE
     figures = running.service.calls.ask(running.service.context.figures)
