@@ -122,14 +122,14 @@ def log_options(environ: Mapping[str, str]) -> tuple[int, str]:
     if level is None:
         raise UsageError(
             f"DSM_LOG is {text!r}; it must be one of {', '.join(LOG_LEVELS)}, "
-            "or a level, a colon and the absolute path of a file"
+            "optionally followed by a colon and the absolute path of a file"
         )
     if colon and not path.startswith("/"):
         raise UsageError(
             f"DSM_LOG is {text!r}; the path after the colon must be absolute, as in info:/tmp/dsm.log"
         )
     if set("{}") & set(path.replace("{pid}", "")):
-        raise UsageError(f"DSM_LOG is {text!r}; the path can contain only the placeholder {{pid}}")
+        raise UsageError(f"DSM_LOG is {text!r}; the only placeholder allowed in the path is {{pid}}")
     return level, path
 
 

@@ -77,7 +77,7 @@ class ServerConnection:
         self.closed = False
 
     def clone(self) -> ServerConnection:
-        """Return another connection to the same server, which is not connected yet."""
+        """Return a new connection to the same server.  It connects on first use."""
         return ServerConnection(self.address, self.secret, self.timeout)
 
     # -- requests ----------------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ class ServerConnection:
                 raise ConnectionResetError("the server closed the connection")
 
     def _handle_failure(self, error: BaseException, op: LeaseOp, repeated: bool) -> None:
-        """Drop the connection after an error.  Return if the request should be repeated, else raise."""
+        """Drop the connection after a failure.  Raise an error unless the request should be retried."""
         self.drop()  # the next request must not get the rest of this one's reply
         if isinstance(error, DSMError) or not isinstance(error, OSError):
             raise error
@@ -250,7 +250,7 @@ class ServerConnection:
         return sock
 
     def dial_depot(self) -> socket.socket:
-        """Return a new connection that leads to the depot of the server's cluster."""
+        """Return a new connection to the depot of the server's cluster."""
         other = self.clone()
         try:
             other.ask(LeaseOp.DEPOT, NO_TOKEN, 0, 0, b"", 0)

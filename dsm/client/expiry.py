@@ -1,8 +1,8 @@
 """Decides when to run the expiry callbacks of leases.
 
 This module keeps leases in order of expiry.  It has no thread, clock or connection.  Other handles may renew
-a lease, so the caller asks the server before it calls a callback, unless this client has released the lease
-itself.
+a lease, so the caller checks with the server before running a callback.  It skips the check if this client
+released the lease.
 """
 
 from __future__ import annotations

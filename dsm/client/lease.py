@@ -92,18 +92,18 @@ def open_request(token: str) -> Request:
 
 
 def opened(token: str, reply: Reply) -> HandleFields:
-    """Return the fields of the handle for a token's lease."""
+    """Return the fields of the handle for a lease that was opened by token."""
     identity, key = parse_token(token)
     rows = wire.rows(reply[0])
     if len(rows) != 1 or rows[0].id != identity:
-        raise WireError("the lease server answered INFO with another lease")
+        raise WireError("the lease server answered INFO with details of the wrong lease")
     row = rows[0]
     write_key, read_key = (key, None) if row.writable else (None, key)
     return identity, write_key, read_key, row.nbytes, row.remaining_ms
 
 
 def list_request(skip: int) -> Request:
-    """Return the request for the list of leases, without the first `skip`.  `listed` decodes the reply."""
+    """Return the request that lists the leases after the first `skip`.  `listed` decodes the reply."""
     return LeaseOp.LIST, NO_TOKEN, skip, MAX_LEASE_ROWS, b"", MAX_LEASE_ROWS * ROW.size
 
 
@@ -177,7 +177,7 @@ class ClientLease(LeaseHandle):
     def __reduce__(self) -> NoReturn:
         raise UsageError(
             f"cannot pickle {self!r}: its connection belongs to this process. Send its token instead, and "
-            "open that"
+            "open the token in the other process"
         )
 
     def __repr__(self) -> str:

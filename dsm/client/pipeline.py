@@ -151,6 +151,6 @@ def _checked(lease: Any) -> ClientLease:
     if not isinstance(lease, ClientLease):
         raise UsageError(
             f"a pipeline cannot use a {type(lease).__name__} as a lease. Pass a lease that client.lease() or "
-            "client.open() returned; open tokens first"
+            "client.open() returned. If you have a token, open it first"
         )
     return lease

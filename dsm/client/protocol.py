@@ -33,7 +33,7 @@ _unpack = REPLY.unpack_from
 
 
 class ClientProtocol:
-    """One connection after its handshake.  Replies arrive in the order of the requests.
+    """The state of a connection after the handshake.  Replies arrive in the order of the requests.
 
     Attributes
     ----------
@@ -56,7 +56,7 @@ class ClientProtocol:
 
     @property
     def pending(self) -> int:
-        """Number of requests without a reply."""
+        """Number of requests that are waiting for a reply."""
         return len(self._pending)
 
     def request(self, op: int, token: bytes, offset: int, count: int, nbytes: int, limit: int) -> bytes:
@@ -100,7 +100,7 @@ class ClientProtocol:
         while position < end:
             if not pending:
                 raise WireError(
-                    "the lease server sent a reply without a request. Install the same version of dsm on "
+                    "the lease server sent an unrequested reply. Install the same version of dsm on "
                     "both sides"
                 )
             if end - position < REPLY_BYTES:
@@ -129,7 +129,7 @@ def fixed(data: Buffer) -> bytes | memoryview:
     """Return a copy of `data`, or `data` itself if it is immutable.
 
     `data` may be a shared array.  Copying it here fetches absent pages, or raises the error that explains
-    why they are lost.  The kernel would only refuse to send them (EFAULT).
+    why they are lost.  Sending such pages directly would just fail with EFAULT.
     """
     if isinstance(data, bytes) or (isinstance(data, memoryview) and isinstance(data.obj, bytes)):
         return data

@@ -61,7 +61,7 @@ class EngineBase(abc.ABC):
         self.last_request = 0
 
     def next_request(self) -> int:
-        """Return a request number that no live request has."""
+        """Return a request number that is not in use."""
         self.last_request = number = (self.last_request + 1) & 0xFFFFFFFF
         return number
 

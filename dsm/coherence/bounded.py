@@ -5,9 +5,9 @@ This model differs from sequential consistency as follows:
 * A page has one owner, which has the exclusive right to write to the page (the writer token) and needs no
   messages to do so.  The token moves the way a page does under `sequential`, and the previous owner keeps no
   copy.
-* Other nodes read copies that expire `max_staleness` after the request was *sent*, less a guard time during
-  which the workers revoke their own access (ordering rule 18).  Workers find the expiry times in shared
-  memory, so they stop reading even if the manager is stopped or a connection is lost (after Gray and
+* Other nodes read copies that expire `max_staleness` after the request was *sent*, minus a safety margin that
+  gives the workers time to revoke their own access (ordering rule 18).  Workers find the expiry times in
+  shared memory, so they stop reading even if the manager is stopped or a connection is lost (after Gray and
   Cheriton, 1989).  Writers do not notify readers.
 * Reads do not start a transaction.  The directory passes their requests on to the owner and forgets them, so
   a stopped reader does not delay any other node.  A request can be lost if the owner dies, so the reader
@@ -93,11 +93,11 @@ class ExpiryTable(PageTable):
 
 
 class BoundedRequester(Requester):
-    """A requester whose copies expire, and that repeats requests for copies.
+    """A requester that fetches expiring copies and retries unanswered reads.
 
     A request for a copy carries the time at which it was sent, by this node's clock, and the answer echoes
-    that time.  The contents were current then or later, so the copy's lifetime starts at that time, even if
-    the request has since been repeated.
+    that time.  The contents are at least that recent, so the copy's lifetime is counted from that time, even
+    if the request has since been repeated.
     """
 
     __slots__ = ("deadline", "retry_ns")
@@ -142,7 +142,7 @@ class BoundedRequester(Requester):
     # -- retries -----------------------------------------------------------------------------------------
 
     def retry(self) -> None:
-        """Repeat the requests for copies that are overdue."""
+        """Repeat the read requests whose answers are overdue."""
         now = self.region.engine.now
         if self.deadline is not None and now >= self.deadline:
             reads = [(number, request) for number, request in self.requests.items() if self._is_read(request)]

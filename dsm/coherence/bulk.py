@@ -41,7 +41,7 @@ class BulkRequest:
         self.since = since
 
     def holds(self, page: int, end: int, takes_all: bool) -> bool:
-        """Return whether this unfinished pin prevents revoking all access (or write access) to a range.
+        """Return whether this unfinished pin blocks an invalidation or downgrade of a range.
 
         The pin does not block the revocation if the range contains the page that the pin is waiting for.
         That page can arrive only after this revocation, because the directory handles the range as a whole.

@@ -1,8 +1,8 @@
 """Counters for the pages of a region, such as the number of faults or versions.
 
-A counter takes one byte per page, which uses no memory until this page or one near it is counted.  A
-dictionary counts the overflows of each byte.  Once the dictionary is full, the counters of all other pages
-stop at 255.
+Each page has a one-byte counter.  Memory for it is allocated only when it or a nearby counter is first
+incremented.  A dictionary counts the overflows of each byte.  Once the dictionary is full, counters that are
+not in it stop at 255.
 """
 
 from __future__ import annotations

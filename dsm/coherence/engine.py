@@ -93,8 +93,8 @@ class Engine(EngineBase):
     def age(self, now: int) -> None:
         """End waits with `PAGE_TIMEOUT` once they have lasted for `patience` calls to this method.
 
-        The driver calls it at fixed intervals.  Counting calls instead of measuring time leaves out any
-        period during which this node itself was stopped.
+        The driver calls it at fixed intervals.  Because the engine counts calls, not seconds, the timeout
+        does not run while this node itself is stopped.
         """
         self.now = now
         self.ages += 1
@@ -187,7 +187,7 @@ class Engine(EngineBase):
         self._drain()
 
     def accepts(self, message: Message) -> bool:
-        """Return whether all pages of a DATA message are wanted, so its payload may go into the frames."""
+        """Return whether all pages of a DATA message are wanted and may be written to their frames."""
         region = self.regions.get(message.region)
         if region is None:
             return False

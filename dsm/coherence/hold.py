@@ -1,12 +1,12 @@
 """Hold times: how long a node keeps a page that it has just received, even if other nodes request it.
 
-* A page is held until Δ (`HOLD_NS`) after the thread that was waiting for it has mapped it, so that the
+* A page is held until the waiting thread has mapped it, and then for a further Δ (`HOLD_NS`), so that the
   thread's instruction can complete (Mirage: Fleisch and Popek, 1989, section 3.2).
 * One instruction may need several pages at the same time (a copy across a page boundary, `rep movs`).  If it
   loses one of them while it is waiting for another, it keeps faulting on each in turn.  The node then holds
-  the instruction's lower pages while it is waiting for the highest.  As with locks that are acquired in
-  ascending order, instructions cannot deadlock, and the holder of a higher page releases it after Δ.  So
-  there is always an instruction that completes.
+  the instruction's lower pages while it is waiting for the highest.  This cannot deadlock, because it is like
+  acquiring locks in ascending order, and the holder of a higher page releases it after Δ.  So at least one
+  instruction always completes.
 
 The pages of all regions are ordered by region, then by page.
 """
@@ -25,7 +25,7 @@ _REGION_SHIFT = 44
 
 
 def key_of(region: int, page: int) -> int:
-    """Return the position of a page in the order of all pages."""
+    """Return a key that sorts pages by region, then by page number."""
     return region << _REGION_SHIFT | page
 
 
@@ -81,7 +81,7 @@ class HoldTimes:
             self._hold_until(page, now + HOLD_NS)
 
     def ended(self, waiter: int, now: int) -> None:
-        """Release the pages held for a thread whose wait ended without its page."""
+        """Release the pages held for a thread that stopped waiting before its page arrived."""
         self.unapplied.pop(waiter, None)
         self._release(waiter, now)
 
@@ -97,7 +97,7 @@ class HoldTimes:
             self.ended(waiter, now)
 
     def until(self, page: int, count: int, now: int) -> int:
-        """Return the time until which any page of the range is held; 0 if none is held."""
+        """Return when the last hold time in the range ends; 0 if no page is held."""
         held = self._until
         if not held:
             return 0

@@ -181,7 +181,7 @@ class Wake(msgspec.Struct, frozen=True, gc=False):
 
 
 class Discard(msgspec.Struct, frozen=True, gc=False):
-    """Return the memory of these frames, whose contents are obsolete, to the system when convenient."""
+    """Free the memory of these obsolete frames when convenient."""
 
     region: int
     page: int
@@ -223,7 +223,7 @@ class SendDiff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
-    """Store the changed bytes of these pages from the payload of a `DIFF`, and no other byte."""
+    """Apply the payload of a `DIFF` to these pages, writing only the bytes that changed."""
 
     region: int
     runs: Runs

@@ -66,7 +66,7 @@ class Placement:
         return min(end, self._pages)
 
     def requests(self, page: int, count: int) -> Iterator[tuple[int, int]]:
-        """Yield a (page, count) for each request that a range needs."""
+        """Split a range into requests, and yield each as (page, count)."""
         end = page + count
         while page < end:
             stop = page + 1 if page + 1 == end else min(end, self.request_end(page))

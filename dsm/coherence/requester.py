@@ -71,7 +71,7 @@ class Request:
         return runs
 
     def close(self, page: int, count: int) -> bool:
-        """Record that pages are answered or void; return whether any pages are still open."""
+        """Record that pages are answered or void; return whether any pages are still pending."""
         if self.open is None:
             if count == self.count:
                 return False
@@ -198,7 +198,7 @@ class Requester:
         return [] if request is None else request.open_runs(message.page, message.count)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages whose `DATA` is complete in the frames, or whose `GRANT` has arrived."""
+        """Let workers use pages once their `DATA` is stored in the frames or their `GRANT` has arrived."""
         request = self.requests.get(message.request)
         if request is None:
             return
@@ -254,7 +254,7 @@ class Requester:
                 self.ask(page, 1, any(wait.write for wait in left))
 
     def _close(self, number: int, request: Request, page: int, count: int) -> None:
-        """Record that pages of a request are answered or void, and forget the request after its last page."""
+        """Mark pages of a request as answered or void, and drop the request once none are pending."""
         if not request.close(page, count):
             del self.requests[number]
 

@@ -1,4 +1,4 @@
-"""The rows of the page table that users see (`dsm pages`), which contain what one node knows about its pages.
+"""The rows of the page table that users see (`dsm pages`).  Each row is one node's view of a page.
 
 This module defines the format in which nodes send rows: packed and little-endian, so it is the same on every
 machine.  A consistency model calls `rows_of`, then fills in the columns that depend on the model.

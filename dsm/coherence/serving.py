@@ -185,14 +185,14 @@ class Directory:
             holder += 1
 
     def invalidated(self, message: Message) -> None:
-        """Record that a holder has dropped its copies.  Grant write access once all holders have."""
+        """Record that a holder has dropped its copies.  After the last holder, grant write access."""
         transaction = self._find(message.page, message.count, "INVALIDATED")
         transaction.awaiting &= ~(1 << message.node)
         if not transaction.awaiting:
             self._grant(transaction)
 
     def _grant(self, transaction: DirectoryTransaction) -> None:
-        """Let the requester write, because only the owner still has a copy."""
+        """Grant write access, now that all other copies except the owner's are invalidated."""
         region = self.region
         asked = transaction.message
         page, count, number, node = transaction.page, transaction.count, asked.request, asked.node
@@ -231,7 +231,7 @@ class Directory:
         self._end(transaction)
 
     def _record(self, node: int, page: int, count: int, exclusive: bool) -> None:
-        """Record that a node is the only one that has the pages (`exclusive`), or that it has a copy."""
+        """Record that a node has a copy of the pages or, with `exclusive`, the only copy."""
         table = self.region.table
         if count == 1:
             if exclusive:
@@ -367,7 +367,7 @@ class Directory:
             region.send(holder, Message(_LOCATE, region.number, page, count, 0, region.node))
 
     def located(self, message: Message) -> None:
-        """Record a node's answer to a LOCATE, or its ABSENT in answer to a VOID."""
+        """Record a node's answer to a LOCATE, or the ABSENT with which it answered a VOID."""
         transaction = self.busy.get(message.page)
         if isinstance(transaction, CopySearch):
             try:
@@ -462,7 +462,7 @@ class Holder:
         return True
 
     def is_pinned(self, page: int, count: int, takes_all: bool) -> bool:
-        """Return whether a pin prevents revoking all access (`takes_all`) or write access to the range."""
+        """Return whether a pin blocks an invalidation (`takes_all`) or a downgrade of the range."""
         end = page + count
         for low, high, write in self.region.pins:
             if low < end and page < high and (takes_all or write):
@@ -470,10 +470,10 @@ class Holder:
         return any(bulk.holds(page, end, takes_all) for bulk in self.requester.bulks.active)
 
     def _is_read_only(self, page: int, count: int) -> bool:
-        """Return whether no worker may write to these pages, so that copies can be sent as they are.
+        """Return whether these pages are already read-only, and so can be sent without a downgrade.
 
-        Such a FETCH must not wait, because the page may be UPGRADING here, and its grant comes only after the
-        FETCH.
+        A FETCH for read-only pages must not wait, because a page may be UPGRADING here, and its grant comes
+        only after the FETCH.
         """
         state = self.region.table.state
         if count == 1:
@@ -586,7 +586,7 @@ class Holder:
                 self._start(revocation)
 
     def recheck_soon(self) -> None:
-        """Bring `deadline` forward to the next check."""
+        """Bring `deadline` forward to at most `_POLL_NS` from now."""
         soon = self.region.engine.now + _POLL_NS
         if self.deadline is not None and soon < self.deadline:
             self.deadline = soon

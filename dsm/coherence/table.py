@@ -28,7 +28,7 @@ _SCAN = 1 << 20
 
 
 class PageTable:
-    """The state of each page on this node, and the owner and copyset of pages whose directory node it is."""
+    """The state of each page on this node, and the owner and copyset of each page in its directory."""
 
     __slots__ = (
         "copyset",

@@ -69,7 +69,7 @@ class CopySearch:
         """Record a PRESENT or ABSENT."""
         if self.unanswered.get(message.node, 0) < message.count:
             raise InternalError(
-                f"node {message.node} reported more of pages {self.page}+{self.count} than it was asked about"
+                f"node {message.node} reported too many pages in the search of {self.page}+{self.count}"
             )
         if message.kind == _PRESENT:
             low = message.page - self.page

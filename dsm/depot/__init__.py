@@ -1,4 +1,4 @@
-"""The depot: the service of a cluster that keeps versioned pages and the directory of data objects.
+"""The depot: a cluster-wide service that stores versioned pages and the directory of data objects.
 
 This package contains the protocol, without sockets, threads or clocks.  `dsm.manager.depot` runs it in the
 coordinator, and `dsm.depotclient` is the API on top of it.  docs/internals/depot.md explains the design.

@@ -3,13 +3,13 @@
 An operation is a generator of `Steps`: it yields requests and receives the values of their answers.  The
 blocking client, the asyncio client and the simulator all run the same generators.
 
-Threads and signal handlers share a cache without a lock.  Two orders make that safe:
+Threads and signal handlers share a cache without a lock.  This is safe because of the order of their steps:
 
 * A read inserts its entry *before* it sends its request, and fills that same entry afterwards.  If an
   invalidation overtakes the answer, it removes the entry, and the old data never becomes visible.
 * A read takes its stamp *after* it inserts its entry, and a commit takes its stamp *before* it removes
-  entries.  So the commit has removed the entry of every read with a lower stamp, and the depot does not need
-  to send the writer an invalidation for it.
+  entries.  So if a read has a lower stamp than the commit, its entry is already gone, and the depot does not
+  need to send the writer an invalidation for it.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class PageCache:
         self.entries.pop(index, None)
 
     def insert(self, index: int, page: Versioned | None) -> CachedPage:
-        """Replace the entry of a page with one that has expired."""
+        """Insert or replace the entry of a page.  The new entry starts out expired."""
         entries = self.entries
         entries.pop(index, None)
         entry = entries[index] = CachedPage(page)
@@ -66,7 +66,7 @@ class PageCache:
         return entry
 
     def read(self, index: int, now: float) -> Steps[Versioned]:
-        """Return a page.  `now` is a time during the call, and before its request is sent."""
+        """Return a page.  The caller must measure `now` after the read starts and before any request."""
         old = self.entries.get(index) or CachedPage(None)
         valid = now < old.expiry
         known: Versioned | None = old.page  # after `expiry`, which is stored last
@@ -96,7 +96,7 @@ class PageCache:
         return known if known and known[1] == version else (self.padded(data), version)
 
     def padded(self, data: bytes) -> bytes:
-        """Fill data up to a whole page with zeros."""
+        """Pad data with zeros to the length of a page."""
         return data.ljust(self.page_length, b"\0")
 
 
@@ -104,7 +104,7 @@ def commit(
     caches: Mapping[int, PageCache], expected: dict[PageKey, int], writes: dict[PageKey, bytes], thread: int,
     timeout: float | None, lock: int | None = None,
 ) -> Steps[list[int]]:  # fmt: skip
-    """Write pages if others have the expected versions; return the new versions.  See `CommitPages`."""
+    """Write pages if all `expected` versions match; return the new versions.  See `CommitPages`."""
     stamp = next(_stamps)
     for number, index in writes:
         caches[number].drop(index)

@@ -1,8 +1,8 @@
 """Tracks which clients may cache a versioned page, and invalidates their copies before the page changes.
 
-A client may use a copy until it expires.  A writer waits until each copy is acknowledged as dropped or has
-expired, so a stopped or unreachable client delays it by at most `COPY_EXPIRY_S`.  Meanwhile the page is
-*frozen*: clients can still read the old version, but must not cache it.
+A client may use a copy until it expires.  A writer waits until each client has acknowledged the invalidation
+or its copy has expired, so a stopped or unreachable client delays a write by at most `COPY_EXPIRY_S`.
+Meanwhile the page is *frozen*: clients can still read the old version, but must not cache it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class PageCopies(DepotService):
         board.handlers[Invalidated] = self._acknowledged
 
     def grant(self, key: PageKey, session: int, stamp: int) -> float:
-        """Return for how many seconds a session may cache a page, counted from when it sent its request."""
+        """Let a session cache a page; return the copy's lifetime in seconds from sending the request."""
         if key in self._frozen or key[0] in self._frozen:
             return 0.0
         copies = self.pages.setdefault(key, {})
@@ -61,7 +61,7 @@ class PageCopies(DepotService):
         return _CLIENT_EXPIRY_S
 
     def dropped(self, key: PageKey, session: int, stamp: int) -> None:
-        """Note that a session has dropped the copy of a page that it read before `stamp`."""
+        """Record that a session has dropped its copy of a page, unless it has read it since `stamp`."""
         copy = self.pages[key].get(session) if key in self.pages else None
         if copy is not None and copy.stamp < stamp:
             self._remove(copy)
@@ -69,7 +69,7 @@ class PageCopies(DepotService):
     def invalidate(
         self, keys: Iterable[PageKey], frozen: Collection[PageKey | int], then: Callable[[], None]
     ) -> None:
-        """Call `then` when no copies of `keys` are left.  Until then, freeze some pages or tables."""
+        """Invalidate all copies of `keys`, then call `then`.  Freeze everything in `frozen` meanwhile."""
         copies = [copy for key in keys if key in self.pages for copy in self.pages[key].values()]
         left = len(copies)
         if not left:

@@ -1,7 +1,7 @@
 """The locks of versioned pages.
 
 A *claim* asks for one page or, in a commit, for several.  It takes them in ascending order, so commits cannot
-deadlock each other.  Each page serves its claims in order of arrival, so readers cannot starve a writer.
+deadlock each other.  Claims on a page are granted in order of arrival, so readers cannot starve a writer.
 Programs can nest edits in any order; a claim that would complete a cycle of waiting threads is refused.
 
 An expired lock is revoked only when another claim needs the page.
@@ -40,7 +40,7 @@ class PageClaim:
 
     @property
     def owner(self) -> tuple[int, int]:
-        """The session and the thread."""
+        """The session and thread that made the claim."""
         return self.call.session, self.thread
 
 
@@ -80,7 +80,7 @@ class PageLocks(DepotService):
         board.services.append(self)
 
     def acquire(self, claim: PageClaim, timeout: float | None) -> None:
-        """Take the pages of a claim and call its `granted`, or fail its request."""
+        """Lock the pages of a claim and call `claim.granted`, or answer its request with an error."""
         if claim.call in self.claims:
             raise WireError(f"malformed depot request: number {claim.call.number} is still in use")
         for key in claim.keys:
@@ -92,7 +92,7 @@ class PageLocks(DepotService):
         self._resume([claim])
 
     def release(self, claim: PageClaim) -> None:
-        """End a claim, and pass its pages on."""
+        """End a claim, and hand its pages to the next waiters."""
         del self.claims[claim.call]
         keys = claim.keys[: claim.held]
         for key in keys:
@@ -115,7 +115,7 @@ class PageLocks(DepotService):
         return admitted
 
     def _resume(self, claims: list[PageClaim]) -> None:
-        """Advance claims.  Each may finish and admit the next one, so this is a loop and not a recursion."""
+        """Advance claims.  Each one may unblock the next, so use a loop to avoid deep recursion."""
         running = bool(self._ready)
         self._ready.extend(claims)
         while self._ready and not running:

@@ -1,7 +1,8 @@
 """The depot's service for data objects: their records, references, names and type tags.
 
 An object lives while a session holds it, a name refers to it, or a relayed job may touch it.  A wrapped
-object also ends with the session that owns its memory.  The contents of objects are never stored here.
+object is also freed when the session that owns its memory ends.  The contents of objects are never stored
+here.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class StoredObject:
 
 @dataclass(eq=False, slots=True)
 class NameWaiter:
-    """A reference that will be taken when a name is published."""
+    """A request that waits for a name to be published, and then takes a reference to the object."""
 
     call: DepotCall
     token: int
@@ -65,7 +66,7 @@ def _check_room(count: int, limit: int, what: str) -> None:
 
 
 class ObjectService(DepotService):
-    """Handles the requests of `dsm.wire.objects`.  Workers prove that they know `key`."""
+    """Handles the requests of `dsm.wire.objects`.  `key` is the secret that authenticates workers."""
 
     def __init__(self, board: Switchboard, heaps: PoolHeaps, key: bytes) -> None:
         self._board = board
@@ -107,7 +108,7 @@ class ObjectService(DepotService):
         if stored is None or not stored.references:
             raise ClosedError(
                 f"cannot use object {number:x}: it was freed, the process that wrapped it has ended, or it "
-                "belongs to another cluster. Keep or publish an object while its handles are in use"
+                "belongs to another cluster. While its handles are in use, keep a reference or publish it"
             )
         return stored
 
@@ -202,7 +203,7 @@ class ObjectService(DepotService):
             return
         if name in self.names and not request.replace:
             raise UsageError(
-                f"cannot publish {name!r}: another object has that name. Drop it, or pass replace=True"
+                f"cannot publish {name!r}: another object has that name. Drop the name, or pass replace=True"
             )
         self._drop(name)
         _check_room(len(self.names), MAX_OBJECTS, "published names")

@@ -1,4 +1,4 @@
-"""The pools of data objects.  Each pool has a heap of its own, which outlives the pool until it is empty."""
+"""The pools of data objects.  Each has its own heap, which is destroyed once the pool is closed and empty."""
 
 from __future__ import annotations
 
@@ -57,7 +57,9 @@ class PoolService:
         values = {str(key): value for key, value in request.options.items()}
         if request.name not in self._open:
             if len(self.totals) >= MAX_OBJECT_POOLS:
-                raise LimitError(f"cannot start a pool: there are {MAX_OBJECT_POOLS} already. Close some")
+                raise LimitError(
+                    f"cannot start a pool: the limit is {MAX_OBJECT_POOLS} pools. Close one first"
+                )
             options, _ = heap_options(f"{wire.HEAP_PREFIX}{next(self._serials)}", values, {})
             heap = self._open[request.name] = self._heaps.create_heap(options)
             self.totals[heap] = ObjectPoolInfo(request.name, options.kind, options.manager)
@@ -82,7 +84,7 @@ class PoolService:
         return pool.objects
 
     def add(self, block: wire.ObjectBlock) -> str:
-        """Count the block of a new object; return the name of its pool."""
+        """Add the block of a new object to its pool's totals; return the pool's name."""
         pool = self.find(block.heap, allocating=True)
         pool.objects += 1
         pool.allocated += block.nbytes
@@ -90,7 +92,7 @@ class PoolService:
         return pool.name
 
     def remove(self, block: wire.ObjectBlock) -> None:
-        """Free a block that `add` has counted."""
+        """Free a block, and subtract it from its pool's totals."""
         pool = self.totals[block.heap]
         pool.objects -= 1
         pool.allocated -= block.nbytes

@@ -1,7 +1,7 @@
 """Passes jobs to the processes that can reach an object's memory, and passes their results back.
 
-A job stays here until its process answers or ends, even after the caller's timeout.  Until then, the process
-may still touch the memory.
+The relay tracks a job until its process answers or exits, even if the caller has timed out.  Until then, the
+process may still touch the memory.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class JobRelay(DepotService):
         board.handlers[JobDone] = self._done
 
     def agent(self, node: int | None = None) -> int:
-        """Choose an agent that is keeping up, preferably on `node`."""
+        """Choose an agent, preferring those without overdue jobs, and then those on `node`."""
         if not self.agents:
             raise NodeLostError("cannot reach the object's memory: the lease server has ended. Connect again")
         late = {job.session for job in self.jobs.values() if job.deadline <= self._board.now}
@@ -60,7 +60,7 @@ class JobRelay(DepotService):
         succeeded: Callable[[Any, bool], Any] = lambda value, _: value,
         ended: Callable[[], None] = lambda: None,
     ) -> object:  # fmt: skip
-        """Send a job that moves `nbytes` to a session; return `LATER`."""
+        """Send a job to a session; return `LATER`.  `nbytes` is the amount of data that it transfers."""
         nbytes += _JOB_BYTES
         if self._load[session] + nbytes > MAX_RELAYED_BYTES:
             raise FullError("cannot reach the object: the process that serves it is overloaded. Try again")

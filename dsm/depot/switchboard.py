@@ -30,15 +30,15 @@ class DepotCall(msgspec.Struct, frozen=True, gc=False):
     number: int
 
     def sibling(self, number: int) -> DepotCall:
-        """Return the identity of another request on the same connection."""
+        """Return the `DepotCall` for another request on the same connection."""
         return DepotCall(self.session, self.connection, number)
 
 
 class DepotService:
-    """Base class of the parts that the switchboard informs about time and departures."""
+    """Base class of services that handle timeouts, cancellations and disconnects."""
 
     def busy(self) -> bool:
-        """Return whether a deadline is pending, so that `tick` is needed."""
+        """Return whether a deadline is pending, in which case `tick` must be called."""
         return False
 
     def tick(self) -> None:
@@ -82,7 +82,7 @@ class Switchboard:
         self._session_of: dict[int, int] = {}
 
     def request_type(self) -> Any:
-        """Return the union of all requests, for a `DepotReader`."""
+        """Return the union of all request types, for a `DepotReader`."""
         return functools.reduce(operator.or_, self.handlers, BeginSession | JoinSession)
 
     # -- events from the driver --------------------------------------------------------------------------
@@ -101,7 +101,7 @@ class Switchboard:
                 self.answer(call, value)
 
     def disconnected(self, connection: int, now: float) -> None:
-        """Handle the end of a connection."""
+        """Clean up after a connection has closed."""
         self.now = now
         session = self._session_of.get(connection)
         if session is None:
@@ -132,7 +132,7 @@ class Switchboard:
             self.outbox.append((call.connection, call.number, (0, value)))
 
     def fail(self, call: DepotCall, error: DSMError) -> None:
-        """Make a request raise an error in its client."""
+        """Answer a request with an error, which the client raises."""
         status = Status.CANCELLED if isinstance(error, WaitTimeoutError) else status_of(error)
         if call.number:
             self.outbox.append((call.connection, call.number, (int(status), str(error))))
@@ -146,7 +146,9 @@ class Switchboard:
 
     def _greet(self, call: DepotCall, request: Any) -> Any:
         if call.session >= 0 or not isinstance(request, BeginSession | JoinSession):
-            raise WireError("malformed depot request: a connection must first begin or join a session, once")
+            raise WireError(
+                "malformed depot request: a connection must first begin or join exactly one session"
+            )
         if isinstance(request, BeginSession):
             self.sessions.setdefault(request.session, ClientSession(request.node, call.connection))
         elif request.session not in self.sessions:

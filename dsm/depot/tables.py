@@ -124,7 +124,7 @@ class TableService:
         reserved = self._reserved + (count - table.count) * cost
         if reserved > self._max_bytes:
             raise (TooLargeError if count * cost > self._max_bytes else FullError)(
-                f"cannot give table {table.name!r} {count} pages: all tables together would need "
+                f"cannot reserve {count} pages for table {table.name!r}: all tables together would need "
                 f"{show_bytes(reserved)}, and the limit is {show_bytes(self._max_bytes)}. Use fewer pages, "
                 "or raise DSM_TABLE_BYTES for the first node"
             )

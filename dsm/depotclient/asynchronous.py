@@ -50,7 +50,7 @@ class AsyncDepotConnection(asyncio.Protocol):
             self._waiting.popitem()[1].set_result(None)
 
     def close(self) -> None:
-        """Close the connection.  The depot releases its locks."""
+        """Close the connection.  The depot then releases the locks that were acquired through it."""
         self._transport.abort()
 
     def withdraw(self, number: int) -> None:
@@ -98,7 +98,7 @@ class AsyncDepotConnection(asyncio.Protocol):
 
 
 class AsyncDepotClient:
-    """The access of one asyncio client to the depot.  Its clones share `client`."""
+    """Connects one asyncio client to the depot.  Its clones share `client`."""
 
     def __init__(self, client: DepotClient) -> None:
         self.client = client.used_by(self)

@@ -79,7 +79,7 @@ class AsyncVersionedPages(TableSteps):
     def edit(
         self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
     ) -> AsyncPageLock[bytearray]:
-        """Lock a page exclusively in ``async with``, and yield a writable copy."""
+        """Lock a page exclusively for an ``async with`` block, and yield a writable copy."""
         return AsyncPageLock(self, index, timeout, duration)
 
     def try_edit(self, index: int, duration: float | str = DURATION) -> AsyncPageLock[bytearray | None]:
@@ -89,7 +89,7 @@ class AsyncVersionedPages(TableSteps):
     def read_lock(
         self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
     ) -> AsyncPageLock[bytes]:
-        """Take a shared lock in ``async with``, and yield the contents."""
+        """Hold a shared lock for an ``async with`` block, and yield the page's contents."""
         return AsyncPageLock(self, index, timeout, duration, shared=True)
 
     def try_read_lock(self, index: int, duration: float | str = DURATION) -> AsyncPageLock[bytes | None]:

@@ -99,7 +99,7 @@ class Acquirer:
         region.effects.append(LowerRuns(region.number, runs, _NONE_LEVEL, token))
 
     def lowered(self, token: int) -> None:
-        """Flush the dirty pages and drop the clean ones, because workers can no longer access them."""
+        """Flush the dirty pages and drop the clean ones, now that workers can no longer access them."""
         clean, dirty = self.lowering.pop(token)
         for request, pages in self._writer.send_diffs(dirty, in_round=False):
             self.flushing[request] = pages
@@ -107,7 +107,7 @@ class Acquirer:
             self._drop(clean)
 
     def flushed(self, request: int) -> None:
-        """Drop the pages of a diff that its home has stored, if they were flushed for an acquire."""
+        """Drop pages that were flushed for an acquire, now that their home has stored the diff."""
         pages = self.flushing.pop(request, None)
         if pages is not None:
             self._drop(pages)

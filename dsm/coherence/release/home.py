@@ -48,7 +48,7 @@ _READ_LEVEL = int(Level.READ)
 
 
 def _part_of(message: Message, page: int, count: int) -> Message:
-    """Return a request for only some of a request's pages."""
+    """Return a copy of a request that covers only the given pages."""
     return Message(
         message.kind, message.region, page, count, message.request, message.node, message.flags, message.value
     )
@@ -120,7 +120,7 @@ class Home:
         region.send(home, _part_of(message, page, count))
 
     def _serve(self, message: Message, page: int, count: int) -> None:
-        """Serve pages whose home is this node, one run of equal states at a time."""
+        """Serve pages whose home is this node, in runs of pages with the same state."""
         states = self.region.table.states
         cuts = np.flatnonzero(np.diff(states[page : page + count])) + 1 if count > 1 else ()
         edges = [0, *(int(cut) for cut in cuts), count]
@@ -178,7 +178,7 @@ class Home:
         region.effects.append(Lower(region.number, page, count, _READ_LEVEL, token))
 
     def lowered(self, token: int) -> None:
-        """Serve the requests for pages to which workers of this node can no longer write."""
+        """Serve the waiting requests, now that this node's workers have lost write access to the pages."""
         page, count = self.lowering.pop(token)
         pages = np.arange(page, page + count)
         self.writer.send_diffs(self.writer.twinned(pages), in_round=False)
@@ -207,7 +207,7 @@ class Home:
     # -- answers -------------------------------------------------------------------------------------------
 
     def _answer(self, message: Message, page: int, count: int, fresh: bool) -> None:
-        """Send pages, or a grant if they are fresh.  Also transfer their home if requested."""
+        """Send pages, or a grant if they are fresh.  If asked, make the requester their home."""
         region = self.region
         requester, flags = message.node, message.flags
         if flags & _HOME and requester != region.node:
@@ -219,7 +219,7 @@ class Home:
         self._send(message, page, count, fresh, flags & ~_HOME, value)
 
     def _transfer_home(self, message: Message, page: int, count: int, fresh: bool) -> None:
-        """Send pages together with their home; this node keeps a copy and a pointer to the new home."""
+        """Send pages and make the requester their home.  Keep a copy and a pointer to the new home."""
         region = self.region
         table = region.table
         requester = message.node
@@ -253,7 +253,7 @@ class Home:
     # -- diffs ---------------------------------------------------------------------------------------------
 
     def patch(self, message: Message, runs: Runs, payload: object) -> None:
-        """Store a diff, and forward the part for pages whose home has moved to another node."""
+        """Store a diff.  If some of its pages have a new home, forward their changes to that node."""
         region = self.region
         parts = dict(region.placement.split(runs))
         mine = parts.pop(region.node, NONE)

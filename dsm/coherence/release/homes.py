@@ -78,7 +78,7 @@ class Homes(Placement):
         return np.equal(self.directories(pages), self.node)
 
     def split(self, runs: Runs) -> list[tuple[int, Runs]]:
-        """Split runs by the node to ask about them, as (node, runs)."""
+        """Group runs by the node that requests for them go to, as (node, runs)."""
         pages = pages_of(runs)
         homes = self.directories(pages)
         first = int(homes[0]) if len(homes) else 0

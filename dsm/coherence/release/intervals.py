@@ -139,7 +139,7 @@ def encode(intervals: list[Interval]) -> bytes:
 
 
 def decode(data: memoryview) -> list[Interval]:
-    """Return the intervals that `encode` has encoded.
+    """Decode the output of `encode`.
 
     Raises
     ------

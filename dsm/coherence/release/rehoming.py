@@ -1,8 +1,8 @@
 """Moves homes to this node at the request of a program.
 
-A single request fetches a page together with its home.  It is sent only while this node has no diff in
-flight, so that no diff can reach the old home after the move.  A page that a worker of this node is writing
-to at that moment keeps its home.
+A single request fetches a page and makes this node its home.  The request is sent only while this node has no
+diff in flight, so that no diff can reach the old home after the move.  If a worker of this node is writing to
+a page at that moment, the page's home does not move.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ It differs from `dsm.coherence.requester` as follows:
 
 * A present page becomes writable without a message, and pages whose home is this node need no request.
 * An acquire voids the data in flight for a page that a write notice names (ordering rule 5): the data may
-  have left the home before the write arrived there.  The exception is a page that arrives together with its
-  home, which cannot be stale.
+  have left the home before the write arrived there.  The exception is an answer that also makes this node the
+  page's home, because its data cannot be stale.
 * A request may be passed on from an old home to the current one.
 """
 
@@ -116,7 +116,7 @@ class ReleaseRequester(Requester):
         super().ask_ahead(start, count, write)
 
     def pull(self, page: int, count: int) -> None:
-        """Request the homes of pages that are all INVALID or all SHARED, and that all have the same home."""
+        """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""
         before = self.region.engine.last_request
         self.post(_GET, "ask-write", page, count, _WRITE | _HOME)
         self.pulls.update(range(before + 1, self.region.engine.last_request + 1))
@@ -168,7 +168,7 @@ class ReleaseRequester(Requester):
     # -- answers -------------------------------------------------------------------------------------------
 
     def install(self, message: Message) -> None:
-        """Let workers use pages whose `DATA` is complete in the frames, or whose `GRANT` has arrived."""
+        """Let workers use pages once their `DATA` is stored in the frames or their `GRANT` has arrived."""
         request = self.requests.get(message.request)
         if request is None:
             return
@@ -203,7 +203,7 @@ class ReleaseRequester(Requester):
         region.table.copysets[page : page + count] = alive
 
     def _raise(self, page: int, count: int, level: int) -> None:
-        """Let workers use pages, with a separate `Raise` for each mark among them."""
+        """Let workers use pages, starting a new `Raise` at each read-ahead mark."""
         region = self.region
         marks = sorted(mark for mark in region.marks if page <= mark < page + count)
         region.marks.difference_update(marks)

@@ -20,7 +20,7 @@ NONE.flags.writeable = False
 
 
 def pages_of(runs: Runs) -> Pages:
-    """Return the page numbers of runs, ascending."""
+    """Expand runs into ascending page numbers."""
     if len(runs) == 1:
         return np.arange(runs[0, 0], runs[0, 0] + runs[0, 1], dtype=np.int64)
     counts = runs[:, 1]
@@ -32,7 +32,7 @@ def pages_of(runs: Runs) -> Pages:
 
 
 def runs_of(pages: Pages) -> Runs:
-    """Return the runs of ascending page numbers."""
+    """Convert ascending page numbers to runs."""
     if not len(pages):
         return NONE
     starts = np.flatnonzero(np.diff(pages, prepend=pages[0] - 2) != 1)

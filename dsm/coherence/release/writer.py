@@ -1,8 +1,8 @@
 """The writer: manages twins, diffs, and the list of pages that have changed in the open interval.
 
-It tracks the writable pages that other nodes can see.  A page whose home is another node has a twin from
-before the first write.  A page whose home is this node needs a twin only if it became writable as part of a
-batch.  The twin shows whether a worker changed it.
+It tracks the writable pages that other nodes can see.  If a page's home is another node, the page is copied
+to a twin before the first write.  A page whose home is this node needs a twin only if it became writable as
+part of a batch.  The twin shows whether a worker changed it.
 
 A release of the node is a *round*.  The writer revokes write access to the tracked pages.  Then, while the
 frames cannot change, it sends the bytes that differ from the twins to the pages' homes (ordering rule 1).
@@ -105,7 +105,7 @@ class Writer:
     # -- pages become writable -----------------------------------------------------------------------------
 
     def wants_home(self, page: int) -> bool:
-        """Return whether to request a page's home before writing, because only this node writes to it."""
+        """Return whether this node, as a page's only writer, should become its home before writing."""
         return (
             self.streaks[page] >= SOLE_WRITER_RELEASES
             and not self.flushes  # the home must not move while a diff is in flight to it
@@ -244,7 +244,7 @@ class Writer:
         self._on_stored(request)
 
     def end_round(self) -> Runs:
-        """Return the pages that the closed interval has changed."""
+        """Return the pages that changed during the interval that has just closed."""
         closing, self._closing = self._closing, []
         return union(closing)
 
