@@ -1,4 +1,4 @@
-"""The C shim that catches page faults, with typed Python functions.
+"""Typed Python wrappers for the C shim, which catches page faults.
 
 To read the C code, start with ``shared.h``: it explains the data structures and how a manager and its workers
 use them.  ``worker.h`` lists the C files of the worker's side, ``handler.c`` has the signal handler, and
@@ -88,7 +88,7 @@ def node_board_bytes() -> int:
 
 
 def wanted_bytes(pages: int, expires: bool) -> int:
-    """Return the size of a wanted table's file, which includes expiries if the region's copies expire."""
+    """Return the size of a wanted table's file.  With `expires`, it has room for expiry times."""
     return int(lib.dsm_wanted_bytes(pages, expires))
 
 
@@ -165,7 +165,7 @@ class Board:
         check(lib.dsm_board_remove(self._board, worker), f"detach worker {worker}")
 
     def wait(self, epoll_fd: int, spin_ns: int, timeout_ns: int) -> tuple[list[int], list[tuple[int, int]]]:
-        """Wait for posted slots, finished commands and descriptors of `epoll_fd`.
+        """Wait until a worker posts a request or finishes a command, or `epoll_fd` has a ready descriptor.
 
         Polls for `spin_ns`, then sleeps for up to `timeout_ns` (-1: without limit).
 
@@ -191,7 +191,7 @@ class Board:
         self._c_complete(self._board, worker, slot, status, result)
 
     def unapplied(self, worker: int, slot: int) -> bool:
-        """Return whether the thread has yet to map the page that this answer granted."""
+        """Return True until the thread at `slot` has mapped the page that it was granted."""
         return bool(self._c_unapplied(self._board, worker, slot))
 
     def statistics(self, worker: int) -> tuple[dict[str, int], list[int]]:
@@ -246,7 +246,10 @@ class Tables:
         lib.dsm_tables_remove(self._tables, worker)
 
     def raise_(self, page: int, count: int, level: int, mark: int = _NO_MARK) -> None:
-        """Raise the wanted level of pages to at least `level`.  The first use of page `mark` is reported."""
+        """Raise the wanted level of pages to at least `level`.
+
+        Workers report the first access to page `mark`.
+        """
         self._c_raise(self._tables, page, count, level, mark)
 
     def set_expiry(self, page: int, count: int, time: int) -> None:
@@ -368,7 +371,7 @@ def worker_forked() -> bool:
 
 
 def worker_statuses(lost: int, closed: int, limit: int) -> None:
-    """Set the error statuses for a dead manager, a closed region or worker, and a lack of memory maps."""
+    """Set the statuses to report if the manager dies, a region or worker is closed, or maps run out."""
     lib.dsm_worker_statuses(lost, closed, limit)
 
 
@@ -392,7 +395,7 @@ def region_map(
     applied_fd: int,
     expiry_guard_ns: int = 0,
 ) -> None:
-    """Map a region at `address`, without access.  The descriptors may be closed afterwards.
+    """Map a region at `address`, with all pages inaccessible.  The descriptors may be closed afterwards.
 
     Pass a positive `expiry_guard_ns` if the region's copies expire.  If a page stays accessible for longer
     than this after its expiry, the delay is counted in the statistics.
@@ -445,7 +448,10 @@ def error_take() -> PageError | None:
 
 
 def error_pending(error: PageError) -> None:
-    """Resume a thread whose exception is now pending.  It gets no further errors until `error_raised`."""
+    """Resume a thread whose exception is now pending.
+
+    It gets no further errors until `error_raised` is called.
+    """
     lib.dsm_error_pending(ffi.new("struct dsm_error *", error._asdict()))
 
 
@@ -500,7 +506,7 @@ def call_end(call: int) -> None:
 
 
 def probe_fault(count: int) -> list[int]:
-    """Measure `count` minimal page faults, in nanoseconds.  No worker may run in this process."""
+    """Measure `count` minimal page faults, in nanoseconds.  The calling process must not be a worker."""
     samples = ffi.new("uint64_t[]", count)
     check(lib.dsm_probe_fault(count, samples), "measure page faults")
     return list(_unpack(samples, count))

@@ -25,7 +25,7 @@ def declarations() -> str:
 
 
 def builder(base: Path) -> FFI:
-    """Describe the extension, with paths relative to `base`."""
+    """Return the cffi builder for the extension, with paths relative to `base`."""
     ffi = FFI()
     ffi.cdef(declarations())
     here = base / HERE.relative_to(ROOT)

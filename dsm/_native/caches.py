@@ -85,7 +85,7 @@ class BlockCache:
         return int(lib.dsm_cache_returning(self.handle))
 
     def outbox(self) -> tuple[int, tuple[int, ...]]:
-        """Return the number of the last batch in the outbox, and its blocks (none once acknowledged).
+        """Return the outbox's latest batch number and its blocks; an acknowledged batch has no blocks.
 
         Raises
         ------

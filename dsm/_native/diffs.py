@@ -53,7 +53,7 @@ class TwinTable:
         self._arguments = (frames, frames_fd, twins, self._states, pages, self._shift)
 
     def make(self, page: int, count: int) -> int:
-        """Copy frames to their twins, and return how many reused the memory of a discarded twin.
+        """Copy frames to their twins; return how many twins reused the memory of discarded ones.
 
         Raises
         ------
@@ -81,7 +81,7 @@ class TwinTable:
 
 
 class DiffStream:
-    """A comparison of frames with their twins, which fills one buffer after another.
+    """Compares frames with their twins and writes the diff, one buffer at a time.
 
     Parameters
     ----------
@@ -162,7 +162,7 @@ class PatchTarget:
         self._arguments = (frames, frames_fd, pages, shift, ffi.from_buffer("uint8_t[]", self._prepared))
 
     def patch(self, payload: Buffer, runs: Runs | None = None) -> None:
-        """Store the changed bytes of the pages in `runs` (None: all pages).
+        """Apply a diff to the pages in `runs` (None: all pages).
 
         Raises the same errors as `pages_of`.
         """
@@ -170,7 +170,7 @@ class PatchTarget:
         _checked(lib.dsm_patch(*self._arguments, _bytes(payload), len(payload), chosen, count))
 
     def punched(self, low: int, high: int) -> None:
-        """Record that these bytes of the file have become a hole."""
+        """Record that a hole was punched in the file from byte `low` to byte `high`."""
         first, end = low // self._page_size, -(-high // self._page_size)
         self._prepared[first:end] = bytes(end - first)
 

@@ -1,6 +1,7 @@
-"""``dsm bench``: measure dsm on this machine, as ratios to what the machine can do at best.
+"""``dsm bench``: measure dsm on this machine and compare it with the best possible result.
 
-Absolute times mean little on shared machines, so every row has a floor that is measured in the same run.
+Absolute times mean little on shared machines, so every row has a baseline (its *floor*) that is measured in
+the same run.
 
 ============  ========================================================================================
 `basic`       single operations: faults, scans, locks, barriers, atomics, local access, metadata
@@ -70,7 +71,7 @@ def _row_names() -> str:
 
 
 def _expand(name: str, write: bool) -> list[str]:
-    """Return the rows of a name; without `write`, `fault` means read faults and write faults."""
+    """Expand a name into row names.  Unless `write` is set, `fault` covers both read and write faults."""
     if name == "fault":
         return ["fault --write"] if write else ["fault", "fault --write"]
     return GROUPS.get(name, [name])

@@ -138,7 +138,7 @@ ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
 
 
 def fill(node: Any, name: str, nbytes: int, leave: bool = False) -> None:
-    """Write every page of an array; with `leave`, detach afterwards, so that the worker maps none of them."""
+    """Write every page of an array.  If `leave` is set, detach afterwards to unmap the pages."""
     if node.closed:
         node = dsm.attach()
     array = node.array(name, nbytes // 8, "f8")

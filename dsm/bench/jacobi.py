@@ -1,6 +1,6 @@
 """Compares Jacobi's method on a shared grid with a version that exchanges halo rows through MPI.
 
-The comparison needs mpi4py and Open MPI (the extra ``bench``); without them the row has no floor.
+The comparison needs mpi4py and Open MPI (the ``bench`` extra); without them the row has no floor.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The rows of memory: blocks of a heap, and leases over the network.
+"""Benchmarks of heap allocation and of leases over the network.
 
-Blocks are compared with `bytearray`, leases with Redis: both servers and the client run on the same
-processors, and a round measures one after the other.  Redis is Debian's ``redis-server`` with redis-py and
-hiredis (the extra ``bench``); without them the rows have no floor.
+Blocks are compared with `bytearray`, and leases with Redis.  Both servers and the client run on the same
+processors, and each round measures the two servers in turn.  The comparison needs Debian's ``redis-server``,
+redis-py and hiredis (the ``bench`` extra); without them the rows have no floor.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _blocks(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _allocate_and_free(node: Any, size: int, count: int) -> tuple[float, float]:
-    """Return the microseconds for a block and for a `bytearray`; both are zeroed."""
+    """Return the time in µs to allocate and free a zeroed block, and the same for a `bytearray`."""
     alloc = node.heap("bench", manager="pooled").alloc
 
     def block() -> None:
@@ -75,7 +75,7 @@ Operations = dict[str, Callable[[], float]]
 
 
 def _leases(progress: Progress) -> Iterator[BenchRow]:
-    """Get and set: one at a time, many in one round trip, and large ones."""
+    """Measure single, pipelined and large gets and sets."""
     names = {
         "get 4 KiB": ("us", 0.8),
         "set 4 KiB": ("us", 0.8),
@@ -199,7 +199,7 @@ _CONTEXT = multiprocessing.get_context("fork")
 
 
 def _clients(progress: Progress) -> Iterator[BenchRow]:
-    """The server's time for a get with many clients, against few, and how evenly it serves them."""
+    """Compare the time per get with many clients and with few, and measure how fair the server is."""
     few, many, slowest, others = [], [], [], []
     with lease_server() as address:
         for _ in rounds("clients", progress):
@@ -221,7 +221,7 @@ def _operation_us(clients: list[tuple[int, float]]) -> float:
 
 
 def _run_clients(address: str, size: int) -> list[tuple[int, float]]:
-    """Let `size` processes get at the same time; return the number of gets and the median seconds of each."""
+    """Run `size` clients at once; return each client's number of gets and median latency in seconds."""
     start = _CONTEXT.Barrier(size)
     clients = []
     for _ in range(size):

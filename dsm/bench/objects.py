@@ -1,6 +1,6 @@
-"""The row ``get``: a one-sided get of a data object on another node, against one TCP stream.
+"""The `get` benchmark: compares a one-sided get of a remote data object with a single TCP stream.
 
-Both receive into a new mapping that they have not touched yet.
+In both cases, the data is received into newly mapped, untouched memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rows of versioned pages.  The client, the depot and Redis all run on one processor."""
+"""Benchmarks of versioned pages.  The client, the depot and Redis all run on one processor."""
 
 from __future__ import annotations
 

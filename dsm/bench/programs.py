@@ -44,7 +44,7 @@ _TIMEOUT_S = 180.0
 
 
 class ProgramRun(msgspec.Struct, frozen=True):
-    """The duration of one run (per task, if it counts tasks), and the total traffic between nodes."""
+    """The duration of a run (per task, if the program counts tasks) and the total traffic between nodes."""
 
     seconds: float
     messages: int = 0
@@ -52,7 +52,7 @@ class ProgramRun(msgspec.Struct, frozen=True):
 
 
 def _program(name: str, progress: Progress) -> Iterator[BenchRow]:
-    """Run an example on each number of nodes under both models."""
+    """Run an example with each node count, under sequential and under release consistency."""
     options = OPTIONS[name]
     for nodes in _NODES:
         runs: dict[str, list[ProgramRun]] = {"sequential": [], "release": []}

@@ -63,7 +63,8 @@ class BenchRow(msgspec.Struct, frozen=True):
     def reached(self) -> bool | None:
         """Whether the target was reached; None if there is no target.
 
-        A target of 1 means "as fast as the floor".  To allow for noise, the ratio may exceed it by `spread`.
+        A target of 1 means "as fast as the floor".  To allow for noise, the ratio may exceed the target by
+        `spread`.
         """
         if self.target is None:
             return None
@@ -81,7 +82,7 @@ def rounds(label: str, progress: Progress, count: int | None = None) -> Iterator
 
 
 def placements() -> list[tuple[str, set[int] | None]]:
-    """Return the placements of a row's processes: a name, and the processors that they may use."""
+    """Return the ways to place a benchmark's processes, as (name, allowed processors) pairs."""
     return [("one core", {min(os.sched_getaffinity(0))}), ("unpinned", None)]
 
 

@@ -21,7 +21,7 @@ START_S = 20.0
 
 
 def missing_redis() -> str:
-    """Return what has to be installed for the comparison with Redis; empty if nothing has."""
+    """Return installation advice if the comparison with Redis cannot run; otherwise an empty string."""
     if importlib.util.find_spec("redis") is None:
         return "no floor: redis-py is not installed; pip install 'dsm[bench]'"
     if shutil.which("redis-server") is None:
@@ -31,7 +31,7 @@ def missing_redis() -> str:
 
 @contextlib.contextmanager
 def on_processors(cpus: set[int] | None) -> Iterator[None]:
-    """Run this process, and the processes that it starts meanwhile, on these processors."""
+    """Restrict this process to `cpus` during the ``with`` block; new children inherit the restriction."""
     before = os.sched_getaffinity(0)
     os.sched_setaffinity(0, cpus or before)
     try:

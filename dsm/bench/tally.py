@@ -3,8 +3,8 @@
     dsm run -n 4 --nodes 2 -m dsm.bench.tally FILE arguments…       # shared
     python -m dsm.bench.tally --plain FILE arguments…               # on plain numpy arrays
 
-Only the program knows where its work begins, so the first "… s" that it prints is used as its time.  The rest
-of its output is dropped.
+Only the program knows where its work begins, so the first duration that it prints ("… s") is used as its run
+time.  The rest of its output is dropped.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class BlockingManager(NamedTuple):
 
 
 class MissingRank(NamedTuple):
-    """A rank that other threads wait for and that has no worker."""
+    """A rank that threads are waiting for, but that has no attached worker."""
 
     rank: int
 
@@ -162,7 +162,7 @@ class ClusterView:
 
 
 class Blockers:
-    """The blockers of the waiting threads in a view.
+    """Finds out what is blocking each waiting thread in a `ClusterView`.
 
     Parameters
     ----------
@@ -282,7 +282,7 @@ class Blockers:
                 yield self._worker(node.node, pin.worker, f"{deed} for {seconds(pin.since_s)}", waits)
 
     def _region_change(self, thread: WaitingThread) -> Iterator[Blocker]:
-        """Yield the blockers of opening or destroying a region: silent nodes, or the region's creator."""
+        """Yield what delays opening or destroying a region: unresponsive nodes, or the region's creator."""
         wait = thread.wait
         for node in self._view.silent:
             yield Blocker(BlockingManager(node), f"must confirm {self._view.target(wait)}")
@@ -351,7 +351,7 @@ class Blockers:
         return [thread for thread in self._threads if (thread.node, thread.worker) == (node, number)]
 
     def _waits_of_owner(self, party: PartyStatus) -> list[WaitingThread]:
-        """Return the waits of an object's holder, or else its worker's page waits, which have no token."""
+        """Return the waits with the holder's token, or if there are none, its worker's page waits."""
         waits = self._waits_of_worker(party.node, party.worker)
         return [t for t in waits if t.wait.token == party.token] or [t for t in waits if not t.wait.token]
 
@@ -362,7 +362,7 @@ class Blockers:
 
 
 def _distinct(blockers: Iterable[Blocker]) -> list[Blocker]:
-    """Return each combination of culprit and deed once."""
+    """Remove duplicates: blockers with the same `culprit` and `deed`."""
     return list({(blocker.culprit, blocker.deed): blocker for blocker in blockers}.values())
 
 

@@ -4,8 +4,9 @@ A query can be any SQL text, so the database forbids everything but reading: SQL
 write a file, load an extension or change a table, and its time and memory are limited.
 
 `PageRows` stores page tables, which have millions of rows that are mostly alike.  The columns that all pages
-of a region share are stored once, and so is each distinct combination of the other columns; a row refers to
-both.  This makes filling the table three times as fast.  The view ``pages`` joins the parts.
+of a region share are stored once.  Each distinct combination of the other columns is also stored once, and a
+page's row only refers to these two records.  This makes filling the table three times as fast.  The view
+``pages`` joins the parts.
 """
 
 from __future__ import annotations
@@ -214,7 +215,7 @@ class PageRows:
         )
 
     def add(self, region: PageTableRows, table: npt.NDArray[Any]) -> None:
-        """Add the page table of a part of a region.
+        """Add the page table rows for a range of pages in a region.
 
         Parameters
         ----------
@@ -234,7 +235,7 @@ class PageRows:
         database.execute("COMMIT")
 
     def _state_numbers(self, part: npt.NDArray[Any]) -> list[int]:
-        """Return each row's number in ``page_state``.  Adjacent rows usually share a number."""
+        """Return the ``page_state`` number for each row.  Adjacent rows usually share a number."""
         states = np.zeros(len(part), self._state_type)  # zeros: padding between columns is compared too
         for name in _STATE:
             states[name] = part[name]
@@ -245,7 +246,7 @@ class PageRows:
         return repeated
 
     def _store(self, states: npt.NDArray[Any]) -> list[int]:
-        """Store those `states` that are new; return the ``page_state`` number of every state."""
+        """Store any new `states`; return the ``page_state`` number of every state."""
         size, data = states.itemsize, states.tobytes()
         numbers, new = [], []
         for index in range(len(states)):

@@ -148,7 +148,7 @@ class _Diagnosis:
         return f"{arrived}, and it is unknown which of ranks {join_numbers(ranks)} will arrive"
 
     def _behind(self, direct: set[WaitingThread]) -> set[WaitingThread]:
-        """Return the threads that wait for the workers of `direct`, directly or indirectly."""
+        """Return the other threads that are blocked, directly or indirectly, by the threads in `direct`."""
         found = set(direct)
         while True:
             more = {

@@ -1,4 +1,4 @@
-"""``dsm doctor``: check this machine and its settings, and suggest a command for every problem.
+"""``dsm doctor``: check this machine and its settings, and suggest a command to fix each problem.
 
 This module checks the user's settings, and `dsm.cli.machine` checks the machine.  The last check, the
 *trial*, starts a private node and triggers a page fault.
@@ -134,7 +134,7 @@ def lease_bytes() -> Iterator[Finding]:
 
 
 def secret() -> Iterator[Finding]:
-    """Check the secret of a cluster."""
+    """Check that the cluster secret, if one is set, can be loaded."""
     if not os.environ.get("DSM_SECRET_FILE") and not os.environ.get("DSM_SECRET"):
         yield Finding(OK, "no secret is set (DSM_SECRET_FILE); only `dsm node` needs one")
         return

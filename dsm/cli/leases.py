@@ -124,7 +124,7 @@ def _add_token(parser: argparse.ArgumentParser) -> None:
 
 @contextlib.contextmanager
 def _naming(path: str | None) -> Iterator[None]:
-    """Add the file's name to an OSError that has none."""
+    """Add the file name to any OSError that is raised without one."""
     try:
         yield
     except OSError as error:

@@ -95,7 +95,7 @@ def processors() -> Iterator[Finding]:
 
 
 def pager() -> Iterator[Finding]:
-    """Check that a page fault can be handled, and measure it."""
+    """Check that a page fault can be handled, and measure how long it takes."""
     try:
         from dsm import _native
     except ImportError as error:
@@ -221,7 +221,7 @@ def addresses() -> Iterator[Finding]:
 
 
 def _free_address(mapped: Iterable[tuple[int, int, str]]) -> int:
-    """Return an aligned address above every mapping that begins below the end of the default range."""
+    """Return an aligned address past all mappings that start in or below the default address range."""
     ends = (last for first, last, _ in mapped if first < limits.ADDRESS_HIGH)
     unit = limits.ADDRESS_ALIGNMENT
     return (max(ends, default=limits.ADDRESS_LOW) + unit - 1) // unit * unit

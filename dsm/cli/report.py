@@ -1,7 +1,7 @@
 """``dsm report``: describe this environment for a bug report, without private data.
 
-The report has no secrets.  `scrub` replaces the names of the user and the host, home directories, and the
-addresses of other hosts.
+The report contains no secrets.  `scrub` replaces the names of the user and the host, home directories, and
+the addresses of other hosts.
 """
 
 from __future__ import annotations

@@ -309,7 +309,7 @@ class PageTables:
             raise NodeLostError(f"the manager at {self._manager.address} does not answer") from None
 
     def describe(self, key: str | int) -> control.PageTableRows:
-        """Return the description of a region, given its name or number, and the live nodes."""
+        """Look up a region by name or number; return its description, which also lists the live nodes."""
         return pagetable.describe(self._ask, key)
 
     def fetch(self, region: control.PageTableRows, page: int, count: int) -> npt.NDArray[Any]:

@@ -98,7 +98,7 @@ def _as_values(found: LocalClusters) -> dict[str, Any]:
 
 
 def describe_silent(silent: SilentManager) -> str:
-    """Return a sentence about a manager whose cluster is unknown."""
+    """Return a sentence that describes an unresponsive manager whose cluster is unknown."""
     text = f"the manager at {silent.socket} (pid {silent.pid}) does not answer: {silent.reason}"
     return text + resume_advice(silent.pid, silent.state)
 
@@ -361,7 +361,7 @@ class _Tables:
         return f"rank {_rank(worker)} (pid {worker.pid}, node {party.node})"
 
     def _parties(self, parties: Iterable[PartyStatus]) -> str:
-        """Return ranks with the time that each has held the object or waited: ``0 (30 s), 2 (4.5 s)``."""
+        """Format ranks and how long each has held or waited for the object: ``0 (30 s), 2 (4.5 s)``."""
         words = []
         for party in parties:
             worker = self._workers.get((party.node, party.worker))

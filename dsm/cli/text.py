@@ -50,7 +50,7 @@ def _printable(text: str) -> str:
 
 
 def rows_as_text(names: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
-    """Return rows of SQL values in aligned columns, or only the names if there are no rows."""
+    """Return rows of SQL values in aligned columns, or only the column names if there are no rows."""
     return table(names, [[_cell(value) for value in row] for row in rows]) or "  ".join(names)
 
 

@@ -1,7 +1,7 @@
 """Clients of the lease service, which use a server's memory without mapping it.
 
-They do not depend on nodes, the shim or numpy.  Requests and replies are processed without I/O, and the two
-front ends only transfer the bytes.
+They do not depend on nodes, the shim or numpy.  Requests and replies are processed by shared code that does
+no I/O; the blocking and asyncio clients only transfer the bytes.
 
 ==================  =================================================================================
 `blocking`          `connect`, `LeaseClient`, `RemoteLease`: each call waits for its reply

@@ -1,8 +1,8 @@
 """`connect_async` and `AsyncLeaseClient`: the lease service for asyncio.
 
-This module contains the transport, the timeouts and the public calls.  The requests of all tasks share one
-connection, on which they can be in flight at the same time.  If a task is cancelled, the reply to its request
-is discarded on arrival.
+This module contains the transport, the timeouts and the public calls.  All tasks share one connection, and
+their requests can be in flight at the same time.  If a task is cancelled, the reply to its request is
+discarded on arrival.
 """
 
 from __future__ import annotations
@@ -360,7 +360,9 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         loop = asyncio.get_running_loop()
         if self._loop is not loop:
             if self._loop is not None:
-                raise UsageError("this lease client belongs to another event loop. Connect in this one")
+                raise UsageError(
+                    "this lease client belongs to another event loop. Create a new client in this loop"
+                )
             self._loop = loop
         attempts = self._attempts
         async with self._connecting:

@@ -86,9 +86,9 @@ def _connected(connection: ServerConnection, depot: DepotClient | None = None) -
 class LeaseClient(PageCalls, ObjectCalls):
     """A persistent connection to a lease server, as returned by `connect`.
 
-    Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  Code
-    that interrupts a call in its own thread (signal handlers, ``__del__``) may close the client, but must use
-    a clone to send requests.  Otherwise, it gets a `UsageError`.
+    Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  A
+    signal handler or ``__del__`` method that interrupts a call may close the client, but must use a clone to
+    send requests.  Otherwise, it gets a `UsageError`.
 
     If the connection breaks, the next call reconnects.  A call that was in progress is retried once
     if its request did not reach the server, or if repeating it does no harm (get, set, renew and all
@@ -305,7 +305,7 @@ class RemoteLease(ClientLease):
         self._client._set_deadline(self, asked + request[2] / 1000)
 
     def release(self) -> None:
-        """End the lease immediately.  The server zeroes its memory before leasing it again."""
+        """End the lease immediately.  The server zeroes the memory before leasing it again."""
         self._ask(*self._release_request())
         self._client._set_deadline(self, -math.inf)
 
@@ -400,7 +400,7 @@ class ExpiryThread:
             del due  # do not keep the lease alive while waiting for the next one
 
     def _next(self) -> DueLease[RemoteLease] | None:
-        """Wait until a lease is due and return it.  None means that the thread must end."""
+        """Wait until a lease reaches its deadline, and return it.  Return None if the thread should exit."""
         with self._changed:
             while (delay := self._schedule.delay(time.monotonic())) is not None:
                 if delay <= 0:
