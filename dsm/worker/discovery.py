@@ -11,7 +11,7 @@ The first matching rule selects the node:
 All processes of a job or program compute the same address.  The first process to bind it starts the manager
 and passes it the socket.  The other processes wait in the socket's listen queue.
 
-A process that attaches to open a reference never starts a node.  If the rules find no running node, the
+A process that attaches only to open a reference never starts a node.  If the rules find no running node, the
 process connects to an address derived from the cluster id in the reference.
 """
 
@@ -76,7 +76,7 @@ class _NodeSearch:
         return None
 
     def _isolated(self) -> Attachment:
-        """Join or start the node for the processes of this program that have DSM_PRIVATE set."""
+        """Join or start the node that this program's processes share when they have DSM_PRIVATE set."""
         place = Place(relatives.address_of(self._program[-1].pid, "DSM_PRIVATE"), private=True)
         return _export(self._meet(place.address, lambda: [place], self._start_for_program))
 
@@ -194,7 +194,7 @@ class _NodeSearch:
         places: Callable[[], Iterable[Place]],
         start: Callable[[socket.socket], Attachment | None],
     ) -> Attachment:
-        """Attach to one of `places`.  If none is running, the process that binds `address` calls `start`."""
+        """Attach to one of `places`.  If none is running, try to bind `address` and call `start`."""
         deadline = time.monotonic() + START_TIMEOUT_S
         while not (found := self._first(places())):
             if time.monotonic() > deadline:

@@ -5,8 +5,9 @@ shared memory like any other memory.  When the process has ended, the manager re
 publishes its writes.  It treats the worker as dead unless the worker has announced a normal exit.  This
 module makes that announcement if the program ends without an uncaught exception.
 
-A process that joins its children or calls MPI_Finalize waits for processes that may be waiting for it.  Such
-a worker *retires* first: it releases its rank and its locks, but keeps its memory.
+A process that joins its children or calls MPI_Finalize could deadlock, because the other processes may be
+waiting for it.  To avoid this, the worker *retires* first: it releases its rank and its locks, but keeps its
+memory.
 """
 
 from __future__ import annotations

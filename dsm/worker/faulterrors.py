@@ -2,20 +2,20 @@
 
 A signal handler cannot raise an exception.  When a page cannot be fetched, the shim's handler maps a *poison
 page* in its place, so that the instruction can finish, and queues the error.  Python raises the error at the
-thread's next *safe point*: the end of a call or of a loop iteration.  Code that has neither can call
+thread's next *safe point*: the end of a call or of a loop iteration.  Code without a safe point can call
 `Raiser.check`.
 
 To raise the error, dsm makes the class `_PageFault` pending in the thread with `PyThreadState_SetAsyncExc`.
-This requires the interpreter's lock:
+This function requires the global interpreter lock:
 
 * If the faulting thread holds the lock, as in ``a[0]``, the shim's handler calls the function itself.  It
   also does so in the last finalizers of a program, after Python has stopped all other threads.
 * Otherwise, the shim writes to a descriptor and pauses the thread.  This happens in numpy's long loops, which
   release the lock.  A daemon thread in this module makes the exception pending and lets the thread continue.
 
-Python raises a pending class by calling it in the thread.  The call takes the thread's error from the queue
-and returns an exception with the right message.  If an operation touches many lost pages, it raises only one
-error, for the first page.
+To raise the pending exception, Python calls the class in that thread.  This call takes the thread's error
+from the queue and returns an exception with the right message.  If an operation touches many lost pages, it
+raises only one error, for the first page.
 
 Some threads, such as those of a BLAS library, are unknown to Python.  If the process has only one Python
 thread, that thread must be waiting for them, so it gets the error.  Otherwise dsm prints a message and kills
@@ -69,7 +69,7 @@ def _make_pending(ident: int, cls: type[BaseException]) -> None:
 
 
 class _PlaceholderError(BaseException):
-    """An exception that replaces a pending one that must not be raised."""
+    """A harmless exception that `_discard_pending` uses to overwrite the pending one."""
 
 
 def _discard_pending() -> None:
@@ -77,9 +77,9 @@ def _discard_pending() -> None:
 
     This function replaces it with a placeholder, waits until Python raises the placeholder, and catches it.
     `PyThreadState_SetAsyncExc` could instead clear the exception with NULL, but CPython 3.11 would then check
-    for pending exceptions at every instruction, and a traced function would never get past its first one.  If
-    a Python signal handler runs at the same moment, the placeholder may interrupt it.  A KeyboardInterrupt is
-    still raised.
+    for pending exceptions at every instruction, and a traced function would never get past its first
+    instruction.  If a Python signal handler runs at the same moment, the placeholder may interrupt it.  A
+    KeyboardInterrupt is still raised.
     """
     interrupted: BaseException | None = None
     try:
@@ -128,7 +128,7 @@ class Raiser:
         self._watcher = Watcher({self.error_fd: self._deliver})
 
     def renew(self) -> None:
-        """Start a new daemon thread in a child after a fork, and replace the eventfd but keep its number."""
+        """In a forked child, start a new daemon thread and create a new eventfd with the same number."""
         self._mutex = threading.RLock()
         self._taken.clear()
         self._watcher.forget()
@@ -199,7 +199,7 @@ class Raiser:
         return True
 
     def _take_all(self) -> None:
-        """Take all errors from the queue, and make an exception pending in each other affected thread."""
+        """Drain the error queue, and make an exception pending in every affected thread but this one."""
         while (error := _native.error_take()) is not None:
             for ident in self._receivers(error):
                 self._taken.setdefault(ident, []).append(error)

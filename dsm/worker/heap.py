@@ -247,7 +247,7 @@ class Heap:
         return statistics_of(self._memory.call(heaps.HeapFigures(self._memory.number), heaps.HeapCounted))
 
     def check(self) -> None:
-        """Check all of the heap's pools and caches for errors, and in debug mode also every block.
+        """Check all of the heap's pools and caches for errors.  In debug mode, also check every block.
 
         Raises
         ------
@@ -297,7 +297,7 @@ class Heap:
     # -- allocation --------------------------------------------------------------------------------------
 
     def _alloc(self, requested: int | str, align: int, zero: bool, manager: str | None) -> Block:
-        """Allocate a block if `alloc` could not do so directly, or explain which argument is invalid."""
+        """The slow path of `alloc`: validate the arguments and allocate a block."""
         self._memory.check_open()
         nbytes = bytes_of(requested, "nbytes")
         align = arguments.as_integer(align, "align", "Pass a power of two")
@@ -446,7 +446,7 @@ class Heap:
     # -- blocks by reference -----------------------------------------------------------------------------
 
     def _adopt(self, ref: BlockRef) -> Block:
-        """Return the block that `ref` refers to, always as the same `Block` object."""
+        """Return the block that `ref` refers to.  Repeated calls return the same `Block` object."""
         memory = self._memory
         memory.check_open()
         block = self._live.get(ref.address)
@@ -490,7 +490,7 @@ class Heap:
         self._forget(self._memory.number)
 
     def _renew(self, opened: heaps.HeapOpened, received: Descriptors) -> None:
-        """Switch to a new cache, in a child after a fork."""
+        """Switch to a new cache in a forked child."""
         self._memory.attach(opened, received)
         self._use_cache()
 
@@ -535,7 +535,7 @@ class HeapTable:
         self._open.pop(number, None)
 
     def renew(self) -> None:
-        """Give every heap a new cache, in a child that has just attached after a fork."""
+        """Give every heap a new cache after a forked child has attached."""
         self._context.lock = RequestLock()
         for number, heap in list(self._open.items()):
             try:

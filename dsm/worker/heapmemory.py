@@ -4,10 +4,10 @@ This module owns the heap's block cache, the batches in flight between the cache
 (`dsm.manager.heappool`), and the mapped extents.  It works with addresses; `dsm.worker.heap` turns them into
 blocks.
 
-A signal handler can interrupt any step here and use the same heap.  So that an interruption cannot leak
-memory, the thread that receives the manager's answers records all new extents and batches.  The record of a
-batch is kept until the batch is in the cache.  A batch that leaves the cache is sent again until the manager
-acknowledges it.
+A signal handler can interrupt any step here and use the same heap.  New extents and batches are therefore
+recorded by the thread that receives the manager's answers, so that an interruption cannot leak memory.  The
+record of a batch is kept until the batch is in the cache.  A batch that leaves the cache is resent until
+the manager acknowledges it.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class HeapMemory:
         self.attach(opened, received)
 
     def attach(self, opened: heaps.HeapOpened, received: Descriptors) -> None:
-        """Switch to a new block cache.  After a fork, a child must do this: its parent uses the old one."""
+        """Switch to a new block cache.  A forked child must do this, because its parent uses the old one."""
         self.record = opened.heap
         (fd,) = received.take(1)
         try:

@@ -18,7 +18,7 @@ class PoolStatistics(heaps.PoolFigures, frozen=True):
 
     @property
     def external_fragmentation(self) -> float:
-        """Fraction of the free bytes that are outside the largest free piece, 0 to 1."""
+        """Fraction of the free bytes that are outside the largest free piece, from 0 to 1."""
         return 1 - self.largest_free / self.free if self.free else 0.0
 
 
@@ -80,7 +80,7 @@ class HeapStatistics:
 
     @property
     def external_fragmentation(self) -> float:
-        """Fraction of the free bytes that are outside the largest free piece, 0 to 1."""
+        """Fraction of the free bytes that are outside the largest free piece, from 0 to 1."""
         return 1 - self.largest_free / self.free if self.free else 0.0
 
 

@@ -1,7 +1,8 @@
 """Keeps track of the leases that this process has mapped, and of their remaining time.
 
-A daemon thread always has a request waiting at the manager, which answers it as soon as a lease ends for any
-reason.  The thread then closes the lease's region and queues its callbacks (`dsm.callbacks`).
+A daemon thread keeps one request to the manager pending at all times.  The manager answers it as soon as a
+lease ends for any reason.  The thread then closes the lease's region and queues its callbacks
+(`dsm.callbacks`).
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class HeldLease:
 
     @property
     def remaining_ns(self) -> int:
-        """Minimum remaining time in nanoseconds, according to the coordinator's last answer."""
+        """A lower bound on the remaining time in nanoseconds, based on the coordinator's last answer."""
         return self.deadline_ns - time.monotonic_ns()
 
 
@@ -167,7 +168,7 @@ class HeldLeases:
         self._held.clear()
 
     def renew(self) -> None:
-        """Start over in a child after a fork, without the parent's thread and callbacks."""
+        """Reset this object in a forked child, dropping the parent's thread and callbacks."""
         held, self._held = self._held, {}
         self._listener, self._callbacks = {}, Callbacks("lease-callbacks")
         for number, each in held.items():

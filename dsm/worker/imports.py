@@ -1,4 +1,4 @@
-"""Calls a function once the program has imported a module, without importing that module."""
+"""Runs a callback when the program imports a given module, so that dsm need not import the module itself."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Recognizes a job that mpirun, mpiexec or srun has started.
 
-A launcher describes its job in environment variables, and starts the ranks of each host from one process, its
-daemon.  Launchers can be nested, as with mpirun in a Slurm step; dsm then uses the job of the nearest daemon
-in the process tree.
+A launcher describes its job in environment variables.  On each host, a single process, the launcher's
+*daemon*, starts all the ranks.  Launchers can be nested, as with mpirun in a Slurm step; dsm then uses the
+job of the nearest daemon in the process tree.
 """
 
 from __future__ import annotations
@@ -104,6 +104,6 @@ def _number(variable: str, lowest: int) -> int | None:
         return None
     if not text.isdecimal() or int(text) < lowest:
         raise UsageError(
-            f"cannot attach: {variable} is {text!r}. Set it to a number from {lowest} up, or unset it"
+            f"cannot attach: {variable} is {text!r}. Set it to an integer >= {lowest}, or unset it"
         )
     return int(text)

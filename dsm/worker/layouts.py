@@ -68,7 +68,7 @@ def describe(region: RegionInfo) -> ArrayInfo:
 
 
 def default_consistency() -> str:
-    """Return the consistency of arrays and regions that do not specify one."""
+    """Return the default consistency model for arrays and regions."""
     text = os.environ.get("DSM_CONSISTENCY") or "sequential"
     if text not in ("sequential", "release"):
         raise UsageError(
@@ -107,8 +107,8 @@ def check_staleness(consistency: str, max_staleness: float | None) -> int:
     if consistency != "bounded":
         if max_staleness is not None:
             raise UsageError(
-                f"max_staleness is {short_repr(max_staleness)} with consistency={consistency!r}. "
-                "Omit it, or use consistency='bounded'"
+                f"cannot use max_staleness={short_repr(max_staleness)} with consistency={consistency!r}. "
+                "Omit max_staleness, or use consistency='bounded'"
             )
         return 0
     low, high = limits.MIN_STALENESS_NS / 1e9, limits.MAX_STALENESS_NS / 1e9
@@ -155,7 +155,10 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
         if data == data[:size] * (len(data) // size):
             return data[:size]
         if order == "F":
-            raise UsageError(f"fill {fill!r} differs between the elements of dtype {dtype}. Use order='C'")
+            raise UsageError(
+                f"cannot use fill {fill!r} with order='F': the elements of subarray dtype {dtype} would "
+                "have different values. Use order='C'"
+            )
     return data
 
 
@@ -188,8 +191,8 @@ def array_options(
         raise UsageError(f"shape {sizes} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}")
     if math.prod(max(1, size) for size in sizes) * max(1, found.itemsize) > _NUMPY_MAX_BYTES:
         raise UsageError(
-            f"numpy does not accept shape {short_repr(sizes)}, although it has {nbytes} bytes: with 1 in "
-            f"place of each 0, it would have more than {_NUMPY_MAX_BYTES}. Use smaller sizes"
+            f"numpy does not accept shape {short_repr(sizes)}, even for an array of {nbytes} bytes: its "
+            f"nonzero dimensions alone would need more than {_NUMPY_MAX_BYTES} bytes. Use smaller sizes"
         )
     return RegionOptions(
         nbytes=nbytes,
@@ -261,7 +264,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
 
 
 def describe_options(options: RegionOptions) -> dict[str, str]:
-    """Return the options by name, each formatted for a message."""
+    """Map each option's name to its value, formatted for an error message."""
     words = {
         "page_size": str(options.page_size),
         "consistency": repr(options.consistency),

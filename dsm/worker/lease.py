@@ -2,11 +2,11 @@
 
 This module contains `Lease` and the functions that take, open and list leases.  Only the coordinator decides
 when a lease ends.  Each process counts down the remaining time that the coordinator last reported.  It
-therefore never uses a lease for too long.  When the time is up, it asks the coordinator again, because the
+therefore never uses a lease past its expiry.  When the time is up, it asks the coordinator again, because the
 lease may have been renewed.
 
 The process that takes a lease generates its id and keys.  At first, the coordinator receives only digests of
-the keys; it sees a key itself when a process uses it.
+the keys; it does not see the actual key until a process uses it.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Lease(LeaseHandle):
 
     @property
     def expires_in(self) -> float:
-        """The minimum number of seconds until the lease expires; 0.0 once it has ended.
+        """A lower bound on the seconds until the lease expires; 0.0 once it has ended.
 
         The value counts down from the coordinator's last report.  When it reaches zero, this process asks the
         coordinator again, because another process may have renewed the lease.  If another process shortens
@@ -231,9 +231,9 @@ class Lease(LeaseHandle):
     def _guarded(self, first: int, count: int, write: bool, use: Callable[[np.ndarray[Any, Any]], R]) -> R:
         """Call `use` with a part of the memory, and make sure that the lease was alive during the call.
 
-        When a page cannot be fetched, only the thread that faulted gets the error, but all threads read
-        poison in its place.  If a page of the lease was poisoned during the call and the lease is still
-        alive, another thread got the error.  In this case, fetch the pages and call `use` again.
+        When a page cannot be fetched, only the thread that faulted gets the error, but all threads see the
+        poison page that replaces it.  If a page of the lease was poisoned during the call and the lease is
+        still alive, another thread got the error.  In this case, fetch the pages and call `use` again.
         """
         part = self._memory[first : first + count]
         fetch = count > _BULK_BYTES
@@ -544,7 +544,7 @@ def identity_of(what: Any, key: Any) -> tuple[bytes, bytes]:
         except (ValueError, TypeError, AttributeError):
             given = what.partition(".")[0] if isinstance(what, str) else what  # never show a key
             raise UsageError(
-                f"{arguments.short_repr(given)} is not a lease id; pass Lease.id, or a token alone"
+                f"{arguments.short_repr(given)} is not a lease id; pass Lease.id, or a token without a key"
             ) from None
     if isinstance(key, str):
         try:

@@ -1,9 +1,10 @@
-"""Makes the libraries that run tasks in other processes send shared arrays as references.
+"""Patches libraries that run tasks in other processes, so that they send shared arrays as references.
 
 A shared array is a plain `numpy.ndarray`, so it cannot choose how it is pickled.  Instead, each pickler that
 a library uses for its messages gets a ``reducer_override``.  This method takes precedence over the library's
-own reducers, and leaves all other objects to them.  Picklers that may write files are never changed: if a
-library sends messages with such a pickler, only the module that sends them gets a subclass.
+own reducers, which still handle everything that is not shared.  Picklers that may write files are never
+changed.  If a library also uses such a pickler for messages, dsm substitutes a subclass in the sending module
+only.
 
 To support another library, add a row to `_ADAPTERS` and a test to ``tests/libraries``.
 """

@@ -194,7 +194,7 @@ class Node(PageCalls, ObjectCalls):
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
-        """Create a shared array and copy an existing array's values to it, or open it if the name exists.
+        """Create a shared copy of an array, or open the shared array with that name if it exists.
 
         The first worker that calls this method copies its array.  The other workers wait until the copy is
         complete and get the same memory.  The arrays that they pass must have the same shape and dtype.  If
@@ -396,8 +396,9 @@ class Node(PageCalls, ObjectCalls):
     def rehome(self, array: np.ndarray[Any, Any] | Region) -> int:
         """Make this node the home of an array's pages, so that it can write them without sending diffs.
 
-        This affects only speed.  Without this call, the home of a page moves to the node that writes it after
-        a few releases.  Like `release`, this method also publishes everything that this node has written.
+        This affects only speed.  Without this call, it takes a few releases before a page's home moves to the
+        node that writes to it.  Like `release`, this method also publishes everything that this node has
+        written.
 
         Parameters
         ----------
@@ -452,7 +453,7 @@ class Node(PageCalls, ObjectCalls):
                 How workers on the node can access the page without a fault: ``"---"``, ``"r--"`` or
                 ``"rw-"``.
             ``model``, ``state``
-                The region's consistency, and the state of the page on the node (see ARCHITECTURE.md).
+                The region's consistency, and the state of the page on the node (see docs/page-table.md).
             ``faults_read``, ``faults_write``
                 How many faults on this page the node's manager has handled.
             ``dirty``
@@ -550,7 +551,7 @@ class Node(PageCalls, ObjectCalls):
         BrokenBarrierError
             Another thread stopped waiting, a worker that had used this barrier died, or the node that managed
             the barrier died.  The barrier works again after every thread has received this error.  A barrier
-            for all workers of a job stays broken while any rank has no process.
+            for all workers of a job stays broken until every rank has a running process.
         """
         seconds = arguments.check_timeout(timeout)
         return self._barrier(name, parties).wait(seconds)
@@ -565,7 +566,7 @@ class Node(PageCalls, ObjectCalls):
     def reset_barrier(self, name: str | None = None, parties: SupportsIndex | None = None) -> None:
         """Repair a broken barrier immediately.  Threads that are waiting at it get `BrokenBarrierError`.
 
-        A barrier for all workers of a job stays broken while any rank has no process.
+        A barrier for all workers of a job stays broken until every rank has a running process.
         """
         self._barrier(name, parties).reset()
 
@@ -845,9 +846,9 @@ class Node(PageCalls, ObjectCalls):
         """Return a context manager in which numpy places new arrays in shared memory.
 
         It applies to the calling thread or task, including the libraries that it calls.  The arrays stay
-        valid after the block, until the node is closed.  Their memory is freed with them, unless they have
-        been sent as references.  Arrays that contain Python objects stay private; docs/heaps.md lists the
-        other exceptions.  If the heap has no room, numpy raises `MemoryError`.
+        valid after the block, until the node is closed.  An array's memory is freed when the array is garbage
+        collected, unless it has been sent as a reference.  Arrays that contain Python objects stay private;
+        docs/heaps.md lists the other exceptions.  If the heap has no room, numpy raises `MemoryError`.
 
         Returns
         -------

@@ -36,7 +36,7 @@ def allocating(handler: object) -> Iterator[None]:
 
 
 def private() -> contextlib.AbstractContextManager[None]:
-    """Return a context manager in which new arrays are private, for dsm's own temporary arrays."""
+    """Return a context manager in which new arrays are private.  dsm uses it for temporary arrays."""
     return allocating(None) if shared_handler.cache_info().currsize else contextlib.nullcontext()
 
 

@@ -48,7 +48,7 @@ class MappedObject(ObjectMemory):
         self._regions._attachment.raiser.check()
 
     def _stream(self, target: memoryview, source: memoryview) -> int:
-        """Read from the object's node (`dsm.manager.objectstreams`); return how many bytes it has sent."""
+        """Stream from the object's node (`dsm.manager.objectstreams`); return the number of bytes read."""
         attachment, done = self._regions._attachment, 0
         region, offset = paging.region_of(np.asarray(source), self._regions) or (None, 0)
         if region is None or region.options.home == attachment.node_id:
@@ -87,7 +87,7 @@ class ObjectHeaps:
         self._attachment = attachment
         self._regions = regions
         self._heaps = heaps
-        #: The regions that `_open` has opened, and their count at which to look for destroyed ones.
+        #: The regions that `_open` has opened.  When there are `_check_at` of them, it drops destroyed ones.
         self._opened: set[int] = set()
         self._check_at = CHECK_AT_LEAST
 
@@ -100,7 +100,7 @@ class ObjectHeaps:
         return self._heaps.find(number)
 
     def allocate(self, heap: int, nbytes: int) -> tuple[ObjectBlock, bool]:
-        """Return a new block, and whether it contains zeros."""
+        """Allocate a block; return it and whether it is fresh (already zeroed)."""
         try:
             found = self.heap(heap)
             found._check_size(nbytes)
@@ -115,7 +115,7 @@ class ObjectHeaps:
         return ObjectBlock(heap, self._attachment.node_id, region.number, address, nbytes, direct), fresh
 
     def zero(self, block: ObjectBlock, fresh: bool) -> None:
-        """Fill a block with zeros.  A fresh one only needs a check of its first page, which may be lost."""
+        """Fill a block with zeros.  If it is fresh, only check that its first page has not been lost."""
         if block.direct:
             return
         array = np.asarray(self._view(block))[: 1 if fresh else None]
@@ -124,7 +124,7 @@ class ObjectHeaps:
         self._attachment.raiser.check()
 
     def allocate_zeros(self, heap: int, nbytes: int) -> ObjectBlock:
-        """Return a block of zeros.  Blocks with lost pages stay allocated, which prevents their reuse."""
+        """Allocate a zeroed block.  Skip blocks with lost pages, leaving them allocated to prevent reuse."""
         while True:
             block, fresh = self.allocate(heap, nbytes)
             try:
@@ -137,7 +137,7 @@ class ObjectHeaps:
             return block
 
     def map(self, record: ObjectRecord) -> MappedObject:
-        """Return the memory of an object that the caller keeps alive."""
+        """Return the memory of an object.  The caller must keep the object alive."""
         assert record.block is not None
         return MappedObject(self._view(record.block)[record.block.nbytes - record.size :], self._regions)
 

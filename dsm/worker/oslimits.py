@@ -38,7 +38,7 @@ def explain(error: OSError | MemoryError | RuntimeError) -> str:
 
 
 def explain_descriptors() -> str:
-    """Return a message that says that this process has too many open files, and what to do about it."""
+    """Return a message explaining that this process has too many open files, and what to do about it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return (
         f"this process has {soft} open files, as many as RLIMIT_NOFILE allows. Close some, or raise `ulimit "

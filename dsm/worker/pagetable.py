@@ -51,7 +51,7 @@ assert all(len(state.name) <= 12 for state in State)
 
 
 def describe(ask: Ask, key: str | int) -> PageTableRows:
-    """Return an answer that describes the region with that name or number, and lists the live nodes."""
+    """Ask the manager to describe the region with that name or number and to list the live nodes."""
     answer, descriptor = ask(GetPages(key, 0, 0))
     os.close(descriptor)
     return answer
@@ -89,7 +89,7 @@ def _read(descriptor: int, answer: PageTableRows) -> Rows:
     rows = parse(os.pread(descriptor, total * ROW.itemsize + 1, 0), total)
     if rows is None:
         raise InternalError(
-            f"the manager's answer about {answer.count} pages does not consist of {total} page table rows"
+            f"invalid page table from the manager: expected {total} valid rows for {answer.count} pages"
         )
     return rows.reshape(len(answer.nodes), answer.count)
 

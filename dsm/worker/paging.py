@@ -159,7 +159,7 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
 def _fetch(
     op: Op, pages: PageRange, write: bool, what: str, undo: Callable[[int], calls.Request] | None = None
 ) -> int:
-    """Send a call about pages.  If it fails, the error names the node that died or did not answer."""
+    """Ask the manager to apply `op` to `pages`.  Errors name the node that died or did not answer."""
     peer: int | None = None
 
     def meaning(status: int, result: int) -> str | None:
@@ -197,7 +197,7 @@ class PinTable:
         self._held: list[PageRange] = []
 
     def clear(self) -> None:
-        """Forget all pins, because the node was closed or this process is a new child after a fork."""
+        """Forget all pins, because the node was closed or this process is a newly forked child."""
         self._mutex, self._held = threading.RLock(), []
 
     def pin(self, array: Any, write: bool) -> Pin:
@@ -227,7 +227,7 @@ class PinTable:
         if reason.errno == errno.ENOENT:  # the region was closed after the manager granted the pin
             raise _closed(pages, f"pinning {_label(pages)}") from None
         raise LimitError(
-            f"pinning {_label(pages)}: {reason.strerror}. Pin fewer pages, or raise vm.max_map_count"
+            f"cannot pin {_label(pages)}: {reason.strerror}. Pin fewer pages, or raise vm.max_map_count"
         )
 
     def release(self, pages: PageRange, write: bool) -> None:

@@ -29,7 +29,7 @@ from dsm.worker.regions import Region, array_in
 
 @dataclass(frozen=True)
 class ArrayRef:
-    """A reference to an array in the cluster's memory, which `ref` creates.
+    """A reference to an array in the cluster's memory; `ref` creates it.
 
     Attributes
     ----------
@@ -183,7 +183,7 @@ def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
 
 
 def _holds_objects(region: Region | None) -> bool:
-    """Return whether a region belongs to a pool of data objects, which a reference would not keep alive."""
+    """Return whether a region holds data objects.  An array reference would not keep them alive."""
     return region is not None and (region.options.heap or "").startswith(HEAP_PREFIX)
 
 
@@ -193,7 +193,7 @@ def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray
 
 
 def _reduce_storage(storage: Any) -> Any:
-    """Reduce the memory of a tensor.  PyTorch itself pickles the tensor's shape, strides and flags."""
+    """Pickle a tensor's storage as a reference.  PyTorch itself pickles the shape, strides and flags."""
     untyped = getattr(storage, "_untyped_storage", storage)
     node: Node | None = current_node()
     if node is None or untyped.device.type != "cpu" or not untyped.nbytes():

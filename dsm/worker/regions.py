@@ -4,9 +4,9 @@ Each region is mapped only once, at the same address as in every other worker.  
 memory.
 
 This module uses no lock, because a signal handler can interrupt any step and map or close regions itself.
-Instead, a single thread, which also receives the manager's answers, maps regions, counts the `Lease` objects
-that use them, and closes regions that might be opened again.  Any thread can close a region that has been
-destroyed.
+Instead, the thread that receives the manager's answers is the only one that maps regions, counts the `Lease`
+objects that use them, and closes regions that might be opened again.  Any thread can close a region that has
+been destroyed.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Region:
 
     @property
     def size(self) -> int:
-        """Size in bytes, as requested."""
+        """Size in bytes that was requested when the region was created."""
         return self._info.options.nbytes
 
     @property
@@ -143,7 +143,7 @@ class Region:
         offset: int,
         order: str,
     ) -> np.ndarray[Any, Any]:
-        """Return a part of `memory`, which contains the bytes of this region, as an array."""
+        """Return a part of `memory` as an array.  `memory` contains the bytes of this region."""
         options = layouts.array_options(
             None, shape, dtype, consistency="sequential", page_size=4096, home=0, fill=0, order=order
         )
@@ -199,7 +199,8 @@ def array_in(
 
     Libraries such as scipy.sparse copy an array that is much smaller than its base.  To find the base of a
     view, numpy follows the chain of bases until the type changes.  `_ArrayBase` ends this search for the
-    array's views, and `PickleBuffer` ends it for the array itself.  `layout` is ``order`` or ``strides``.
+    array's views, and `PickleBuffer` ends it for the array itself.  `layout` passes ``order`` or ``strides``
+    on to numpy.
     """
     buffer: Any = PickleBuffer(memory)
     return _ArrayBase(shape, dtype, buffer, offset, **layout).view(np.ndarray)
@@ -217,7 +218,7 @@ def _open_region(cluster: str, number: int) -> Region:
 
 
 class _StaleAnswerError(Exception):
-    """The manager answered a request to open a region before it knew that this process had closed it."""
+    """The manager answered an open request before it learned that this process had closed the region."""
 
 
 class RegionTable:
@@ -440,7 +441,7 @@ class RegionTable:
         self._session.call(control.DestroyRegion(name), control.Done, arrived=ended)
 
     def drop(self, number: int) -> None:
-        """Close a region in this process without telling the manager, which knows that it was destroyed."""
+        """Close a region in this process after it was destroyed.  The manager does not need to be told."""
         if number in self._open:
             with contextlib.suppress(FileNotFoundError):  # another thread has already closed it
                 _native.region_close(number)

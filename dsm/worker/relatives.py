@@ -91,7 +91,7 @@ def program(lineage: list[proc.Origin]) -> list[proc.Origin]:
 
 
 def _is_hidden_parent(child: proc.Origin, parent: proc.Origin) -> bool:
-    """Whether `parent` started `child`, if /proc hides its stack and executable, as it does after setuid."""
+    """Guess whether `parent` started `child` when /proc hides the parent's details, as after setuid."""
     starter = multiprocessing.parent_process()
     return not parent.stack and (
         child.name == parent.name or (starter is not None and starter.pid == parent.pid)
@@ -116,7 +116,7 @@ def _prefix() -> str:
 
 
 def descendants_with_nodes(ancestor: proc.Origin) -> Iterator[int]:
-    """Yield the main processes of programs below `ancestor` that have nodes of their own."""
+    """Yield each descendant of `ancestor` that is the main process of a program with its own node."""
     for address in filter(is_derived, proc.manager_sockets()):
         pid = address.split("-")[2]
         if pid.isdecimal() and ancestor in proc.lineage(int(pid))[1:] and address == address_of(int(pid)):
@@ -124,7 +124,7 @@ def descendants_with_nodes(ancestor: proc.Origin) -> Iterator[int]:
 
 
 def beyond_namespace() -> Iterator[Place]:
-    """Yield the nodes of ancestors that a PID namespace hides.  Their managers can still see this process."""
+    """Yield the nodes of ancestors outside this PID namespace, whose managers can see this process."""
     if not proc.in_pid_namespace():
         return
     from dsm.inspection import ManagerConnection  # rarely needed, and slow to import

@@ -197,7 +197,7 @@ class ManagerSession:
         return waiting.answer, waiting.descriptors
 
     def _wait(self, waiting: _Waiting) -> None:
-        """Wait for an answer.  Receive it here if Python is shutting down and has stopped the watcher."""
+        """Wait for an answer.  If Python has stopped the watcher at shutdown, read the socket directly."""
         while not waiting.answered.acquire(not sys.is_finalizing()):
             poll = select.poll()
             poll.register(self._socket, select.POLLIN)
@@ -321,7 +321,7 @@ class ManagerSession:
                 waiting.answered.release()
 
     def close(self) -> None:
-        """Close this process's copy of the socket, after `lose` or in a child after a fork."""
+        """Close this process's copy of the socket, after `lose` or in a forked child."""
         self._socket.close()
 
 

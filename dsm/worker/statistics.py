@@ -65,7 +65,7 @@ class Statistics:
         return self.faults_read + self.faults_write
 
     def latency_ns(self, quantile: float) -> int:
-        """Return an upper bound for a quantile of the fault latencies in nanoseconds; 0 without any faults.
+        """Return an upper bound on a fault latency quantile in nanoseconds, or 0 if there were no faults.
 
         Parameters
         ----------

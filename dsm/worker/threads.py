@@ -61,7 +61,7 @@ _this_thread = _ThisThread()
 
 
 def become_service_thread() -> None:
-    """Mark the calling thread as one that other threads wait for."""
+    """Mark the calling thread as a service thread, which must not wait because others depend on it."""
     _this_thread.is_service = True
 
 
@@ -163,5 +163,5 @@ class Watcher:
         os.close(self._stop_fd)
 
     def forget(self) -> None:
-        """Close the inherited descriptor in a child after a fork.  The child does not have the thread."""
+        """Close the inherited descriptor in a forked child, where the thread does not exist."""
         os.close(self._stop_fd)

@@ -4,7 +4,8 @@ A helper thread makes the blocking call for a task, and exits when the call retu
 for calls (`calls.MAX_LONG_CALLS`), so most tasks wait inside the loop instead:
 
 * Tasks waiting for the same operation on an object form a line, and only the first calls the manager.
-* If there are more lines than helper threads, the remaining lines take turns with short waits.
+* If there are more lines than helper threads, the remaining lines take turns, each waiting up to 50 ms at a
+  time.
 * If too many tasks are waiting for conditions, a new waiter becomes a *follower*: it wakes up together with
   the last task that is waiting at the condition's home.
 
@@ -51,7 +52,7 @@ class _TaskLine:
 
 
 class _LoopWaits:
-    """The waits of one event loop.  This object and its lines exist only while tasks use them."""
+    """Tracks the waiting tasks of one event loop.  This object and its lines exist only while in use."""
 
     def __init__(self) -> None:
         self.long = asyncio.Semaphore(LONG_WAITS)

@@ -41,7 +41,7 @@ _LOCK_LOST = (ClosedError, NodeLostError, PageLostError, NotOwnerError)
 
 
 class LockHold(Enum):
-    """How a thread holds a lock."""
+    """The mode in which a thread holds a lock."""
 
     #: Exclusively.
     NORMAL = 0
@@ -54,7 +54,7 @@ class LockHold(Enum):
 
 
 class HeldLocks:
-    """How the threads of this process hold locks: (object number, owner token) → hold."""
+    """The locks held in this process, as a map from (object number, owner token) to `LockHold`."""
 
     def __init__(self) -> None:
         self._holds: dict[tuple[int, int], LockHold] = {}
@@ -64,7 +64,7 @@ class HeldLocks:
         self._holds.clear()
 
     def of(self, number: int, token: int) -> LockHold | None:
-        """Return how a thread holds a lock; None if it does not."""
+        """Return the mode in which a thread holds a lock, or None if it does not hold the lock."""
         return self._holds.get((number, token))
 
     def find(self, number: int) -> tuple[int, LockHold] | None:
@@ -121,7 +121,7 @@ class RobustLock(SyncHandle):
         self._timeout = timeout
 
     def _acquire(self, op: Op, timeout: float | None) -> bool:
-        """Wait for the lock; return False after the timeout."""
+        """Wait for the lock; return False on timeout."""
         seconds, token = arguments.check_timeout(timeout), owners.blocking_token()
         task = owners.running_task_token()
         if task is not None and self._resume(op, task):  # waiting would block the task that holds the lock
@@ -163,7 +163,7 @@ class RobustLock(SyncHandle):
     def _request(
         self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None = None
     ) -> bool:
-        """Ask the home for the lock; return False after the timeout."""
+        """Ask the home for the lock; return False on timeout."""
 
         def undo(status: int) -> calls.Request:
             self._held.remove(self._number, token)
@@ -348,8 +348,8 @@ class RWLock(RobustLock):
 
     No thread starves: when a writer releases the lock, all waiting readers get it together, followed by the
     next writer.  A reader that arrives while a writer waits has to wait, too.  The lock is not reentrant, and
-    a reader cannot become a writer without releasing it first, because two threads that tried would wait for
-    each other.
+    a reader cannot become a writer without releasing it first, because two readers that tried to upgrade
+    would deadlock.
 
     It is robust: if a writer's process dies, the next waiter gets `OwnerDiedError` and holds the
     lock *exclusively*, even if it asked to read.  That thread repairs the data and calls `consistent`; then
@@ -520,7 +520,7 @@ class Condition(SyncHandle):
     def wait(self, timeout: float | None = None) -> bool:
         """Release the lock, wait for a notification, and acquire the lock again.
 
-        If Ctrl-C or another exception ends the wait, this thread also acquires the lock before it continues.
+        The thread reacquires the lock even if Ctrl-C or another exception interrupts the wait.
         If a notification arrives just as the wait is interrupted, it is passed on to another waiter.
 
         Parameters
@@ -595,7 +595,7 @@ class Condition(SyncHandle):
         return token
 
     def _check_held(self, verb: str) -> tuple[int, LockHold]:
-        """Return the caller's token and hold; raise `NotOwnerError` if it does not hold the lock."""
+        """Return the caller's token and `LockHold`; raise `NotOwnerError` if it does not hold the lock."""
         hold = self._lock._held.find(self._lock._number)
         if hold is None:
             thread = threading.current_thread().name
@@ -687,7 +687,7 @@ class Condition(SyncHandle):
         return lambda: None if seconds is None else max(0, began + seconds - time.monotonic())
 
     def notify(self, n: SupportsIndex = 1) -> None:
-        """Wake up to `n` waiting threads, in the order in which they began to wait.
+        """Wake at most `n` waiting threads, in the order in which they began to wait.
 
         Each of them has to reacquire the lock, so none continues until this thread releases it.
 

@@ -18,7 +18,7 @@ from dsm.worker.synchronization.owners import task_token, thread_token
 
 
 class Semaphore(SyncHandle):
-    """A cluster-wide semaphore, whose units threads acquire and release; `Node.semaphore` returns it.
+    """A cluster-wide semaphore from which threads acquire units; `Node.semaphore` returns it.
 
     Waiting threads get their units in order: a thread that wants many units is not overtaken by one that
     wants few.
@@ -83,7 +83,7 @@ class Semaphore(SyncHandle):
         units = self._units(n)
         if self.bounded and units > self._info.value:
             raise UsageError(
-                f"cannot acquire {units} units of {self._what}: it has {self._info.value}. Ask for fewer"
+                f"cannot acquire {units} units of {self._what}: it has only {self._info.value}. Ask for fewer"
             )
         return units
 
@@ -373,7 +373,7 @@ class Barrier(SyncHandle):
 
 
 def _lone_worker(attachment: Attachment) -> int:
-    """Return 1, the size of a job without a launcher, if no other worker is attached."""
+    """Return 1 as the size of a job that has no launcher; raise if other workers are attached."""
     others = attachment.count_workers() - 1
     if others:
         workers = "another worker is" if others == 1 else f"{others} other workers are"

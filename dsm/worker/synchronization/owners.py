@@ -63,13 +63,13 @@ def running_task_token() -> int | None:
 
 
 def blocking_token() -> int:
-    """Return the owner token for a blocking acquire by the caller."""
+    """Return the owner token to use when the caller acquires a lock with a blocking call."""
     call = _pool_call() if _thread.may_be_pooled else None
     return _thread.token if call is None else _token_of(call)
 
 
 def own_tokens() -> tuple[int, ...]:
-    """Return the tokens whose locks the caller may use."""
+    """Return the caller's tokens: those of its task, the tasks that started that task, and its thread."""
     return (*_lineage.get(), _thread.token)
 
 
