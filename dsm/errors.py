@@ -70,7 +70,7 @@ class WaitTimeoutError(DSMError, TimeoutError):
 
 
 class ConflictError(DSMError):
-    """A versioned page was changed by another writer, or waiting for it would be a deadlock.  Nothing was
+    """Another writer changed a versioned page, or waiting for the page would cause a deadlock.  Nothing was
     written.
     """
 
@@ -141,7 +141,7 @@ class InternalError(DSMError, AssertionError):
 
 
 class Status(IntEnum):
-    """The outcome of a page fault or call, as processes send it to each other."""
+    """The result code of a page fault or call, used in messages between processes."""
 
     OK = 0
     CLOSED = 1

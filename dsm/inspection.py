@@ -172,7 +172,7 @@ def ask_status(address: str, timeout_s: float | None = None) -> ClusterStatus | 
 
 
 class ManagerConnection:
-    """A connection to a manager for requests that need no worker.
+    """A connection to a manager, for requests that can be made without attaching as a worker.
 
     Parameters
     ----------
@@ -251,14 +251,16 @@ class ManagerConnection:
             answer = self._parse(data)
             if isinstance(answer, expect) and received:
                 return answer, received.pop()
-            raise NodeLostError(f"the manager at {self.address} answered {type(answer).__name__}")
+            raise NodeLostError(
+                f"the manager at {self.address} unexpectedly answered {type(answer).__name__}"
+            )
         finally:
             for fd in received:
                 os.close(fd)
 
     def _parse(self, data: bytes) -> control.Reply:
         if not data:
-            raise NodeLostError(f"the manager at {self.address} ended")
+            raise NodeLostError(f"the manager at {self.address} closed the connection")
         try:
             body = control.decode_answer(data).body
         except msgspec.MsgspecError as error:

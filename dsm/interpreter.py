@@ -21,5 +21,5 @@ def module_command(module: str, *arguments: str) -> list[str]:
 
 
 def search_path() -> str:
-    """Return a PYTHONPATH that gives a child process this package and this process's search path."""
+    """Return a PYTHONPATH with which a child imports this package and inherits this process's search path."""
     return os.pathsep.join([PACKAGE_ROOT, *(each or os.getcwd() for each in sys.path)])

@@ -98,7 +98,7 @@ def configure(environ: Mapping[str, str]) -> None:
             handler = _File(path)
         except OSError as error:
             raise UsageError(
-                f"cannot write the log {path}: {error.strerror}. Set another file in DSM_LOG"
+                f"cannot write the log {path}: {error.strerror}. Change the path in DSM_LOG"
             ) from None
     else:
         handler = _Writer(_to_stderr)
@@ -141,7 +141,7 @@ GATHER_S = 5.0
 
 
 class _Kind:
-    """The counts of recent lines of one kind, and the last line that was suppressed."""
+    """Counts the recent log lines of one kind, and keeps the last one that was suppressed."""
 
     __slots__ = ("counted", "latest", "written")
 

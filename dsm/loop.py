@@ -234,7 +234,7 @@ class Loop:
             self.on_posted(posted)
 
     def _poll(self, _epoll_fd: int, spin_ns: int, timeout_ns: int) -> tuple[list[int], list[tuple[int, int]]]:
-        """Wait for descriptors only; there is no posted work."""
+        """Wait for descriptors only.  Loops that receive no posted work use this."""
         poll = self._epoll.poll
         most = len(self._callbacks) + 1  # a lower limit would lose the order of readiness
         ready = poll(0, most)

@@ -92,10 +92,10 @@ class PageCalls:
 
 
 class VersionedPages(TableSteps):
-    """A table of pages with a fixed length, each with a version that every write increments.
+    """A table of fixed-length pages.  Each page has a version, which every write increments.
 
-    `Node.pages` and `LeaseClient.pages` return it.  Threads can share it.  All methods raise `UsageError` for
-    an index outside the table, and `ClosedError` after the table was destroyed.
+    Get one from `Node.pages` or `LeaseClient.pages`.  Threads can share it.  All methods raise `UsageError`
+    for an index outside the table, and `ClosedError` after the table was destroyed.
     """
 
     def __init__(self, owner: PageCalls, name: str, cache: Any) -> None:
@@ -131,7 +131,7 @@ class VersionedPages(TableSteps):
         data
             Bytes or an array.  Data that is shorter than the page is padded with zeros.
         expected
-            Write only if the page has this version.  None writes in any case.
+            Write only if the page has this version.  None writes unconditionally.
         timeout
             How many seconds to wait if the page is locked; None for no limit.
 
@@ -165,7 +165,7 @@ class VersionedPages(TableSteps):
         WaitTimeoutError
             The page stayed locked.
         ConflictError
-            Waiting for the page would be a deadlock.
+            Waiting for the page would cause a deadlock.
         LeaseExpiredError
             At the end of the block: another thread has taken the lock, and nothing was written.
         """
@@ -178,7 +178,7 @@ class VersionedPages(TableSteps):
     def read_lock(
         self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
     ) -> PageLock[bytes]:
-        """Like `edit`, but take a shared lock, which only keeps writers out, and yield the contents."""
+        """Like `edit`, but take a shared lock, which blocks only writers, and yield the page's contents."""
         return PageLock(self, index, timeout, duration, shared=True)
 
     def try_read_lock(self, index: int, duration: float | str = DURATION) -> PageLock[bytes | None]:
@@ -190,7 +190,7 @@ class VersionedPages(TableSteps):
         return self._client.run(self._info())
 
     def resize(self, count: int) -> None:
-        """Add pages of zeros, or remove pages from the end, for all clients."""
+        """Resize the table for all clients, by appending zeroed pages or removing pages from the end."""
         self._client.run(self._resize(count))
 
     def destroy(self) -> None:
@@ -242,7 +242,7 @@ class PageLock(LockSteps, Generic[T]):
 class Transaction(TransactionSteps):
     """A context manager whose writes become visible together at the end of its ``with`` block, or not at all.
 
-    If a page that the transaction has read changes before then, the block ends with `ConflictError`.
+    If another writer changes a page after the transaction has read it, the commit raises `ConflictError`.
     """
 
     def __enter__(self) -> Self:
@@ -250,7 +250,7 @@ class Transaction(TransactionSteps):
         return self
 
     def read(self, table: VersionedPages, index: int) -> bytes:
-        """Return the contents of a page, including this transaction's own write to it."""
+        """Return the contents of a page.  If this transaction has written to it, return the new contents."""
         return self._client.run(self._read(table, index))
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:

@@ -1,4 +1,4 @@
-"""The operations on versioned pages, as base classes of the blocking and the asyncio API.
+"""Base classes with the operations on versioned pages, shared by the blocking and asyncio APIs.
 
 These classes check arguments and build requests.  Their subclasses run the requests.
 """
@@ -23,7 +23,7 @@ from dsm.wire.depot import Withdraw
 from dsm.wire.pages import PageKey
 
 _MAX_U64 = 2**64 - 1
-#: The pause before a transaction is repeated is random, below a bound that doubles between these values.
+#: The first and the largest upper bound of the random delay before a retry.  The bound doubles each time.
 _FIRST_BACKOFF_S, _LAST_BACKOFF_S = 0.0005, 0.1
 
 
@@ -107,7 +107,7 @@ class TableSteps:
         nbytes = len(data) if type(data) is bytes else view.nbytes  # type: ignore[union-attr]
         if nbytes > self.page_length:
             raise UsageError(
-                f"cannot write {nbytes} bytes to table {self.name!r}: its pages have {self.page_length} "
+                f"cannot write {nbytes} bytes to table {self.name!r}: each page holds {self.page_length} "
                 "bytes. Split the data, or create a table with a larger page_length"
             )
         return bytes(view)
@@ -160,7 +160,7 @@ class LockSteps:
 
     def _acquire(self, connection: Any, thread: int) -> Steps[Any]:
         if self._connection is not None:
-            raise UsageError("cannot enter the same page lock twice. Ask the table for another one")
+            raise UsageError("cannot enter the same page lock twice. Get a new lock from the table")
         steps = self._table._cache.lock(self._key[1], self._shared, self._duration, thread, self._timeout)
         try:
             self._number, (data, self.version) = yield from steps
@@ -211,7 +211,7 @@ class LockSteps:
 
 
 class TransactionSteps:
-    """The operations of a transaction.  Writes stay in this object until it commits."""
+    """The operations of a transaction.  Writes are buffered here until the commit."""
 
     def __init__(self, client: DepotClient, timeout: float | None) -> None:
         self._client = client
@@ -281,7 +281,7 @@ def _too_large() -> TooLargeError:
 
 
 def backoffs(attempts: int) -> Iterator[float]:
-    """Yield the seconds to pause after each attempt of a transaction, except the last."""
+    """Yield the delay in seconds before each retry of a transaction."""
     bound = _FIRST_BACKOFF_S
     for _ in range(check_count(attempts, "attempts", 1, 1_000_000) - 1):
         yield random.SystemRandom().uniform(0, bound)  # workers often seed the global generator alike

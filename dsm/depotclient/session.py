@@ -35,13 +35,13 @@ ENDED = "ended"
 
 _RECEIVE_BYTES = 96 * 1024
 _IDLE_CONNECTIONS = 8
-#: A call counts the depot's silence in steps of this length, so time during which it was stopped is ignored.
+#: A call measures its timeout in steps of this length, so time spent suspended does not count.
 SILENCE_STEP_S = 0.25
 _CLOSE_S = 1.0
 
 
 class _DepotThread(threading.local):
-    """Identifies a thread to the depot, which detects deadlocks."""
+    """Identifies a thread so that the depot can detect deadlocks."""
 
     _tokens = itertools.count(1)
 
@@ -56,7 +56,7 @@ this_thread = _DepotThread()
 
 
 def patience(request: DepotRequest, timeout: float | None) -> float:
-    """Return for how many seconds the depot may be silent about a request."""
+    """Return how many seconds to wait for the depot to respond to a request."""
     wait: float | None = getattr(request, "timeout", 0.0)
     return float("inf") if wait is None or timeout is None else wait + timeout
 
@@ -118,7 +118,7 @@ class DepotConnection:
         return value_of(answer[1])
 
     def run(self, steps: Steps[T], request: DepotRequest | None = None) -> T:
-        """Run an operation.  Pass its first `request` if it has already been started."""
+        """Run an operation.  If it has already been started, pass the first `request` that it yielded."""
         try:
             request = request or next(steps)
             while True:
@@ -132,14 +132,14 @@ class DepotConnection:
             return stop.value  # type: ignore[no-any-return]
 
     def give_back(self) -> None:
-        """Let another call use this connection.  It must not hold a lock."""
+        """Let another call use this connection.  The connection must not hold a page lock."""
         if self.closed or self.link.ended or len(self.link.idle) >= _IDLE_CONNECTIONS:
             self.close()
         else:
             self.link.idle.append(self)
 
     def close(self) -> None:
-        """Close the connection.  The depot releases its locks."""
+        """Close the connection.  The depot releases the locks that the connection held."""
         self.closed = True
         self.link.sockets.discard(self.sock)
         hang_up(self.sock)
@@ -240,14 +240,14 @@ class DepotLink:
 
 
 class DepotClient:
-    """The access of a node, or of a client and its clones, to the depot.  It connects on first use.
+    """Connects a node, or a client and its clones, to the depot.  The session starts on first use.
 
     Parameters
     ----------
     dial
         Returns a new, authenticated connection to the depot.
     timeout
-        How many seconds the depot may be silent, beyond the time that a request asks it to wait.
+        How many seconds to wait for the depot to respond, in addition to the request's own timeout.
     node
         The number of the node, in a worker.
     """
@@ -269,12 +269,12 @@ class DepotClient:
         _clients.add(self)
 
     def used_by(self, user: object) -> DepotClient:
-        """Stay open until `close` is called for this user; return self."""
+        """Keep this client open until ``close(user)`` is called; return self."""
         self._users.add(id(user))
         return self
 
     def close(self, user: object) -> None:
-        """End the session if this was its last user."""
+        """Remove `user`, and end the session if no users remain."""
         self._users.discard(id(user))
         if not self._users and self._link is not None:
             self._link.close()
@@ -290,7 +290,7 @@ class DepotClient:
             return self._link
 
     def borrow(self) -> DepotConnection:
-        """Return a connection for the caller alone, who must give it back or close it."""
+        """Return a connection for the caller's exclusive use.  The caller must give it back or close it."""
         link = self._link
         if link is None or link.ended:
             link = self.link()
@@ -313,7 +313,7 @@ class DepotClient:
             connection.give_back()
 
     def share_cache(self, cache: PageCache) -> PageCache:
-        """Return the existing cache of the same table, or register this one."""
+        """Return the table's existing cache; if it has none, register `cache` and return it."""
         with self._mutex:
             return self.caches.setdefault(cache.number, cache)
 

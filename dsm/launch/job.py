@@ -1,8 +1,8 @@
 """Runs a program once: starts its managers and workers, stops them, and chooses the exit status.
 
-`run` returns when this process has no descendants left.  If this process is killed, the kernel kills the
-workers and wakes the managers (`dsm.parent`).  The managers then kill the workers' process groups and exit
-(`dsm.manager_process`).
+`run` returns once all descendants of this process have exited.  If this process is killed, the kernel kills
+the workers and wakes the managers (`dsm.parent`).  The managers then kill the workers' process groups and
+exit (`dsm.manager_process`).
 
 This table lists the ways in which a run can end.  After a failure, all workers are gone within two seconds,
 because `STOP_S` + `BLAME_S` is less than that.

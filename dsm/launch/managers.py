@@ -1,4 +1,4 @@
-"""Starts a launcher's managers, watches them, and shuts them down, the first node last.
+"""Starts a launcher's managers, watches them, and shuts them down.  The first node shuts down last.
 
 `dsm.manager_process` describes how a launcher and a manager communicate.
 """

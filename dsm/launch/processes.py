@@ -77,7 +77,7 @@ class LaunchedWorker(ChildProcess):
     """A worker process, which runs one rank of a job.
 
     The worker gets its own session, which has no terminal.  If it tries to read from ``/dev/tty``, it gets an
-    error.  In the launcher's session, the kernel would stop it instead.
+    error.  If it shared the launcher's session, the kernel would suspend it instead.
 
     Parameters
     ----------

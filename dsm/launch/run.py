@@ -95,8 +95,8 @@ def _check_node(parser: argparse.ArgumentParser) -> None:
     """Report an error if the user has set DSM_NODE, because `dsm run` would ignore it.
 
     A program that is attached to a node also has DSM_NODE in its environment, and it is allowed to start
-    `dsm run`.  Such a program can be recognized: either a launcher has set DSM_RANK, or the value of DSM_NODE
-    is marked as private.
+    `dsm run`.  In that case, either a launcher has set DSM_RANK, or the value of DSM_NODE is marked as
+    private.
     """
     node = os.environ.get("DSM_NODE", "")
     if node.startswith("@") and "DSM_RANK" not in os.environ:

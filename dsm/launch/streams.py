@@ -224,7 +224,7 @@ class Relay:
         self._muted = True
 
     def close(self) -> None:
-        """Pass on an unfinished line and close the pipe."""
+        """Flush any unfinished line to the sink, and close the pipe."""
         if self._fd >= 0:
             self._pass_on(len(self._line))
             self._loop.unwatch(self._fd)

@@ -1,7 +1,7 @@
 """Entry point of a manager process: ``python -m dsm.manager``.
 
-The process exits on SIGTERM, when its launcher dies (`Guard`), or, with ``--private``, after its last worker
-has left and its ``--owner`` has attached or exited.
+The process exits on SIGTERM or when its launcher dies (`Guard`).  With ``--private``, it also exits once its
+last worker has left and its ``--owner`` has attached or exited.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
 
 
 class Guard:
-    """Ends the job when the launcher dies, which closes its end of a pipe.
+    """Ends the job when the launcher dies.  It detects this when the launcher's end of a pipe closes.
 
     The launcher writes the process groups of its workers to the pipe, as lines ``group NUMBER``.  The manager
     kills them before it exits.
@@ -84,7 +84,8 @@ class Guard:
 def _end_with_workers(manager: Manager, owner: int | None) -> None:
     """Stop the manager once it has no workers and expects none.
 
-    While the owner runs, more ranks or pool workers may arrive and need the arrays of earlier ones.
+    While the owner is running, more ranks or pool workers may attach and need arrays that earlier workers
+    created.
     """
 
     def check() -> None:
@@ -173,7 +174,7 @@ def _refuse(ready_fd: int | None, error: Exception, status: int) -> int:
 
 
 def _report_internal(manager: Manager, error: Exception) -> None:
-    """Log what a bug report needs.  The error message contains the history of the page."""
+    """Log the details for a bug report.  The error message contains the history of the page."""
     recent = "\n".join(f"  {line}" for line in manager.pages.engine.recent()) or "  none"
     text = (
         f"internal error, this node shuts down: {error or type(error).__name__}\n"

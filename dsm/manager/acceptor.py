@@ -3,9 +3,9 @@
 Nothing that a peer sends is parsed before the peer has proven that it knows the secret.  Each step has a
 deadline.
 
-The coordinator assigns each number once, in ascending order, to one joining node at a time.  So a peer that
-claims a number this node already knows, or a lower one, is either an impostor or a node that was declared
-dead while it was stopped.
+The coordinator admits one node at a time, assigns node numbers in ascending order, and never reuses them.  So
+a peer that claims a number this node already knows, or a lower one, is either an impostor or a node that was
+declared dead while it was stopped.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ class PeerAcceptor:
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, expire)
 
     def _objection(self, node: int) -> str | None:
-        """Return why a peer that knows the secret cannot have this number; None if it can."""
+        """Return the reason to reject the node number that an authenticated peer claims, or None."""
         members = self._members
         claim = f"the peer claims to be node {node}"
         if node == NO_NODE:
@@ -241,14 +241,14 @@ class PeerAcceptor:
         self._deadlines.pop(link, None)
 
     def _reject(self, link: Link, status: Status, reason: str, advice: str) -> None:
-        """Send a node that is not a member the reason for the refusal, then close its connection."""
+        """Tell a node that is not a member why it is being refused, then close its connection."""
         refusal = Failed(status, f"node {self._members.node} closed the connection: {reason}. {advice}")
         self._members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(refusal))
         link.flush()
         link.lose(reason)
 
     def close(self) -> None:
-        """Close the listener, and the connections of nodes without a number."""
+        """Close the listener and the connections of peers that have no node number yet."""
         for half in list(self._half_open.values()):
             self._drop(half)
             half.sock.close()

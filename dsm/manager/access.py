@@ -72,7 +72,7 @@ class WorkerAccess:
             self.tables[region].remove(worker)
 
     def remove_worker(self, worker: int) -> None:
-        """Forget a worker that has exited.  It has no access left, so this completes its revocations."""
+        """Forget a worker that has exited.  Its pending revocations count as acknowledged."""
         for region in self._mapped.pop(worker, ()):
             self.tables[region].remove(worker)
         for _, token in self._commanded.pop(worker, ()):

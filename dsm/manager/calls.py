@@ -1,7 +1,8 @@
 """Tracks calls from this node's threads to synchronization objects, from the worker's slot to the reply.
 
 Each call has a ticket, which identifies it, and a `Stage`.  A call is *withdrawn* if its thread has
-stopped waiting before the home replied.  If the home grants a withdrawn call after all, this node undoes it.
+stopped waiting before the home replied.  If the home still grants a withdrawn call, this node undoes the
+grant.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class PendingCalls:
         return next((ticket for ticket, call in self.waiting.items() if call.waiter == waiter), NO_TICKET)
 
     def waiting_for_memory(self) -> set[int]:
-        """Return the slots whose calls are waiting for a memory release or acquire of this node."""
+        """Return the slots whose calls are waiting for this node to finish a memory release or acquire."""
         return {call.waiter for call in self.waiting.values() if call.stage is not Stage.SENT}
 
     def must_wait(self, call: SlotCall) -> bool:
@@ -120,7 +121,7 @@ class PendingCalls:
         return self.waiting.pop(ticket, None)
 
     def withdraw(self, ticket: int) -> SlotCall | None:
-        """Let the thread of a call continue without the reply; return the call if it was waiting."""
+        """Withdraw a call, so that its thread need not wait for the reply; return it if it was waiting."""
         call = self.waiting.pop(ticket, None)
         if call is not None:
             self.withdrawn[ticket] = call
@@ -132,7 +133,7 @@ class PendingCalls:
         self.withdrawn = {t: call for t, call in self.withdrawn.items() if call.worker != worker}
 
     def expire(self, patience: int) -> list[tuple[SlotCall, int]]:
-        """Remove and return the calls that have had no reply for `patience` invocations of this method.
+        """Advance the timeout counter; remove and return the calls that have waited `patience` ticks.
 
         With `patience` 0, no call expires.  Calls that are waiting for other threads never expire here.  Each
         call is paired with a result code that identifies the stage that timed out.

@@ -113,9 +113,9 @@ class Coordinator:
     # -- questions ---------------------------------------------------------------------------------------
 
     def ask(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
-        """Handle a question from a worker of `node`: call ``answer(reply)`` once, immediately or later.
+        """Handle a request from a worker of `node`: call ``answer(reply)`` once, immediately or later.
 
-        The reply is `Failed` if the question is refused.
+        The reply is `Failed` if the request is refused.
         """
         try:
             self._questions[type(ask.body)]((node, ask.worker), ask.body, answer)

@@ -39,7 +39,7 @@ _RECEIVE_BYTES = 1 << 20
 
 
 def depot_key(secret: bytes) -> bytes:
-    """Return the key that admits a worker to the depot.  It does not reveal the cluster's secret."""
+    """Return the key that authenticates workers to the depot.  It does not reveal the cluster's secret."""
     return hmac.digest(secret, b"dsm depot key", "sha256")
 
 
@@ -78,7 +78,7 @@ class DepotDriver:
     # -- new connections ---------------------------------------------------------------------------------
 
     def open_pair(self, session: WorkerSession, number: int, request: control.OpenDepot) -> None:
-        """Answer a worker of this node with a socket that leads to the depot."""
+        """Send a worker of this node a socket that is connected to the depot."""
         try:
             ours, theirs = socket.socketpair()
         except OSError as error:
@@ -133,7 +133,7 @@ class DepotDriver:
     # -- requests and answers ----------------------------------------------------------------------------
 
     def _turn(self, client: DepotSocket) -> None:
-        """Send, receive, and handle a limited number of requests."""
+        """Send pending output, read new input, and handle up to `FAIR_SHARE` requests."""
         reader, board = client.reader, self.board
         try:
             if client.unsent:
@@ -173,7 +173,7 @@ class DepotDriver:
         client.reader.pending += self._buffer[:count]
 
     def _watch(self, client: DepotSocket) -> None:
-        """Choose the next event.  A client that is behind continues when there is room for its answers."""
+        """Update the watched events.  A client with requests left resumes once its socket is writable."""
         events = OUT if client.behind else IN | OUT if client.unsent else IN
         if events != client.events and client.number in self._sockets:
             client.events = events

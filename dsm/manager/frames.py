@@ -36,7 +36,7 @@ _INVALID_RUN = re.compile(rb"\x00+")
 
 
 class Frames:
-    """The frames of one region, and the file of its wanted table."""
+    """The frames of one region, and the file that holds its wanted table."""
 
     def __init__(self, region: RegionInfo) -> None:
         self.region = region
@@ -75,7 +75,7 @@ class Frames:
         return self._view[page * size : (page + count) * size]
 
     def write(self, page: int, data: memoryview) -> None:
-        """Write frames.  `pwrite` into a hole takes 1 µs less per page than a store that faults."""
+        """Write frames.  For unallocated frames, `pwrite` is 1 µs per page faster than a faulting store."""
         at = page * self.page_size
         while (written := os.pwrite(self.frames_fd, data, at)) < len(data):
             data = data[written:]
@@ -112,7 +112,7 @@ class Frames:
         return diffs.pages_of(self.region.pages, self.page_size, payload)
 
     def apply(self, payload: Buffer, runs: Runs | None = None) -> None:
-        """Store a `DIFF`'s changes to these pages (default: all).  Raises the same errors as `named`."""
+        """Apply a `DIFF` to the pages in `runs` (default: all).  Raises the same errors as `named`."""
         target = self._target
         if target is None:
             target = diffs.PatchTarget(self.address, self.frames_fd, self.region.pages, self.page_size)
@@ -129,7 +129,7 @@ class Frames:
         return self._discarded >= RECLAIM_BYTES
 
     def reclaim(self, states: npt.NDArray[np.uint8]) -> None:
-        """Return the memory of every frame whose state is INVALID (0) to the system."""
+        """Free the memory of every frame whose state is INVALID (0)."""
         self._discarded = 0
         size = self.page_size
         for run in _INVALID_RUN.finditer(states.data):
@@ -188,7 +188,10 @@ class Frames:
         return self.freeing
 
     def _forget(self, low: int, high: int) -> None:
-        """Unmap frames from this process.  Closing the map would unmap all frames in one long step."""
+        """Unmap frames from this process.
+
+        Closing the mapping would unmap them all at once, which is slow.
+        """
         _libc.munlock(self.address + low, high - low)
         self._map.madvise(mmap.MADV_DONTNEED, low, high - low)
 

@@ -24,7 +24,7 @@ LISTED = 64
 
 
 class DebugBlocks:
-    """The blocks of one pool, by the address that the program uses.
+    """The blocks of one pool, indexed by the address that the program sees.
 
     Parameters
     ----------
@@ -116,7 +116,7 @@ class DebugBlocks:
         return [*self._freed.values(), *self._retiring.values()]
 
     def listed(self, after: int) -> tuple[tuple[DebugBlock, ...], bool]:
-        """Return up to `LISTED` fully guarded blocks above address `after`, and whether more follow."""
+        """Return up to `LISTED` blocks above `after` whose guards are written, and whether more follow."""
         kept = {**self._freed, **self._live}
         addresses = sorted(address for address in kept if address > after and address not in self._open)
         return tuple(kept[address] for address in addresses[:LISTED]), len(addresses) > LISTED

@@ -1,4 +1,4 @@
-"""The regions from which a heap's pool on one node allocates blocks, called extents.
+"""Manages extents: the regions from which a heap's pool on one node allocates blocks.
 
 The pool gets a new extent when it is exhausted, and destroys extents that are empty.
 """

@@ -90,7 +90,7 @@ class NodePool:
         return tuple(sorted(gone))
 
     def remove_worker(self, worker: int) -> dict[int, list[tuple[int, int]]]:
-        """Empty the cache of a worker that has exited; return its freed remote blocks, by node."""
+        """Empty an exited worker's cache; return the freed blocks that belong to other nodes, by node."""
         cache = self.caches.pop(worker, None)
         if cache is None:
             return {}
@@ -156,7 +156,7 @@ class NodePool:
         return {address for cache in self.caches.values() for address in cache.held(classes)}
 
     def return_blocks(self, blocks: Sequence[tuple[int, int]]) -> list[int]:
-        """Free blocks, given as (address, requested bytes), that were freed on other nodes.
+        """Take back blocks that workers of other nodes have freed, given as (address, requested bytes).
 
         Returns the addresses of the blocks that were already free.
         """
@@ -228,7 +228,7 @@ class NodePool:
             if address in self._cached((address,)):
                 raise UsageError(
                     f"double free: the block at {address:#x} of heap {self.heap.options.name!r} is in a "
-                    "worker's cache of free blocks. Free it once."
+                    "worker's cache of free blocks. Free it only once."
                 )
             size = self._pool.free(address)
             self.count_free(max(0, min(nbytes, size)))
@@ -251,7 +251,7 @@ class NodePool:
         self._pool.free(block.address - front_bytes(block.align))
 
     def retire(self, addresses: Iterable[int]) -> None:
-        """Free blocks whose guards a worker has checked after the quarantine."""
+        """Free blocks that have left quarantine and whose guards a worker has checked."""
         for block in self._blocks.retire(addresses):
             self._release(block)
         self._extents.shrink(1)

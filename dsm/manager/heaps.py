@@ -256,7 +256,7 @@ class HeapRequests:
     def _return_foreign(
         self, pool: NodePool, workers: list[int], then: Callable[[tuple[int, ...]], None]
     ) -> None:
-        """Return other nodes' blocks from these workers' caches to their pools, then call `then(refused)`."""
+        """Send the remote blocks in these workers' caches back to their pools, then call `then(refused)`."""
         away: dict[int, list[tuple[int, int]]] = {}
         for worker in workers:
             cache = pool.caches.get(worker)
@@ -375,7 +375,7 @@ class HeapRequests:
     def _sum(
         self, pool: NodePool, replies: dict[int, heaps.NodeReply], silent: tuple[int, ...]
     ) -> heaps.HeapCounted:
-        """Combine the statistics of all pools with those of the direct blocks, which every node knows."""
+        """Combine the statistics of all pools with those of the direct blocks, which are counted locally."""
         counted = [reply for _, reply in sorted(replies.items()) if isinstance(reply, heaps.HeapCounted)]
         failed = {node for node, reply in replies.items() if isinstance(reply, heaps.HeapRefused)}
         mine = "block", pool.heap.options.name
@@ -428,7 +428,7 @@ class HeapRequests:
         self._coordinator.ask(-1, heaps.DestroyHeap(heap), lambda reply: None)
 
     def free_block(self, block: ObjectBlock) -> None:
-        """Start freeing a block of any node."""
+        """Free a block on whichever node owns it, without waiting for the result."""
         body: heaps.NodeRequest = heaps.HeapFree(block.heap, block.node, block.address, block.nbytes)
         if block.direct:
             self._coordinator.ask(-1, control.DestroyRegion(block.region), lambda reply: None)
@@ -439,7 +439,7 @@ class HeapRequests:
             self._ask_node(block.node, body, lambda reply: None)
 
     def managed_bytes(self, name: str) -> int:
-        """Return the size of a heap's regions on all nodes."""
+        """Return the total size of a heap's regions across all nodes."""
         return sum(each.region.size for each in self._frames.values() if each.region.options.heap == name)
 
     # -- direct blocks -----------------------------------------------------------------------------------
@@ -483,7 +483,7 @@ def _finishing(handler: Callable[[NodePool, Any], None]) -> PoolHandler:
 
 
 def _fail(session: WorkerSession, number: int) -> Callable[[DSMError | None], None]:
-    """Return a function that refuses a request with an error, and does nothing if the argument is None."""
+    """Return a callback that fails the request if it is passed an error, and ignores None."""
 
     def fail(error: DSMError | None) -> None:
         if error is not None:

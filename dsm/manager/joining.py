@@ -276,7 +276,8 @@ class Admission:
         """Drop a node that another member cannot reach, by closing the link to it."""
         if node in (0, link.node) or node > self._members.highest:
             raise WireError(
-                f"invalid LOST message: node {link.node} reports that it cannot reach node {node}"
+                f"invalid LOST message: node {link.node} reports that it cannot reach node {node}, "
+                "which is the coordinator, the sender itself or an unknown node"
             )
         other = self._members.links.get(node)
         if other is not None:

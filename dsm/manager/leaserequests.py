@@ -1,8 +1,8 @@
 """Answers requests about leases from this node's workers.
 
 This module forwards the requests to the coordinator, which makes all decisions about leases
-(`dsm.manager.leases`).  For each worker, it also keeps the list of mapped leases that have ended, until the
-worker requests the list.
+(`dsm.manager.leases`).  It also records which of each worker's mapped leases have ended, until the worker
+asks for that list.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class LeaseRequests:
         self._report(session.worker)
 
     def region_ends(self, number: int) -> None:
-        """Report the end of a lease to the workers that have mapped its region, before they lose access."""
+        """Tell the workers that have mapped a lease that it has ended, before they lose access to it."""
         frames = self._pages.frames.get(number)
         if frames is None or frames.region.options.use != "lease":
             return

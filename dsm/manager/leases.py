@@ -2,8 +2,8 @@
 
 This module keeps the table of leases, enforces their memory limit, and runs the timer that expires them.
 Each lease gets its own region, with zeroed pages at new addresses, so it cannot contain another lease's data.
-The node that took a lease is the home of its pages.  If a node is lost, only the leases that were taken there
-lose their memory.  When a lease expires or is released, its region is destroyed.
+The node on which a lease was created is the home of the lease's pages.  If a node is lost, only the leases
+that were created there lose their memory.  When a lease expires or is released, its region is destroyed.
 
 A lease server keeps each of its leases in its own table until a worker maps that lease; see
 `dsm.manager.leaseservers`.
@@ -233,7 +233,7 @@ class MappedLeases:
     def _check_room(self, size: int) -> None:
         if size > self._space:
             raise TooLargeError(
-                f"cannot lease {show_bytes(size)}: the range of addresses has room for at most "
+                f"cannot lease {show_bytes(size)}: the address range has room for at most "
                 f"{show_bytes(self._space)}. Divide the data among several leases"
             )
         limit = self._max_bytes
@@ -318,7 +318,7 @@ class MappedLeases:
         self._regions.after(max(0, due_ns - now_ns) / 1e9, fire)
 
     def region_gone(self, region: RegionInfo) -> None:
-        """Record that a region was destroyed, which ends the lease in it."""
+        """Record that a region was destroyed, and end its lease if it has one."""
         identity = self._by_region.get(region.region)
         if identity is None:
             return
@@ -351,7 +351,7 @@ class MappedLeases:
 
 
 def refuse_region(options: RegionOptions) -> None:
-    """Raise `NotPermittedError` if the region is a lease, which needs a key."""
+    """Raise `NotPermittedError` if the region is a lease, because access to a lease requires its key."""
     if options.use == "lease":
         raise NotPermittedError(
             "cannot open or destroy this region: it is a lease. Use node.open_lease(token) and "

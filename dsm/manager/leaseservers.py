@@ -44,7 +44,7 @@ class _Server:
 
 @dataclass
 class _Search:
-    """A search for one id and key."""
+    """A search for the lease with a given id and key."""
 
     waiting: list[Then]
     asked: set[WorkerId] = field(default_factory=set)

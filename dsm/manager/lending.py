@@ -138,7 +138,7 @@ class Lending:
         self._locks.remove_waiters(worker)
 
     def remove_worker(self, worker: int, cause: int) -> None:
-        """Pass a departed worker's locks to the next waiters.  A memory release must come first."""
+        """Pass a departed worker's locks to the next waiters.  The caller must do a memory release first."""
         self._deliver(self._locks.remove_worker(worker, cause, time.monotonic_ns()))
 
     def return_free(self) -> None:

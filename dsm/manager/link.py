@@ -1,12 +1,12 @@
 """The connection to another node's manager.
 
 A `Link` sends messages in order over one non-blocking TCP socket, and delivers the messages that arrive to
-the node's `Inbox`.  Small messages are collected until `flush`.  Pages are sent directly from their frames,
+the node's `Inbox`.  Small messages are buffered until `flush`.  Pages are sent directly from their frames,
 without a copy.
 
 Data that the peer has not read waits in a queue.  Frames in the queue need no extra memory, but messages do,
-so a link is closed when its queued messages take more than `MAX_UNREAD_BYTES`.  A peer that is only stopped
-stays far below this limit, because each thread of the cluster waits for one answer at a time.
+so a link is closed when its queued messages take more than `MAX_UNREAD_BYTES`.  A peer that is merely
+suspended never comes close to this limit, because each thread of the cluster waits for one answer at a time.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _METADATA = int(Family.METADATA)
 
 
 class Traffic:
-    """Number of messages in both directions, and their bytes on the wire."""
+    """The number of messages and bytes that were sent and received."""
 
     __slots__ = ("bytes_in", "bytes_out", "messages_in", "messages_out")
 
@@ -135,7 +135,7 @@ class Link:
             self._gathered.append(payload)
 
     def send_later(self, header: bytes) -> None:
-        """Send a message that is not urgent, together with the next one or a few microseconds later.
+        """Send a non-urgent message along with the next message, or on its own after a few microseconds.
 
         Later messages may overtake it.
         """
@@ -145,7 +145,7 @@ class Link:
         self._later.append(header)
 
     def flush(self) -> None:
-        """Pass the collected messages to the kernel, and queue whatever does not fit into the socket."""
+        """Pass the buffered messages to the kernel, and queue whatever does not fit into the socket."""
         gathered = self._gathered
         self._is_dirty = False
         if self._later:

@@ -100,7 +100,7 @@ class Manager:
         self.scripts: RankScripts | None = None
 
     def start(self, listen: str | None, join: str | None) -> None:
-        """Join the cluster of the coordinator at `join`, or create one, and accept workers and nodes."""
+        """Join the cluster at `join` or create a new cluster, then start accepting workers and nodes."""
         if listen:
             self._acceptor.listen(listen)
         welcome = self._joining.join(join) if join else None
@@ -248,10 +248,10 @@ class Manager:
         self.loop.call_later(PEER_SILENCE_S / 3, self._check_silence)
 
     def _age(self) -> None:
-        """Regularly end waits that have lasted too long.
+        """Periodically time out requests that have waited too long.
 
-        This counts its own calls instead of comparing times, so that the time for which this process was
-        stopped does not count.
+        This counts ticks instead of reading the clock, so time spent suspended does not count toward a
+        timeout.
         """
         self.pages.age()
         self.sync.expire_calls()
@@ -395,10 +395,10 @@ class Manager:
 
 
 def _addresses() -> tuple[int, int]:
-    """Return a range of addresses for regions that begins at a random place.
+    """Return an address range for regions, with a random start address.
 
-    Arrays of an earlier cluster keep their addresses reserved in the program, so a new cluster must use
-    different ones.
+    A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
+    use different ones.
     """
     low, high = address_range(os.environ)
     units = (high - low) // 2 // ADDRESS_ALIGNMENT

@@ -97,7 +97,7 @@ class Membership:
         self._announcements[kind] = handler
 
     def carry_out(self, kind: MetaKind, body: object, done: Callable[[], None]) -> None:
-        """Carry out an announcement on this node, which is the coordinator."""
+        """Carry out an announcement on the coordinator's own node."""
         self._announcements[kind](body, done)
 
     def send(

@@ -1,8 +1,9 @@
 """Sends a range of a data object from this node's frames straight to a worker of another node.
 
-This is a shortcut for large gets.  It changes no page's state: the manager reads like a local worker, because
-the socket copies each part while its pages are valid here.  At the first part with another page, it closes
-the connection, and the worker fetches the rest through the coherence protocol.
+This is a fast path for reading large objects.  No page changes state: like a local worker, the manager reads
+only pages that are valid on this node, and the socket copies them immediately.  If the next piece contains a
+page that is not valid here, the manager closes the connection, and the worker fetches the rest through the
+coherence protocol.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _VALID = bytes([State.SHARED, State.EXCLUSIVE])
 
 
 class ObjectStream:
-    """Answers the single request of an authenticated connection."""
+    """Serves one request on an authenticated connection, then closes the connection."""
 
     def __init__(self, loop: Loop, pages: PageDriver, sock: socket.socket) -> None:
         self._loop = loop

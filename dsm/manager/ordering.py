@@ -110,7 +110,7 @@ class Ordering:
             waiting.popleft()()
 
     def acquire(self, target: Time, then: Callable[[], None]) -> None:
-        """Call `then()` when no worker of this node can read a value that is stale at `target`."""
+        """Call `then()` once no worker of this node can read a value that is stale as of time `target`."""
         if covers(self._fence.time, target) and self._fence.is_idle:
             then()
         else:
@@ -128,7 +128,7 @@ class Ordering:
         return b"" if covers(self._acquired.get(node, ()), time) else self._pack(node, time)
 
     def read_call(self, node: int, payload: memoryview) -> Time:
-        """Return the time of the calling node, and remember it.
+        """Decode, record and return the vector time of the calling node.
 
         Raises
         ------

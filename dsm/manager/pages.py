@@ -202,13 +202,13 @@ class PageDriver:
         self.perform()
 
     def _touched(self, region: int, page: int, worker: int) -> None:
-        """Read further ahead: a worker has used a marked page for the first time."""
+        """Continue the read-ahead, because a worker has accessed a marked page for the first time."""
         if region in self.frames and page < self.frames[region].region.pages:
             self.engine.touched(region, page, worker, time.monotonic_ns())
             self.perform()
 
     def claim(self, region: int, page: int, count: int) -> None:
-        """Fetch pages for writing although no thread is waiting for them."""
+        """Prefetch pages for writing; no thread waits for the result."""
         self.engine.prefetch(region, page, count, True, _NO_WAITER, time.monotonic_ns())
         self.perform()
 
@@ -338,7 +338,7 @@ class PageDriver:
         return deadline
 
     def _poll_applied(self) -> None:
-        """Report woken threads that have mapped their page, which starts the page's hold time."""
+        """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
         unapplied = self.engine.unapplied
         if unapplied:
             now = time.monotonic_ns()
@@ -349,10 +349,10 @@ class PageDriver:
     # -- effects -----------------------------------------------------------------------------------------
 
     def perform(self) -> None:
-        """Carry out the engine's effects until there are none.
+        """Carry out the engine's effects until none are left.
 
-        Carrying out an effect may immediately report a result to the engine.  Effects that follow from it go
-        to the end of the queue.
+        Carrying out an effect may immediately report a result to the engine.  Any new effects go to the end
+        of the queue.
         """
         if self._performing:
             return

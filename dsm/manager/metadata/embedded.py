@@ -243,8 +243,8 @@ class EmbeddedStore:
             ).fetchone()[0]
             if used + size > most:
                 raise FullError(
-                    f"cannot add {size} bytes to heap {name!r}: it already uses {used} of its max_bytes of "
-                    f"{most} ({show_bytes(most)}). Free blocks, or create a heap with a larger max_bytes."
+                    f"cannot add {size} bytes to heap {name!r}: it already uses {used} bytes, and max_bytes "
+                    f"is {most} ({show_bytes(most)}). Free blocks, or create a heap with a larger max_bytes."
                 )
         return heap.number
 
@@ -311,7 +311,7 @@ class EmbeddedStore:
         return [_object_of(row) for row in rows]
 
     def forget_ranks(self) -> None:
-        """Assign ranks from 0 again; see `MetadataStore.forget_ranks`."""
+        """Restart rank numbering at 0; see `MetadataStore.forget_ranks`."""
         with self._transaction() as database:
             database.execute("DELETE FROM ranks")
 
@@ -359,7 +359,7 @@ def _region_of(row: tuple[int, bytes, int, bytes]) -> RegionInfo:
 
 
 def _fitting(key: str | int) -> str | int:
-    """Return `key`, but replace a number that SQLite would reject with 0, which no row has."""
+    """Return `key`, or 0 if it is a number that SQLite would reject.  0 matches no row."""
     return 0 if isinstance(key, int) and not 0 < key < 1 << 63 else key
 
 

@@ -58,7 +58,7 @@ def check_name(what: str, name: str) -> None:
 
 
 def check_options(options: RegionOptions, members: tuple[int, ...]) -> RegionOptions:
-    """Return the options with an all-zero `fill` made empty; raise `UsageError` if they are invalid.
+    """Return the options with an all-zero `fill` replaced by an empty one; raise `UsageError` if invalid.
 
     Parameters
     ----------
@@ -108,8 +108,8 @@ def _check_staleness(options: RegionOptions) -> None:
     if options.consistency != "bounded":
         if staleness:
             raise UsageError(
-                f'consistency="{options.consistency}" has no max_staleness. Omit it, or use '
-                'consistency="bounded".'
+                f'cannot use max_staleness with consistency="{options.consistency}". Omit max_staleness, '
+                'or use consistency="bounded".'
             )
     elif not MIN_STALENESS_NS <= staleness <= MAX_STALENESS_NS:
         raise UsageError(
@@ -168,7 +168,7 @@ def check_same(existing: RegionOptions, asked: RegionOptions) -> None:
 
 
 def check_heap(options: HeapOptions) -> None:
-    """Raise `UsageError` unless a heap may have these options."""
+    """Raise `UsageError` unless these options are valid for a heap."""
     check_name("heap", options.name)
     for field, accepted in (
         ("kind", HEAP_KINDS),
@@ -206,7 +206,7 @@ def check_same_heap(existing: HeapOptions, asked: HeapOptions, given: tuple[str,
 
 
 def check_sync(kind: str, name: str, value: int, bounded: bool = False) -> None:
-    """Raise `UsageError` unless a synchronization object may have these arguments."""
+    """Raise `UsageError` unless these arguments are valid for a synchronization object."""
     if kind not in SYNC_KINDS:
         known = ", ".join(f'"{each}"' for each in SYNC_KINDS)
         raise UsageError(f"unknown kind of synchronization object {_short(kind)}; use one of {known}")
@@ -258,7 +258,7 @@ def check_rank(rank: int, ranks: int) -> None:
 
 
 def _short(value: object) -> str:
-    """Return `value` as text for a message: shortened if it is long, and bytes in hexadecimal."""
+    """Format `value` for an error message.  Long values are shortened, and bytes are shown in hex."""
     if isinstance(value, bytes):
         text = f"0x{value.hex()}" if value else "zeros"
     elif isinstance(value, str) and "\n" not in value and '"' not in value and value.isprintable():

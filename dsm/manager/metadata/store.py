@@ -167,7 +167,7 @@ class MetadataStore(Protocol):
         """Return the synchronization objects in the order of their creation."""
 
     def forget_ranks(self) -> None:
-        """Assign ranks from 0 again, because no worker is left."""
+        """Restart rank numbering at 0 after the last worker has left."""
 
     def take_rank(self, rank: int | None = None) -> tuple[int, int]:
         """Assign a rank to a worker.
