@@ -14,7 +14,7 @@ _KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP
 
 
 def tune(sock: socket.socket) -> None:
-    """Make a TCP socket send small messages immediately, and notice when the other host has vanished."""
+    """Make a TCP socket send small messages immediately and detect an unreachable peer."""
     if sock.family != socket.AF_UNIX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -40,7 +40,7 @@ def authenticate(sock: socket.socket, handshake: Handshake) -> None:
         data = sock.recv(4096)
         if not data:
             raise NodeLostError(
-                f"it closed the connection in the handshake, so it is not {handshake.server_name}"
+                f"it closed the connection during the handshake, so it is not {handshake.server_name}"
             )
         if out := handshake.feed(data):
             sock.sendall(out)

@@ -97,7 +97,7 @@ def milliseconds_of(duration: float | str, what: str = "duration") -> int:
             value = math.nan
     if not 0 < value <= MAX_DURATION_MS:
         raise UsageError(
-            f"{what} is {duration!r}; pass a positive number of seconds or text such as '60s', at most "
+            f"{what} is {duration!r}; pass a positive number of seconds or text such as '60s', up to "
             f"{MAX_DURATION_MS} ms"
         )
     return max(1, round(value))

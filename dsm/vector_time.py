@@ -43,7 +43,7 @@ class ObjectTimes:
         self._for_all: Time = ()
 
     def join(self, object: int, time: Time) -> None:
-        """Add `time` to the time that later acquires of `object` receive."""
+        """Merge `time` into the vector time that later acquires of `object` receive."""
         before = self._times.get(object)
         if before is None:
             self._times[object] = time
@@ -51,7 +51,7 @@ class ObjectTimes:
             self._times[object] = join(before, time)
 
     def join_all(self, time: Time) -> None:
-        """Add `time` to the time that later acquires of any object receive."""
+        """Merge `time` into the vector time that later acquires of any object receive."""
         if time:
             self._for_all = join(self._for_all, time)
 

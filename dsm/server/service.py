@@ -68,7 +68,7 @@ class Service:
             self._loop.accept(listener, self._accept, self._exhausted)
 
     def join(self, node: Node) -> None:
-        """Let clients use leases of the node's cluster, and let the cluster map leases of this server."""
+        """Give clients access to the cluster's leases, and let workers map this server's leases."""
         self.context.cluster = ClusterLeases(node, self.calls, self.leases, self.memory, self._receives_into)
         self._agent = ObjectAgent(node)
         self.context.gateway = DepotGateway(self._agent.dial_for_client)
@@ -148,7 +148,7 @@ class Service:
         return connection
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
-        """Turn a client away, because there are no descriptors left."""
+        """Reject a client because this process has run out of descriptors."""
         logger.warning("cannot accept a lease client: %s", error.strerror)
         if sock is not None:
             _turn_away(sock)
@@ -189,7 +189,10 @@ class Service:
                     connection.expect_progress()
 
     def _receives_into(self, allocation: Allocation, cut: bool) -> bool:
-        """Return whether a SET into a lease is arriving.  With `cut`, also close its connection."""
+        """Return whether a connection is still receiving a SET for the lease.
+
+        If `cut` is true, close such connections and return False.
+        """
         receiving = [each for each in self.context.receiving if each.receives_into(allocation)]
         if cut:
             for connection in receiving:

@@ -1,4 +1,4 @@
-"""Barriers, at which a fixed number of parties meet, round after round.
+"""Reusable barriers, at which a fixed number of parties wait for each other.
 
 As with `threading.Barrier`, a party that stops waiting (timeout, interruption, death of its worker) breaks
 the barrier, because the round can no longer complete.  The other parties get BROKEN with the cause, whether
@@ -11,15 +11,15 @@ normally breaks the barrier only if it is waiting there.  When the last member h
 reset.
 
 *Recovery.* Unlike `threading.Barrier`, a broken barrier resets itself once all parties know about the break.
-A thread knows once it has caused the break or received BROKEN or CANCELLED, and each thread is counted only
-once.  The parties can then start a new round, because no party is still expecting the old one to complete.
-Dead threads do not count.  So if a party is gone for good, the barrier stays broken and the remaining parties
-do not wait forever.  It recovers when a replacement arrives or a thread resets it.
+A thread knows about the break once it has caused it or received BROKEN or CANCELLED, and each thread is
+counted only once.  The parties can then start a new round, because no party is still expecting the old one to
+complete.  Dead threads do not count.  So if a party is gone for good, the barrier stays broken and the
+remaining parties do not wait forever.  It recovers when a replacement arrives or a thread resets it.
 
-*Ranks.*  If the parties are the ranks of the job (an operand of BARRIER_WAIT), the home knows which parties
-to expect.  While a rank has no process, every thread that is waiting or arrives gets BROKEN, even after a
-reset.  The barrier is reset when the last missing rank has a process again.  For such barriers, this rule
-replaces the one about members that die between rounds.
+*Ranks.* If the parties are the ranks of the job (as an operand of BARRIER_WAIT indicates), the home knows
+which parties to expect.  While a rank has no process, every thread that is waiting or arrives gets BROKEN,
+even after a reset.  The barrier is reset when the last missing rank has a process again.  For such barriers,
+this rule replaces the one about members that die between rounds.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class BarrierState(SyncState):
 
     def __init__(self, info: SyncObject, missing: Mapping[int, int]) -> None:
         if info.value < 1:
-            raise InternalError(f"barrier {info.name!r} was created with {info.value} parties")
+            raise InternalError(f"barrier {info.name!r} cannot have {info.value} parties")
         #: Always fewer waiters than parties; empty while the barrier is broken or a rank is missing.
         self._waiting: WaitQueue[Waiter] = WaitQueue()
         super().__init__(
@@ -70,7 +70,7 @@ class BarrierState(SyncState):
     # -- operations --------------------------------------------------------------------------------------
 
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Reply OK with the caller's order of arrival once all parties have arrived, or BROKEN.
+        """Once all parties have arrived, reply OK with the caller's arrival index; on a break, reply BROKEN.
 
         If `b` is 1, the parties are the ranks of the job.
         """
@@ -122,7 +122,7 @@ class BarrierState(SyncState):
         return []
 
     def set_missing_ranks(self, missing: Mapping[int, int]) -> list[Reply]:
-        """Record which ranks have no process; reset a barrier of all ranks once no rank is missing."""
+        """Record which ranks have no process; reset a job-wide barrier once no rank is missing."""
         before, self._missing = self._missing, missing
         if self._is_of_ranks and before and not missing:
             self._restore()
@@ -135,7 +135,7 @@ class BarrierState(SyncState):
         return [self.reply(waiter, _BROKEN, self._current_cause()) for waiter in self._waiting.clear()]
 
     def _current_cause(self) -> int:
-        """Return the cause for the reply.  A missing rank takes precedence."""
+        """Return the cause to report with BROKEN.  A missing rank takes precedence."""
         if self._is_of_ranks and self._missing:
             rank = min(self._missing)
             return cause_word(Cause.RANK_MISSING, self._missing[rank], rank)

@@ -97,7 +97,7 @@ class SyncHome:
     def request(
         self, op: int, object: int, node: int, ticket: int, owner: Owner, a: int = 0, b: int = 0, now: int = 0
     ) -> list[Reply]:
-        """Execute one operation of a thread.
+        """Execute one operation on behalf of a thread.
 
         Parameters
         ----------
@@ -165,7 +165,7 @@ class SyncHome:
     def set_missing_ranks(self, missing: Mapping[int, int]) -> list[Reply]:
         """Record all ranks of the job that have no process, and the node on which each one ran.
 
-        Barriers of all ranks are broken while a rank is missing.
+        Job-wide barriers are broken while a rank is missing.
         """
         self._missing = dict(missing)
         return [reply for state in self._states.values() for reply in state.set_missing_ranks(self._missing)]

@@ -1,8 +1,8 @@
-"""Locks that are lent to this node, whose threads pass them on among themselves without messages.
+"""Locks that are lent to this node, so that its threads can share them without messages to the home.
 
-This module keeps the holder of each lent lock, and the threads of this node that are waiting for it.  The
-home lends a lock together with a grant (`dsm.sync.lock`).  While the lock is lent, the home knows only which
-node has the lock.
+This module tracks the holder of each lent lock, and the threads of this node that are waiting for it.  The
+home lends a lock in the same reply that grants it to a thread (`dsm.sync.lock`).  While the lock is lent, the
+home knows only which node has the lock.
 
 *Deferred releases.*  Before a thread releases a lock at its home, its node performs a memory release: it
 sends its writes to their homes and waits for the acknowledgements.  A thread that releases a lent lock skips
@@ -20,7 +20,7 @@ thread on the other node.
 
 * If the node sent an acquire before the grant arrived, that acquire reaches the home after the home has lent
   the lock to this node.  The home drops it, just as it dropped the node's waiters when it lent the lock.  The
-  node knows which of its calls have no reply and queues them itself (`add`).
+  node knows which of its calls are still unanswered and queues them itself (`add`).
 * If the node sent a cancel before the grant arrived, the home finds no such call and replies TOO_LATE.  By
   then, the node has ended the call itself, and it ignores the reply.
 * A recall that arrives after the node has returned the lock, or while it is returning it, is ignored.  It
@@ -102,7 +102,7 @@ class LentLocks:
         return iter(list(self._locks))
 
     def add(self, number: int, owner: Owner | None, waiting: Iterable[Waiter], now: int) -> None:
-        """Add a lock that was lent with the grant to `owner`, which is None if that call was withdrawn.
+        """Add a newly lent lock that `owner` holds; `owner` is None if the granted call was withdrawn.
 
         `waiting` lists this node's other calls for the lock.  The home has dropped them from its queue.
         """

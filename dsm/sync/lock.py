@@ -12,7 +12,7 @@ queue of the condition in one step, so it cannot miss a notification between che
 thread that holds the lock can also notify waiting threads.  This moves them from the condition's queue to the
 lock's queue, and their calls end when they acquire the lock.  If a notified thread stops waiting before it
 gets the lock (timeout, interruption, death), the notification passes to the next thread that was *already
-waiting when it was sent*; if there is no such thread, it is dropped.
+waiting when the notification was sent*; if there is no such thread, it is dropped.
 
 *Lending.* A lock without conditions is lent to a node that gets it twice in a row while no other node is
 waiting.  That node then decides which thread holds it (`dsm.sync.lent`), until a thread on another node wants
@@ -109,7 +109,7 @@ class LockState(SyncState):
         return [*self._pass_on(caller.node, caller.since), self.reply(caller)]
 
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        """Release the lock and wait for a notification of condition `b`."""
+        """Release the lock and wait for a notification on condition `b`."""
         condition = self._condition(b)
         if condition is None or not self._is_owner(caller):
             return [self.reply(caller, _USAGE if condition is None else _NOT_OWNER)]
@@ -233,7 +233,7 @@ class LockState(SyncState):
         return self._pass_on(caller.node, caller.since)
 
     def describe(self) -> Description:
-        """Describe the lock.  Its waiters are listed by node, starting with the next node in turn."""
+        """Describe the lock.  Waiters are grouped by node, starting with the node whose turn is next."""
         holder = None
         if self._owner is not None and self._node is not None:
             holder = Party(self._node, *self._owner, self._since)
@@ -279,7 +279,7 @@ class ConditionState(SyncState):
         return _ConditionWaiter(caller.node, caller.ticket, caller.owner, since, self.info.object, arrivals)
 
     def cancel(self, node: int, ticket: int, now: int) -> list[Reply]:
-        """Return no replies, because calls that are waiting here are cancelled at the lock."""
+        """Return no replies, because the lock handles cancellations for its conditions."""
         return []
 
     def close(self) -> list[Reply]:

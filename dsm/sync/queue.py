@@ -98,7 +98,7 @@ class WaitQueue(Generic[W]):
         return sum(map(len, self._lines.values()))
 
     def __iter__(self) -> Iterator[W]:
-        """Iterate over the waiters line by line, the next line first."""
+        """Iterate over the waiters line by line, starting with the line that is served next."""
         return (waiter for line in self._lines.values() for waiter in line)
 
     @property
@@ -165,7 +165,7 @@ class WaitQueue(Generic[W]):
     # -- turns of nodes (fair queues) --------------------------------------------------------------------
 
     def start_turns(self) -> None:
-        """Start counting handovers from 0, because a thread took the lock while it was free."""
+        """Reset the handover count after a thread has taken the lock while it was free."""
         self._handovers = 0
 
     def has_other_nodes(self, node: int) -> bool:
@@ -178,5 +178,5 @@ class WaitQueue(Generic[W]):
 
 
 def parties(waiters: Iterable[Waiter]) -> tuple[Party, ...]:
-    """Describe waiters, in the same order."""
+    """Describe each waiter, in the given order."""
     return tuple(waiter.party() for waiter in waiters)

@@ -4,7 +4,7 @@
 for multiprocessor real-time systems", 2010).  After a writer, *all* readers that are waiting at that moment
 enter together.  After such a batch, one writer enters.  A reader that arrives while a writer is waiting must
 also wait.  So a reader waits for at most one writer, however many are queued.  A writer waits for the writers
-ahead of it, and for one batch of readers before each.
+ahead of it, and for one batch of readers before each of them.
 
 *Death.*  A reader that dies has changed nothing, so its read lock is simply released.  When the thread that
 holds the lock exclusively dies or leaves, the next thread in turn gets OWNER_DIED and holds the lock
@@ -60,7 +60,7 @@ class RWLockState(SyncState):
         return self._acquire(caller, self._waiting_writers)
 
     def _acquire(self, caller: Waiter, queue: WaitQueue[Waiter]) -> list[Reply]:
-        """Reply OK, or OWNER_DIED with exclusive access, or USAGE if the thread already holds the lock."""
+        """Reply OK, OWNER_DIED (with exclusive access), or USAGE if the thread is already a holder."""
         if self._is_writer(caller) or (caller.node, caller.owner) in self._readers:
             return [self.reply(caller, _USAGE)]
         queue.add(caller)

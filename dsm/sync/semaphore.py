@@ -1,4 +1,4 @@
-"""Semaphores, whose units threads take and return, first come, first served.
+"""Counting semaphores, which grant units to threads in the order of their requests.
 
 A thread that wants many units is not overtaken by one that wants few.
 
@@ -92,7 +92,7 @@ class SemaphoreState(SyncState):
         return self._describe(value=self._free, holders=holders)
 
     def _serve(self, now: int) -> list[Reply]:
-        """Grant units in turn until the next waiter wants more than are free."""
+        """Serve the waiters in order until one wants more units than are free."""
         replies = []
         while (waiter := self._waiting.first) is not None and waiter.units <= self._free:
             self._waiting.pop()

@@ -5,9 +5,9 @@ are waiting for it.  This module handles cancelled calls, departed workers and c
 way for every kind of object.  Subclasses add their own steps, such as passing a lock on.
 
 A state has no clock and sends nothing.  Every method returns the replies that are due, in the order in which
-they must be sent to each node.  If a call has to wait, its reply is returned by a later invocation of any
-method.  Callers are on other nodes, so invalid requests are answered with an error status and never raise an
-exception.
+they must be sent to each node.  If a call has to wait, its reply is returned by whichever method later ends
+the wait.  Callers are on other nodes, so invalid requests are answered with an error status and never raise
+an exception.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class SyncState:
         return []
 
     def _after_cancel(self, waiter: Waiter, now: int) -> list[Reply]:
-        """Return replies to other calls that result from cancelling a waiting call."""
+        """Return the replies that other calls get when a waiting call is cancelled."""
         return []
 
     def depart(self, departure: Departure) -> list[Reply]:

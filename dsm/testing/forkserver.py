@@ -64,7 +64,7 @@ def _module(command: Sequence[str]) -> str:
 
 
 def _serve(control: socket.socket, starter: int) -> list[str] | None:
-    """Fork a process for each request.  Return the command in that process, and None at shutdown.
+    """Fork a process for each request.  Return the command in the child, and None at shutdown.
 
     The server uses a pidfd to detect that its parent has exited.  Watching the socket is not enough, because
     forks of the parent may keep it open.  A parent death signal would arrive too early, as soon as the thread

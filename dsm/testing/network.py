@@ -1,6 +1,6 @@
 """Simulated hosts for the nodes of a cluster: network namespaces that are connected to one bridge.
 
-To cut the link between two hosts, their two ports of the bridge are isolated.  Isolated ports exchange no
+To cut the link between two hosts, this module isolates their ports on the bridge.  Isolated ports exchange no
 packets with each other, but still reach all others.  As with a broken cable, neither end gets an error.
 
 The name of a namespace contains the id of the process that created it.  If that process is killed, a later

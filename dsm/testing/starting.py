@@ -83,7 +83,7 @@ Process: TypeAlias = subprocess.Popen[bytes] | Forked
 
 
 class ForkServer:
-    """A context manager in which clusters start in a tenth of the time.
+    """A context manager that makes clusters start ten times as fast.
 
     Managers and workers are forked from a server that has already imported their modules.  On the hosts of a
     `Network`, processes are still started as new interpreters.
@@ -111,7 +111,7 @@ class ForkServer:
         self._before: ForkServer | None = None
 
     def can_start(self, command: Sequence[str]) -> bool:
-        """Return whether this server can start the command.  Only the process that created it can use it."""
+        """Return whether this server can start the command.  Only the server's parent can use it."""
         return command[0] == sys.executable and "-m" in command and os.getpid() == self._starter
 
     def start(

@@ -1,4 +1,4 @@
-"""Operations that threads request from their manager, and managers request from each other.
+"""Operations that threads request from their manager, and that managers request from each other.
 
 This module defines `Op`, and how each operation affects the order of memory accesses.  A thread requests an
 operation through a slot on its worker's board, with the number of a region or object and the operands a, b
@@ -30,7 +30,7 @@ ATOMIC_COMPARE_EXCHANGE       atomic                  a = expected, b = new;    
 CANCEL                        object of the call      a = slot (ticket) of the call    0
 ============================  ======================  ===============================  ==================
 
-After a lock is released as inconsistent, its next owner gets OWNER_DIED again.  A barrier of all ranks stays
+After a lock is released as inconsistent, its next owner gets OWNER_DIED again.  A job-wide barrier stays
 broken while a rank of the job has no process.
 
 A condition is part of its lock.  Its operations name the lock as their object, so that one vector time covers
@@ -153,7 +153,7 @@ def notify_word(condition: int, count: int) -> int:
 
 
 def undo_steps(op: int, a: int, b: int, owner_died: bool) -> list[tuple[int, int, int]]:
-    """Return the operations, as (op, a, b), that undo a call that was granted after it had been withdrawn.
+    """Return the operations (op, a, b) needed to undo a withdrawn call that was granted anyway.
 
     Parameters
     ----------

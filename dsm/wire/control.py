@@ -33,11 +33,14 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
 
 
 class Leave(msgspec.Struct, frozen=True, tag=True):
-    """The worker is about to exit.  If its connection ends without this message, it has died.  No answer."""
+    """The worker is about to exit.
+
+    If its connection ends without this message, it counts as dead.  No answer.
+    """
 
 
 class Retire(msgspec.Struct, frozen=True, tag=True):
-    """The worker's program has ended.  It releases its rank but keeps its memory.  Answer: `Done`."""
+    """The worker's program has ended.  Release its rank but keep its memory.  Answer: `Done`."""
 
     #: True to also leave all synchronization objects, as if the process had exited.
     unlock: bool
@@ -61,11 +64,11 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
 
 
 class FindAncestor(msgspec.Struct, frozen=True, tag=True):
-    """Find a worker that the sender descends from; allowed before `Attach`.  Answer: `Ancestor` or `Done`."""
+    """Find a worker among the sender's ancestors; allowed before `Attach`.  Answer: `Ancestor` or `Done`."""
 
 
 class Ancestor(msgspec.Struct, frozen=True, tag=True):
-    """The sender descends from a worker of this node."""
+    """The sender is a descendant of one of this node's workers."""
 
     #: That worker's rank; None without a launcher.
     rank: int | None
@@ -89,7 +92,7 @@ class OpenRegion(msgspec.Struct, frozen=True, tag=True):
 
 
 class Opened(msgspec.Struct, frozen=True, tag=True):
-    """The region.  There are no descriptors if the worker already has the region open."""
+    """The region.  No descriptors are sent if the worker already has the region open."""
 
     region: RegionInfo
     created: bool
@@ -138,7 +141,7 @@ class OpenSync(msgspec.Struct, frozen=True, tag=True):
 
 
 class SyncOpened(msgspec.Struct, frozen=True, tag=True):
-    """The object, which exists at its home."""
+    """The requested object, which its home has already created."""
 
     object: SyncObject
 
@@ -155,7 +158,7 @@ class OpenDepot(msgspec.Struct, frozen=True, tag=True):
 
 
 class DepotRoute(msgspec.Struct, frozen=True, tag=True):
-    """The coordinator's address and the depot's key.  On the first node, a socket is attached instead."""
+    """The coordinator's address and the depot's key.  Workers on the first node get a socket instead."""
 
     address: str = ""
     key: bytes = b""
@@ -168,7 +171,7 @@ class LocateNode(msgspec.Struct, frozen=True, tag=True):
 
 
 class NodeAddress(msgspec.Struct, frozen=True, tag=True):
-    """Where a node accepts connections; empty if it is not alive."""
+    """The address at which a node accepts connections; empty if the node is not alive."""
 
     address: str
 
@@ -228,7 +231,7 @@ class GetPages(msgspec.Struct, frozen=True, tag=True):
 class PageTableRows(msgspec.Struct, frozen=True, tag=True):
     """The memory file contains `count` rows of `dsm.coherence.rows` for each of `nodes`.
 
-    `page` and `count` are those of the request.
+    `page` and `count` are copied from the request.
     """
 
     region: int

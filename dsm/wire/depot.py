@@ -10,7 +10,7 @@ answer     ``[0, value]`` or ``[status, error text]``  that of the request
 notice     ``[topic, [argument, ...]]``                0
 =========  ==========================================  =========================================
 
-Answers can overtake each other, because a request may have to wait.
+Answers can arrive out of order, because a request may have to wait.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ NoticeBody = tuple[str, list[Any]]
 
 
 class DepotRequest(msgspec.Struct, array_like=True, tag=True, gc=False):
-    """Base class of requests.  One that can wait has a field `timeout`: seconds, or None for no limit."""
+    """Base class of requests.  Requests that can wait have a `timeout` in seconds (None for no limit)."""
 
 
 class BeginSession(DepotRequest):
-    """Start a session.  Its notices arrive on this connection, and it ends when this connection closes."""
+    """Start a session.  This connection carries its notices, and closing the connection ends it."""
 
     #: A random number.
     session: Natural
@@ -58,7 +58,10 @@ class EndSession(DepotRequest):
 
 
 class Withdraw(DepotRequest):
-    """Cancel a waiting request of this connection, or release its lock.  Answer: whether there was one."""
+    """Cancel a waiting request on this connection, or release the lock that the request acquired.
+
+    Answer: whether the request or the lock was found.
+    """
 
     number: Natural
 
@@ -100,7 +103,9 @@ class DepotReader:
             return None
         length, number = _HEADER.unpack_from(pending)
         if length > MAX_DEPOT_FRAME_BYTES:
-            raise WireError(f"malformed depot message: {length} bytes exceed {MAX_DEPOT_FRAME_BYTES}")
+            raise WireError(
+                f"malformed depot message: it has {length} bytes, but the limit is {MAX_DEPOT_FRAME_BYTES}"
+            )
         end = _HEADER_BYTES + length
         if len(pending) < end:
             return None

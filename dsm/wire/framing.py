@@ -98,7 +98,9 @@ class FrameReader:
 
     def __init__(self, buffer_bytes: int = BUFFER_BYTES, inline_bytes: int = INLINE_BYTES) -> None:
         if inline_bytes + HEADER_BYTES > buffer_bytes:
-            raise InternalError(f"a buffer of {buffer_bytes} bytes cannot hold payloads of {inline_bytes}")
+            raise InternalError(
+                f"a buffer of {buffer_bytes} bytes cannot hold a payload of {inline_bytes} bytes"
+            )
         self._buffer = bytearray(buffer_bytes)
         self._view = memoryview(self._buffer)
         self._capacity = buffer_bytes
@@ -127,11 +129,11 @@ class FrameReader:
 
     @property
     def missing(self) -> int:
-        """Number of payload bytes that have yet to be placed, between `SINK` and `RECEIVED`."""
+        """Number of payload bytes that have yet to be stored; meaningful between `SINK` and `RECEIVED`."""
         return self._length - self._placed if _SINKING <= self._state <= _OFFERED else 0
 
     def space(self) -> memoryview:
-        """Return the memory for the next bytes of the stream, which is never empty.
+        """Return a non-empty buffer for the next bytes of the stream.
 
         Call this after `next` has returned 0, and call `fill` after each use.
         """
@@ -262,7 +264,7 @@ class FrameReader:
     def sink(self, target: memoryview | Sequence[memoryview] | None) -> None:
         """Set the memory for the payload of a `SINK`.
 
-        Another call before `RECEIVED` redirects the rest.  Bytes that have already been placed stay where
+        Another call before `RECEIVED` redirects the rest.  Bytes that have already been stored stay where
         they are.
 
         Parameters

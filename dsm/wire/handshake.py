@@ -1,6 +1,6 @@
 """The handshake, in which both ends of a new connection prove that they know the secret.
 
-This module handles the bytes of a connection up to its first message, as a state machine without I/O.
+This module is a state machine without I/O that handles all bytes before a connection's first message.
 Nothing else is parsed before the handshake is complete.  Two protocols use it: `NodeHandshake` between the
 nodes of a cluster, and `LeaseHandshake` between a client and a lease server::
 
@@ -110,7 +110,7 @@ class _State(IntEnum):
 
 
 class _RefusedError(Exception):
-    """Raised when this end refuses the other one, with the error to raise here and the reason to send."""
+    """Raised when this end rejects its peer; carries the error to raise locally and the reason to send."""
 
     def __init__(self, error: DSMError, reason: Reason) -> None:
         super().__init__(str(error))

@@ -5,7 +5,7 @@ A heap is identified by its number, and a pool by its heap and `node`.
 
 Small blocks rarely need a message.  A worker allocates and frees them in its block cache
 (`dsm._native.caches`), a memory file that it receives with `HeapOpened`.  The file also collects freed blocks
-of other nodes until a batch of them is sent to their pools.
+that belong to other nodes, so that they can be sent back in batches.
 """
 
 from __future__ import annotations
@@ -171,14 +171,14 @@ class HeapGrow(msgspec.Struct, frozen=True, tag=True):
 
 
 class HeapGrown(msgspec.Struct, frozen=True, tag=True):
-    """Whether there was room, and the current size of the block in bytes."""
+    """Whether there was room to resize the block, and its current size in bytes."""
 
     grown: bool
     usable: int
 
 
 class HeapUnrequested(msgspec.Struct, frozen=True, tag=True):
-    """The number of bytes by which a direct block's pages exceed the requested size.  Answer: `Done`.
+    """Report by how many bytes a direct block's pages exceed the requested size.  Answer: `Done`.
 
     This is sent to the node that created the block.  Until the message arrives, that node counts all pages of
     the block as requested.
@@ -345,7 +345,7 @@ class HeapFreeMany(msgspec.Struct, frozen=True, tag=True):
 
 
 class HeapDirectFreed(msgspec.Struct, frozen=True, tag=True):
-    """Between managers: count a direct block that the coordinator has freed.  Answer: `HeapDone`."""
+    """Between managers: record that the coordinator has freed a direct block.  Answer: `HeapDone`."""
 
     heap: int
 

@@ -141,13 +141,15 @@ def check_request(op: int, flags: int, zero: int, payload: int, offset: int, cou
             "are allowed; the connection is closed"
         )
     if op == LeaseOp.SET and count != payload:
-        raise UsageError(f"cannot write {count} bytes from a payload of {payload} bytes: these must be equal")
+        raise UsageError(
+            f"cannot write {count} bytes from a payload of {payload} bytes: the sizes must match"
+        )
     if op in (LeaseOp.LEASE, LeaseOp.RENEW) and not 1 <= offset <= MAX_DURATION_MS:
         raise UsageError(f"cannot lease for {offset} ms: the duration must be from 1 to {MAX_DURATION_MS} ms")
     if op == LeaseOp.LEASE and not count:
         raise UsageError("cannot lease 0 bytes: the minimum is 1")
     if op == LeaseOp.LIST and not 1 <= count <= MAX_LEASE_ROWS:
-        raise UsageError(f"cannot list {count} rows at a time: request 1 to {MAX_LEASE_ROWS}")
+        raise UsageError(f"cannot list {count} rows at a time: the count must be from 1 to {MAX_LEASE_ROWS}")
 
 
 # -- replies -----------------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ class CreateLease(msgspec.Struct, frozen=True, tag=True):
 
 
 class OpenLease(msgspec.Struct, frozen=True, tag=True):
-    """Open a lease, even if a lease server must map it first.  Answer: the same as for `CreateLease`."""
+    """Open a lease; if necessary, a lease server maps it first.  Answer: the same as for `CreateLease`."""
 
     id: bytes
     key: bytes
@@ -41,7 +41,7 @@ class OpenLease(msgspec.Struct, frozen=True, tag=True):
 
 
 class LeaseOpened(msgspec.Struct, frozen=True, tag=True):
-    """The region of a lease.  There are no descriptors if the worker has already mapped it."""
+    """The region of a lease.  No descriptors are sent if the worker has already mapped it."""
 
     region: RegionInfo
     remaining_ns: int

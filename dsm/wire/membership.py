@@ -76,7 +76,7 @@ class MetaKind(IntEnum):
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A live node to which a new one must connect."""
+    """A live node that a joining node must connect to."""
 
     node: int
     #: ``host:port`` at which the node accepts other nodes.
@@ -126,7 +126,7 @@ class RankTaken(msgspec.Struct, frozen=True, tag=True):
 
 
 class ReleaseRank(msgspec.Struct, frozen=True, tag=True):
-    """The worker's program has ended, so its rank counts as missing although it is still attached."""
+    """The worker's program has ended.  The worker is still attached, but its rank now counts as missing."""
 
 
 class WorkerGone(msgspec.Struct, frozen=True, tag=True):

@@ -1,4 +1,4 @@
-"""The depot's requests for data objects.  `dsm.wire.depot` describes the frames that carry them.
+"""Requests to the depot about data objects.  `dsm.wire.depot` describes the frames that carry them.
 
 A *token* is a random number that a client chooses for each of its references.  The token of an object's first
 reference also becomes the object's number.
@@ -40,7 +40,7 @@ def worker_proof(key: bytes, session: int) -> bytes:
 
 
 class ObjectBlock(msgspec.Struct, frozen=True, array_like=True):
-    """The block of a heap that contains an object.  The object ends where the block ends."""
+    """The heap block that contains an object.  The object ends where the block ends."""
 
     heap: Natural
     node: Natural
@@ -51,7 +51,7 @@ class ObjectBlock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ObjectRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The facts about an object that never change."""
+    """The immutable properties of an object."""
 
     number: Natural
     tag: Name
@@ -68,12 +68,12 @@ class ObjectRecord(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def padded_size(self) -> int:
-        """The size of a block in which the data is aligned."""
+        """The object's size, including the padding that aligns its data."""
         return -self.border % ALIGNMENT + self.size
 
 
 class OpenPool(DepotRequest):
-    """Open or start a pool.  Answer: the number of its heap, which identifies the pool."""
+    """Open or create a pool.  Answer: the number of its heap, which identifies the pool."""
 
     name: Name
     options: dict[Literal["kind", "manager", "min_system_alloc", "max_bytes", "page_size"], str | int]
@@ -88,14 +88,14 @@ class DescribePool(DepotRequest):
 
 
 class CheckPool(DepotRequest):
-    """Let a lease server check the pool's heap."""
+    """Ask a lease server to check the pool's heap."""
 
     heap: Natural
     timeout: Seconds
 
 
 class ClosePool(DepotRequest):
-    """Stop allocating from a pool, and destroy it once it is empty.  Answer: the number of its objects."""
+    """Stop allocating from a pool, and destroy it once it is empty.  Answer: its object count."""
 
     heap: Natural
 
@@ -121,7 +121,7 @@ class HoldObject(DepotRequest):
 
 
 class ReleaseObjects(DepotRequest):
-    """Return references, or stop waiting for them.  Unknown tokens are ignored."""
+    """Release references, or cancel pending requests for them.  Unknown tokens are ignored."""
 
     tokens: list[Natural]
 
@@ -141,7 +141,7 @@ class PublishObject(DepotRequest):
 
 
 class NeedObject(DepotRequest):
-    """Wait for a name, and take a reference.  Answer: `ObjectRecord`."""
+    """Wait until an object is published under `name`, and take a reference to it.  Answer: `ObjectRecord`."""
 
     token: Natural
     name: Name
@@ -180,7 +180,10 @@ class ListTags(DepotRequest):
 
 
 class AccessObject(DepotRequest):
-    """Let a process that has the object's memory read or write a piece.  Answer: the bytes that it read."""
+    """Read or write part of an object through a process that has its memory.
+
+    Answer: the bytes read.
+    """
 
     number: Natural
     action: Action
@@ -192,7 +195,7 @@ class AccessObject(DepotRequest):
 
 
 class OfferAgent(DepotRequest):
-    """This worker's session accepts the jobs of remote clients."""
+    """Offer to run jobs for remote clients in this worker's session."""
 
     proof: bytes
 

@@ -1,4 +1,4 @@
-"""The depot's requests for versioned pages.  `dsm.wire.depot` describes the frames that carry them."""
+"""Requests to the depot about versioned pages.  `dsm.wire.depot` describes the frames that carry them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class OpenTable(DepotRequest):
 
 
 class DescribeTable(DepotRequest):
-    """Answer: the fields of `dsm.TableInfo`, in their order."""
+    """Answer: the fields of `dsm.TableInfo`, in declaration order."""
 
     table: Natural
 
@@ -45,7 +45,7 @@ class GetVersion(DepotRequest):
 
 
 class ReadPage(DepotRequest):
-    """Answer: the data (None if the version is `known`), the version, and how long it may be cached."""
+    """Answer: the data (None if the version equals `known`), the version, and how long to cache the page."""
 
     key: PageKey
     known: Natural | None
@@ -60,7 +60,10 @@ class Invalidated(DepotRequest):
 
 
 class LockPage(DepotRequest):
-    """Answer: this request's number, which identifies the lock, then data and version as in `ReadPage`."""
+    """Lock a page.
+
+    Answer: the lock's id (this request's number), then the data and version as for `ReadPage`.
+    """
 
     key: PageKey
     known: Natural | None
@@ -72,14 +75,14 @@ class LockPage(DepotRequest):
 
 
 class RenewLock(DepotRequest):
-    """Let a lock of this connection expire `duration` seconds from now."""
+    """Renew a lock that this connection holds, so that it expires `duration` seconds from now."""
 
     lock: Natural
     duration: Seconds
 
 
 class CommitPages(DepotRequest):
-    """If the `expected` pages have these versions, write all of `writes`.  Answer: the new versions."""
+    """Apply all `writes` if every page in `expected` has the given version.  Answer: the new versions."""
 
     expected: Annotated[dict[PageKey, Natural], _FEW]
     writes: Annotated[dict[PageKey, bytes], _FEW]

@@ -183,7 +183,7 @@ class ObjectStatus(msgspec.Struct, frozen=True):
 
 
 class ObjectPoolInfo(msgspec.Struct):
-    """The totals of a pool of data objects, for all nodes.
+    """The totals for a pool of data objects, summed over all nodes.
 
     Attributes
     ----------
@@ -208,7 +208,7 @@ class ObjectPoolInfo(msgspec.Struct):
 
 
 class ObjectTypeInfo(msgspec.Struct, frozen=True):
-    """A type `tag`, whether it is `registered`, and its live `objects`, which take `nbytes` with headers."""
+    """A type tag, whether it is registered, and the count and size (with headers) of its live objects."""
 
     tag: str
     registered: bool = False
@@ -217,7 +217,7 @@ class ObjectTypeInfo(msgspec.Struct, frozen=True):
 
 
 class DataObjectStatus(msgspec.Struct, frozen=True):
-    """A live data object.  A wrapped one has no pool."""
+    """A live data object.  `pool` is None for a wrapped object."""
 
     number: str
     tag: str
@@ -290,7 +290,7 @@ class SilentNode(msgspec.Struct, frozen=True):
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):
-    """The status of a cluster, as one node has collected it."""
+    """The status of a cluster, as collected by one node."""
 
     cluster: str
     epoch: int

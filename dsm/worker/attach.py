@@ -1,7 +1,7 @@
 """`attach`: connect this process to a node.
 
-A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`) and is attached again
-in a forked child.
+A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`).  A forked child
+reattaches it.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def attach() -> Node:
 
 
 def _reserve_standard_streams() -> None:
-    """Open /dev/null for each closed standard stream, so that no descriptor of dsm gets its number.
+    """Open /dev/null for each closed standard stream, so that dsm never reuses descriptors 0 to 2.
 
     Otherwise, output could overwrite shared memory, and a redirection could close one of dsm's sockets.
     """

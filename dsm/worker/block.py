@@ -37,8 +37,8 @@ class Block(msgspec.Struct, eq=False):
     """A block of heap memory.  `Heap.alloc` returns it, and other processes open it from a reference.
 
     A block exists until a process frees it, even if the process that allocated it has exited.  Each process
-    has only one `Block` object for a block, which it cannot use after `free`.  This class represents small
-    blocks from this node's pool; subclasses represent all other blocks.
+    has only one `Block` object for a block, and that object becomes unusable after `free`.  This class
+    represents small blocks from this node's pool; subclasses represent all other blocks.
     """
 
     _heap: BlockOwner
@@ -68,7 +68,7 @@ class Block(msgspec.Struct, eq=False):
 
     @property
     def nbytes(self) -> int:
-        """Size in bytes, as requested."""
+        """Size in bytes that was requested for the block."""
         return self._nbytes
 
     @property
@@ -137,7 +137,10 @@ class Block(msgspec.Struct, eq=False):
         self._heap.free(self)
 
     def ref(self) -> BlockRef:
-        """Return a small picklable reference.  In any attached worker, its `block()` returns this block."""
+        """Return a small picklable reference.
+
+        Any attached worker can call `block()` on it to get this block.
+        """
         region, offset = self._region()
         memory = self._heap._memory
         return BlockRef(
@@ -152,7 +155,7 @@ class Block(msgspec.Struct, eq=False):
     def _check(self) -> None:
         if self.freed:
             raise UsageError(
-                f"cannot use a block of {self._nbytes} bytes of heap {self._heap._memory.options.name!r}: "
+                f"cannot use a block of {self._nbytes} bytes from heap {self._heap._memory.options.name!r}: "
                 "this process has already freed it. Allocate another one"
             )
 
@@ -234,7 +237,7 @@ class BlockRef:
     direct: bool
 
     def block(self) -> Block:
-        """Open the block in this process, which attaches to its node first if necessary.
+        """Open the block in this process, attaching to the node first if necessary.
 
         Raises
         ------

@@ -131,7 +131,7 @@ def ask(
             if len(_long) > MAX_LONG_CALLS:
                 raise LimitError(
                     f"{what}: {MAX_LONG_CALLS} threads of this process are already waiting, which is "
-                    "the maximum. Let fewer threads wait at the same time"
+                    "the maximum. Reduce the number of waiting threads"
                 )
         call.begin()
         if not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
@@ -184,7 +184,7 @@ def post(op: Op, number: int, a: int = 0, b: int = 0, *, what: str) -> None:
 
 
 def forget() -> None:
-    """Forget the calls that the parent's threads were making.  For use in a child after a fork."""
+    """Forget the calls that the parent's threads were making.  Call this in the child after a fork."""
     _long.clear()
 
 
@@ -240,7 +240,7 @@ class _Call:
             any(map(_native.lib.dsm_call_end, map(self.slots.pop, (0,))))
 
     def withdraw(self) -> None:
-        """Cancel the call, or wait for its answer if it is brief; `answer` then contains the outcome."""
+        """Cancel the call, or just wait for it if it is a brief call; `answer` then holds the outcome."""
         with self._withdrawal:
             if not self.slots or self.slots[0] < 0:
                 return
@@ -253,7 +253,8 @@ class _Call:
         """Ask the manager to cancel the call.  Do not free the call's slot until this method returns.
 
         The manager reads slots in the order of their numbers.  It can therefore see a CANCEL before the call
-        itself, and then ignores it.  So send CANCEL until the call has an answer; duplicates have no effect.
+        itself, in which case it ignores the CANCEL.  So this method repeats CANCEL until the call is
+        answered; duplicates have no effect.
         """
         request = (Op.CANCEL, self.request[1], self.slots[0] % limits.SLOTS_PER_WORKER, 0, 0)
         with contextlib.suppress(ClosedError):  # closing the node has already ended every call
@@ -296,7 +297,7 @@ class Cancellation:
                 self._ended = True
 
     def cancel(self) -> None:
-        """End the wait, now or as soon as it begins."""
+        """Cancel the wait.  If it has not begun yet, it is cancelled as soon as it begins."""
         with self._lock:
             self._cancelled = True
             if self._call is not None and not self.answered:

@@ -157,7 +157,7 @@ class DirectBlocks:
         )
 
     def report_size(self, block: DirectBlock) -> None:
-        """If the number of unrequested bytes in a block's last page has changed, report it to the manager."""
+        """Tell the manager if the slack between a block's requested size and its usable size has changed."""
         unrequested = block._usable() - block._nbytes
         own = block._own
         if own is not None and unrequested != block._unrequested:
