@@ -161,7 +161,7 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
 
 
 def start_private(listener: socket.socket | None = None, owner: int | None = None, ranks: int = 0) -> str:
-    """Start a manager that ends with its last worker; return the address of its socket.
+    """Start a manager that exits when its last worker leaves; return the address of its socket.
 
     The manager is not a child of this process, so the program's ``os.wait`` never returns it.  It has its own
     session, so Ctrl-C does not reach it.

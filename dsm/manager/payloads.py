@@ -1,4 +1,4 @@
-"""Receives page messages that arrive in parts, because they are longer than one read from the socket.
+"""Receives page messages that arrive in parts because they do not fit into one socket read.
 
 The payload goes straight from the socket into the frames of its pages.  If some of these pages are
 invalidated in the meantime, the rest of the payload goes to scratch memory, and only the pages that are still

@@ -1,4 +1,4 @@
-"""Handles calls from workers for ranges of pages: prefetch, pin, unpin, and moving homes to this node.
+"""Handles workers' calls that act on page ranges: prefetch, pin, unpin, and moving homes to this node.
 
 This module records the pins that each worker holds, so that they can be removed when the worker exits.
 """
@@ -16,7 +16,7 @@ Pin = tuple[int, int, int, bool]
 
 
 class RangeCalls:
-    """Handles calls from workers for ranges of pages.
+    """Handles workers' calls that act on page ranges.
 
     Parameters
     ----------

@@ -1,6 +1,6 @@
 """The coordinator's list of the cluster's workers and their ranks.
 
-Under `dsm run`, the number of ranks is fixed.  Barriers of the whole job must know which ranks have no
+Under `dsm run`, the number of ranks is fixed.  Job-wide barriers must know which ranks have no
 process, or they would wait for those ranks forever.  Nodes that were started by hand serve one program after
 another, so ranks start from 0 again once no worker is left.
 """
@@ -88,7 +88,7 @@ class JobRanks:
             self._announce(lambda: None)
 
     def remove_workers(self, lost: Callable[[WorkerId], bool]) -> None:
-        """Announce that the ranks of workers that have exited are missing."""
+        """Remove workers that have exited, and announce that their ranks are missing."""
         self.workers = {worker for worker in self.workers if not lost(worker)}
         ranks = [rank for rank, holder in self._holders.items() if lost(holder)]
         for rank in ranks:

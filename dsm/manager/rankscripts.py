@@ -1,8 +1,8 @@
-"""Keeps a rank of mpirun, mpiexec or srun reserved between its programs.
+"""Under mpirun, mpiexec or srun, keeps a rank reserved from one program to the next.
 
 The process that the launcher starts for a rank may be a script that runs several programs in turn, or that
-runs a helper before it attaches.  When one of these exits normally, the rank is missing only once the script
-has exited too.
+runs a helper before it attaches.  If such a program or helper exits normally, the rank does not count as
+missing until the script has exited too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _NODE = 0
 
 
 class RankScripts:
-    """Watches the children of a launcher's daemon whose descendants have attached."""
+    """Watches each script that the launcher's daemon started, once one of its descendants has attached."""
 
     def __init__(self, loop: Loop, ranks: JobRanks, daemon: int) -> None:
         self._loop = loop

@@ -28,7 +28,7 @@ def _table_bytes(region: RegionInfo) -> int:
 
 
 def check_region(region: RegionInfo, node: int) -> None:
-    """Check that the machine of this node has enough memory for the page tables of a region.
+    """Check that this node's machine has enough memory for the page tables of a region.
 
     Raises
     ------

@@ -65,7 +65,9 @@ class CoordinatorClient:
     def _replied(self, _link: Link, request: int, told: meta.CoordinatorAnswer) -> None:
         then = self._waiting.pop(request, None)
         if then is None:
-            raise WireError(f"the coordinator replied to request {request}, which was never sent")
+            raise WireError(
+                f"the coordinator replied to request {request}, which was never sent or was already answered"
+            )
         then(told.body)
 
 
@@ -189,7 +191,7 @@ class Fanout(Generic[T]):
         self._answer(body, reply)
 
     def _replied(self, link: Link, request: int, answer: T) -> None:
-        """Record the answer of another node, unless it is late."""
+        """Record another node's answer, unless it has arrived too late."""
         node = link.node
         question = self._waiting.get(request)
         if question is None:

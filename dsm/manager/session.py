@@ -1,10 +1,10 @@
 """Serves the node's local socket, through which workers attach and send requests.
 
-Parts of the manager register a handler for each type of request.  A worker counts as ended when its
-connection closes or its process exits, whichever comes first.
+Parts of the manager register a handler for each type of request.  The manager considers a worker gone when
+its connection closes or its process exits, whichever comes first.
 
 The manager stops reading from a process that has `MAX_UNANSWERED` open requests or is not reading its
-answers.  This bounds the memory for each process without dropping any answers.
+answers.  This limits the manager's memory use per process without dropping any answers.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ class WorkerSession:
             _close_all(self.unsent.popleft()[1])
 
     def answer_in_file(self, number: int, body: control.Reply, parts: Iterable[bytes]) -> None:
-        """Answer with the descriptor of a file that contains `parts`, which may not fit into a datagram."""
+        """Write `parts` to a file and answer with its descriptor, since they may not fit into a datagram."""
         try:
             fd = os.memfd_create("dsm-answer", os.MFD_CLOEXEC)
             try:
@@ -156,7 +156,7 @@ def _close_all(descriptors: list[int]) -> None:
 
 
 class Sessions:
-    """The connections of local processes, and the workers among them.
+    """Tracks the connections of local processes, and which of these processes are workers.
 
     Parameters
     ----------
@@ -244,7 +244,7 @@ class Sessions:
         self._loop.watch(sock.fileno(), lambda events: self._ready(session, events))
 
     def _watch(self, session: WorkerSession) -> None:
-        """Watch the socket for room to send answers, for requests, or only for a hangup."""
+        """Tell the loop what to wait for: room to send answers, new requests, or only a hangup."""
         events = OUT if session.unsent else 0 if session.is_behind else IN
         if events != session.events and not session.closed:
             session.events = events

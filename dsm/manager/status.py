@@ -97,7 +97,7 @@ _OF_CONDITION = (Op.CONDITION_WAIT, Op.CONDITION_NOTIFY)
 
 
 class StatusRequests:
-    """Answers `GetStatus` requests from workers and tools, and the same question from other nodes.
+    """Answers `GetStatus` requests from workers and tools, and status queries from other nodes.
 
     Parameters
     ----------
@@ -220,7 +220,7 @@ class _Part:
         return tuple(entries[:MAX_ENTRIES])
 
     def _age_s(self, since_ns: int) -> float:
-        """Return the number of seconds since a time, or 0 if the time is unknown."""
+        """Return the number of seconds since a timestamp, or 0 if the timestamp is unknown."""
         return max(0, self._now - since_ns) / 1e9 if since_ns else 0.0
 
     # -- workers -----------------------------------------------------------------------------------------

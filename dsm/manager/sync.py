@@ -4,7 +4,7 @@ and from other nodes.
 The home of an object serves its calls (`dsm.sync.home`): directly if the home is this node, otherwise with
 one message and one reply.  Three modules do the rest:
 
-* `dsm.manager.calls` keeps the calls that have no reply yet;
+* `dsm.manager.calls` tracks the calls that are waiting for a reply;
 * `dsm.manager.ordering` performs the memory release before a call, and the memory acquire after its reply;
 * `dsm.manager.lending` serves calls for locks that are lent to this node.
 """
@@ -140,7 +140,7 @@ class Sync:
             self._begin(ticket, call)
 
     def _begin(self, ticket: int, call: SlotCall) -> None:
-        """Send a call to the home, after a memory release of this node if the operation needs one."""
+        """Send a call to the home.  If the operation needs a memory release, perform that first."""
 
         def send() -> None:
             if self.calls.waiting.get(ticket) is call:  # it has not been cancelled in the meantime
@@ -180,7 +180,7 @@ class Sync:
         """Cancel the call that a slot is waiting for; return False if the slot has no call.
 
         The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
-        arrives in time, the call is withdrawn: the thread continues without one.
+        arrives in time, the call is withdrawn: the thread continues without a reply.
         """
         calls = self.calls
         ticket = calls.find(waiter)
@@ -215,7 +215,7 @@ class Sync:
     def _request(
         self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False
     ) -> None:
-        """Perform an operation at its object's home, or here if it is on a lock lent to this node."""
+        """Perform an operation at the object's home, or locally if the object is a lock lent to this node."""
         if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
             return
         home = self.objects[number].home
@@ -230,7 +230,7 @@ class Sync:
     def _serve(
         self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time
     ) -> None:
-        """Perform an operation on an object whose home is this node; `time_there` is the caller's time."""
+        """Perform an operation as the object's home; `time_there` is the caller's vector time."""
         if time_there and (op in RELEASING or op == _RETURN):
             self.ordering.times.join(number, time_there)
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
@@ -257,7 +257,7 @@ class Sync:
                 )
 
     def _reply(self, ticket: int, status: int, result: int, object_time: Time) -> None:
-        """Finish a call to which its home has replied, after a memory acquire if the operation needs one."""
+        """Handle the home's reply: perform a memory acquire if one is needed, then finish the call."""
         call = self.calls.waiting.get(ticket)
         known = call or self.calls.withdrawn.get(ticket)
         if known is not None and known.stage is Stage.ACQUIRING:
@@ -311,7 +311,7 @@ class Sync:
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:
-        """Remove the threads of a node that died, and end the calls for objects that it was the home of."""
+        """Remove a dead node's threads, and end all calls on objects whose home was that node."""
         self.ordering.remove_node(node)
         for number, info in self.objects.items():
             if info.home == node:

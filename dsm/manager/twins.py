@@ -3,8 +3,8 @@
 Under release consistency, the manager compares pages with their twins to compute diffs.
 
 The twins of a region are in one private map of the region's size, each at the same offset as its page.  The
-map is created when the first twin is made.  A dropped twin keeps its memory for the next twin of its page, up
-to a limit.
+map is created when the first twin is made.  A limited amount of memory from dropped twins is kept, so that
+later twins of the same pages can reuse it.
 """
 
 from __future__ import annotations
@@ -61,7 +61,9 @@ class Twins:
         try:
             reused = table.make(page, count)
         except FileExistsError:
-            raise InternalError(f"cannot create twins for {self._which(page, count)}: one exists") from None
+            raise InternalError(
+                f"cannot create twins for {self._which(page, count)}: one of them already has a twin"
+            ) from None
         self._kept -= reused * self._frames.page_size
 
     def diff(self, runs: Runs, keep: bool = False) -> tuple[list[memoryview], Runs]:
@@ -126,7 +128,7 @@ class Twins:
             self._map = None
 
     def _buffer(self, size: int) -> memoryview:
-        """Return memory for a payload, which stays in use until the message has been sent."""
+        """Return a payload buffer, which stays in use until the message has been sent."""
         if size <= SMALL_BYTES:
             return np.empty(size, np.uint8).data
         spare, self._spare = self._spare, None

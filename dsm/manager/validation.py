@@ -1,10 +1,10 @@
 """Checks that well-formed messages from other nodes are also valid, before anything acts on them.
 
-A peer has proven that it knows the secret, but it may have a bug or run another build.  A message that no
-correct node sends raises `WireError`, which closes the link to that peer.  Without these checks, the message
-would put the coherence engine into an impossible state (`InternalError`), which shuts down this node.  The
-checks are cheap: whether this sender may send the message, whether the pages are valid, and whether the
-message answers a request from this node.
+A peer has proven that it knows the secret, but it may have a bug or run a different build.  A message that a
+correct node would never send raises `WireError`, which closes the link to that peer.  Without these checks,
+the message would put the coherence engine into an impossible state (`InternalError`), which shuts down this
+node.  The checks are cheap: whether this sender may send the message, whether the pages are valid, and
+whether the message answers a request from this node.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
 
 
 def _answer_to_request(region: AnyRegion, message: Message) -> str | None:
-    """Check that an answer is about the requested pages.  An answer to a finished request is merely late."""
+    """Check that an answer matches the requested pages.  A late answer to a finished request is allowed."""
     page, count = message.page, message.count
     request = region.requester.requests.get(message.request)
     if request is not None and not request.page <= page <= page + count <= request.page + request.count:
@@ -146,7 +146,9 @@ def _check_members(body: meta.Members, node: int) -> None:
     _check_nodes(body.nodes, node)
     _check_u32("epoch", body.epoch)
     if not 0 <= body.decided <= MAX_NODES:
-        raise WireError(f"invalid MEMBERS message: decided={body.decided} is not from 0 to {MAX_NODES}")
+        raise WireError(
+            f"invalid MEMBERS message: decided={body.decided} is outside the range 0 to {MAX_NODES}"
+        )
 
 
 def _check_ranks(body: meta.Ranks, _node: int) -> None:

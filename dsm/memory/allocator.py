@@ -35,7 +35,7 @@ def block_bytes(nbytes: int) -> int:
 
 
 def _bin_of(length: int) -> int:
-    """Return the bin for a length: its power of two, then the three bits after the highest one."""
+    """Return the bin for a length, based on the position of its highest set bit and the next three bits."""
     order = length.bit_length() - 4
     return (order << 3) + (length >> order)
 
@@ -75,7 +75,7 @@ class _Bins:
             heapify(entries)
 
     def _length(self, start: int) -> int:
-        """Return the usable length of a run, from its first multiple of `align`; 0 or less if none."""
+        """Return a run's length from its first aligned address; 0 or less if it has no such address."""
         return self._free.get(start, 0) - start - (-start & self._mask)
 
     def add(self, start: int, end: int) -> None:
@@ -133,7 +133,7 @@ class _Bins:
             raise InternalError(f"allocator: the bins do not contain the expected {self._entries} entries")
         for number, entries in self._bins.items():
             if bool(entries) != bool(self._filled >> number & 1):
-                raise InternalError(f"allocator: bin {number} is wrongly marked as empty or filled")
+                raise InternalError(f"allocator: bin {number} is wrongly marked as empty or as non-empty")
         for start in self._free:
             length = self._length(start)
             if length > 0 and (-length, start) not in self._bins.get(_bin_of(length), ()):
@@ -193,7 +193,7 @@ class Allocator:
         self._add_run(address, end)
 
     def remove_extent(self, address: int) -> int:
-        """Remove an extent without blocks and return its size in bytes.
+        """Remove an empty extent and return its size in bytes.
 
         Raises
         ------
@@ -212,7 +212,7 @@ class Allocator:
         return end - address
 
     def empty_extents(self) -> list[int]:
-        """Return the addresses of extents without blocks."""
+        """Return the addresses of empty extents."""
         return list(self._empty)
 
     def extent_of(self, address: int) -> int | None:
@@ -358,7 +358,7 @@ class Allocator:
             An invariant does not hold.  The message describes the first such violation.
         """
         if self._starts != sorted(self._extents):
-            raise InternalError("allocator: the list of extents is not in order, or incomplete")
+            raise InternalError("allocator: the list of extents is not in order or is incomplete")
         pieces = sorted([*self._used.items(), *self._free.items()])
         for (_, end), (start, _) in pairwise(pieces):
             if start < end:
@@ -369,14 +369,18 @@ class Allocator:
             raise InternalError("allocator: the two tables of free runs differ")
         free_bytes = sum(end - start for start, end in self._free.items())
         if free_bytes != self.free_bytes:
-            raise InternalError(f"allocator: {free_bytes} bytes are free, but {self.free_bytes} are counted")
+            raise InternalError(
+                f"allocator: {free_bytes} bytes are free, but free_bytes is {self.free_bytes}"
+            )
         for bins in self._bins.values():
             bins.check()
 
     def _check_extent(self, start: int, end: int) -> int:
         """Return the number of blocks and runs in an extent, after checking that they leave no gaps."""
         if (start in self._empty) != (self._free.get(start) == end):
-            raise InternalError(f"allocator: the extent at {start:#x} is wrongly listed as empty or in use")
+            raise InternalError(
+                f"allocator: the extent at {start:#x} is wrongly listed as empty or as in use"
+            )
         place, count, after_run = start, 0, False
         while place < end:
             if after_run and place in self._free:

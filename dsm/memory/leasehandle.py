@@ -1,6 +1,6 @@
 """`LeaseHandle`: the base class of the objects through which programs use leases.
 
-Mapped leases (`dsm.worker.lease`) and leases of a server (`dsm.client.lease`) derive from it, and add access
+Mapped leases (`dsm.worker.lease`) and server leases (`dsm.client.lease`) derive from it, and add access
 to the bytes.
 """
 

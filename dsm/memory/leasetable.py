@@ -169,7 +169,7 @@ class LeaseTable:
     # -- use ---------------------------------------------------------------------------------------------
 
     def find(self, identity: bytes, key: bytes, now_ms: int, write: bool = False) -> LeaseRecord:
-        """Return a lease that is alive, if the key permits its use.
+        """Return a live lease, after checking that the key permits the access.
 
         Parameters
         ----------
@@ -193,7 +193,7 @@ class LeaseTable:
         if not self.may_write(record, key):
             if not _matches(record.read_digest, key):
                 raise NotPermittedError(
-                    f"the key does not belong to lease {show_id(identity)}; use the token that came with it"
+                    f"the key does not belong to lease {show_id(identity)}; use that lease's token"
                 )
             if write:
                 raise NotPermittedError(
@@ -300,7 +300,7 @@ class LeaseTable:
         self._ended.pop(identity, None)
 
     def has_ended(self, identity: bytes) -> bool:
-        """Whether the lease is recorded as ended.  An expired lease counts once `due` has removed it."""
+        """Whether the lease is recorded as ended.  Expired leases are recorded when `due` removes them."""
         return identity in self._ended
 
     def check(self) -> None:

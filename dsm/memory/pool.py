@@ -4,7 +4,7 @@ It knows which addresses are allocated, but not who is using them, and it never 
 manager of a node has one pool per heap, and a lease server has one for its leases.  A pool is not
 thread-safe.
 
-*Blocks* come straight from the allocator (`dsm.memory.allocator`).  *Objects* have the size of a class
+*Blocks* come straight from the allocator (`dsm.memory.allocator`).  *Objects* belong to a size class
 (`dsm.memory.sizeclasses`) and come from *spans*: blocks that are cut into objects of one class.  `take` and
 `free_batch` move a batch of objects at a time.  An empty span is freed immediately, because workers keep free
 objects in caches of their own.
@@ -275,7 +275,9 @@ class Pool:
             if not span.live:
                 raise InternalError(f"pool: the span at {span.start:#x} is empty and was not freed")
             if (span in self._partial[span.cls]) != (span.live < span.count):
-                raise InternalError(f"pool: the span at {span.start:#x} is wrongly listed as full or free")
+                raise InternalError(
+                    f"pool: the span at {span.start:#x} is wrongly listed as full or as partly free"
+                )
         if self._spans != {granule: span for span in spans for granule in _granules(span)}:
             raise InternalError("pool: the table of spans by address is wrong")
         if sum(map(len, self._partial)) != sum(span.live < span.count for span in spans):
@@ -394,7 +396,7 @@ class Span:
         """Raise `InternalError` at the first invariant that does not hold."""
         if self.live != sum(self.allocated) or max(self.allocated) > 1:
             raise InternalError(
-                f"span at {self.start:#x}: counted {self.live} objects, the map has {sum(self.allocated)}"
+                f"span at {self.start:#x}: counted {self.live} objects, but the map has {sum(self.allocated)}"
             )
         if not self.start <= self.fresh <= self.end or (self.fresh - self.start) % self.size:
             raise InternalError(f"span at {self.start:#x}: its untouched part begins at {self.fresh:#x}")
@@ -409,7 +411,7 @@ class Span:
 
 
 def extent_for(nbytes: int, align: int = STEP_BYTES) -> int:
-    """Return the minimum size that a new extent needs for `Pool.allocate` to find room for a block in it.
+    """Return how large a new extent must be so that `Pool.allocate` can fit the block into it.
 
     The extent must start at a multiple of `ADDRESS_ALIGNMENT`, as regions do.
 

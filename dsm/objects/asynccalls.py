@@ -1,4 +1,4 @@
-"""The methods for data objects that differ for an asyncio client."""
+"""The data object methods that are specific to asyncio clients."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class AsyncObjectCalls(CommonObjectCalls[asyncio.Future[Any]], AsyncObjectRunner
         return asyncio.wrap_future(future, loop=asyncio.get_running_loop())
 
     def want(self, name: str, callback: Callback) -> asyncio.Task[Any]:
-        """Call ``callback(obj)`` once a name is published.  It may be a coroutine function.
+        """Call ``callback(obj)`` once a name is published.  The callback may be a coroutine function.
 
-        The returned task has the callback's result.  Cancel it to stop waiting.
+        Await the returned task to get the callback's result, or cancel the task to stop waiting.
         """
         check_callback(callback)
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class CommonObjectCalls(TransferCalls[F]):
-    """The methods that are the same with and without asyncio."""
+    """The data object methods that nodes, blocking clients and asyncio clients share."""
 
     @operation
     def new_object(
@@ -53,12 +53,13 @@ class CommonObjectCalls(TransferCalls[F]):
         pool
             A pool, or the name of one, which is started if necessary.
         meta_size, capacity
-            Bytes to reserve for the metadata, and for metadata and data together.  By default, they just fit.
+            Bytes to reserve for the metadata, and for metadata and data together.  By default, no spare room
+            is reserved.
 
         Raises
         ------
         FullError, TooLargeError
-            The pool has no room now, or can never have enough.
+            The pool is currently full, or the object is too large ever to fit.
         ClosedError
             `pool` was closed.
         """
@@ -76,7 +77,7 @@ class CommonObjectCalls(TransferCalls[F]):
     ) -> Steps[DataObject]:  # fmt: skip
         """Copy named arrays, numbers, bytes, strings, lists of strings and Arrow tables into a new object.
 
-        ``obj[name]`` returns a field.  The other arguments are those of `new_object`.
+        ``obj[name]`` returns a field.  The other arguments are the same as for `new_object`.
         """
         from dsm.objects.dataobject import ObjectPlan, encode_meta
         from dsm.objects.fields import pack
@@ -92,7 +93,7 @@ class CommonObjectCalls(TransferCalls[F]):
         self, array: Any, cleanup: Callback | None = None, *, meta: Any = None, tag: str = "",
         meta_size: int | None = None,
     ) -> Steps[DataObject]:  # fmt: skip
-        """Make a data object of existing memory, without copying it.  The object ends with this process.
+        """Wrap existing memory in a data object, without copying.  The object cannot outlive this process.
 
         Parameters
         ----------
@@ -119,7 +120,7 @@ class CommonObjectCalls(TransferCalls[F]):
     def load_object(
         self, path: str | os.PathLike[str], *, pool: ObjectPool | str = DEFAULT_POOL
     ) -> Steps[DataObject]:
-        """Create an object from a file that `DataObject.save` wrote.  Raise `UsageError` if it is damaged."""
+        """Load an object that `DataObject.save` wrote.  Raise `UsageError` if the file is damaged."""
         from dsm.objects.dataobject import ObjectPlan
 
         with open(os.fspath(path), "rb") as stream:
@@ -145,7 +146,8 @@ class CommonObjectCalls(TransferCalls[F]):
     ) -> Steps[ObjectPool]:  # fmt: skip
         """Start a pool for data objects, or open the running one with that name.
 
-        The options and their defaults are those of `Node.heap`.  Given options must match a running pool's.
+        The options and their defaults are the same as for `Node.heap`.  If the pool is already running, any
+        options that you pass must match its settings.
         """
         pool = yield from open_pool(
             self, name, kind=kind, manager=manager, min_system_alloc=min_system_alloc, max_bytes=max_bytes,
@@ -159,7 +161,7 @@ class CommonObjectCalls(TransferCalls[F]):
 
     @operation
     def publish(self, name: str, obj: DataObject, *, replace: bool = False) -> Steps[None]:
-        """Give an object a name, which keeps it alive until `drop`.
+        """Publish an object under a name.  The name keeps the object alive until you `drop` it.
 
         Raises
         ------
@@ -191,12 +193,12 @@ class CommonObjectCalls(TransferCalls[F]):
 
     @operation
     def drop(self, name: str) -> Steps[bool]:
-        """Remove a published name; return whether it existed.  Processes that have the object keep it."""
+        """Remove a published name; return whether it existed.  References to the object stay valid."""
         return bool((yield wire.DropName(required_name(name, "the object"))))
 
     @operation
     def names(self, pattern: str = "*") -> Steps[list[str]]:
-        """Return the sorted published names that match a pattern with ``*``, ``?`` and ``[abc]``."""
+        """Return the published names that match a glob pattern (``*``, ``?``, ``[abc]``), sorted."""
         prefix = re.split(r"[*?\[]", required_name(pattern, "the pattern"))[0]
         found: list[str] = []
         while True:
@@ -227,12 +229,12 @@ class CommonObjectCalls(TransferCalls[F]):
 
     @operation
     def types(self) -> Steps[dict[str, ObjectTypeInfo]]:
-        """Return the totals of each tag that is registered or in use."""
+        """Return usage statistics for each tag that is registered or in use."""
         return {each.tag: each for each in msgspec.convert((yield wire.ListTags()), list[ObjectTypeInfo])}
 
 
 class ObjectCalls(CommonObjectCalls[Future[Any]]):
-    """The methods for data objects of a node or a blocking client."""
+    """The data object methods of nodes and blocking clients."""
 
     def want(self, name: str, callback: Callback) -> Future[Any]:
         """Call ``callback(obj)`` once, in a background thread, as soon as a name is published.
@@ -240,7 +242,7 @@ class ObjectCalls(CommonObjectCalls[Future[Any]]):
         Returns
         -------
         concurrent.futures.Future
-            Has the callback's result or exception.  Cancel it to stop waiting.
+            Receives the callback's result or exception.  Cancel it to stop waiting.
         """
         from dsm.objects.dataobject import opened
 

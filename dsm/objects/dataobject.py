@@ -1,7 +1,7 @@
 """`DataObject`, and the steps that create one.
 
 The sizes of the sections are read from the header on every use, so all processes that share the memory see
-the border move.
+the effect of `resize`.
 """
 
 from __future__ import annotations
@@ -79,12 +79,14 @@ def _private_memory(record: wire.ObjectRecord) -> ObjectMemory:
     try:
         zeros = bytearray(size) if size < OBJECT_PIECE_BYTES else mmap.mmap(-1, size, mmap.MAP_PRIVATE)
     except OSError as error:
-        raise LimitError(f"cannot copy {size} bytes here: {error.strerror}. Use get() on a window") from None
+        raise LimitError(
+            f"cannot copy {size} bytes into this process: {error.strerror}. Use get() on a smaller window"
+        ) from None
     return ObjectMemory(memoryview(zeros)[size - record.size :])
 
 
 class _ViewAnchor:
-    """The base of every array and view of an object, which keeps the object alive."""
+    """Keeps an object alive by serving as the numpy base of all its arrays and views."""
 
     def __init__(self, view: memoryview, body: ObjectBody) -> None:
         self._kept = view, body
@@ -152,7 +154,7 @@ class DataObject:
 
     @property
     def is_copy(self) -> bool:
-        """Whether the views show a local copy, which `push` and `pull` exchange with the object."""
+        """Whether this process works on a local copy, which `push` uploads and `pull` refreshes."""
         return self._live().reference.memory is None
 
     @property
@@ -188,7 +190,7 @@ class DataObject:
             return json.loads(data.rstrip(b"\0") or b"null") if self._is_json else data
         except (ValueError, RecursionError):
             raise UsageError(
-                "the metadata is no longer JSON. Assign meta, or read metadata instead"
+                "the metadata is no longer JSON. Assign to obj.meta, or read the raw bytes from obj.metadata"
             ) from None
 
     @meta.setter
@@ -199,7 +201,7 @@ class DataObject:
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """The names of the fields from `Node.pack_object`.  ``obj[name]`` returns a field's value."""
+        """The field names that were passed to `Node.pack_object`.  ``obj[name]`` returns a field's value."""
         return tuple(self._schema.fields)
 
     def __getitem__(self, name: str) -> Any:
@@ -211,7 +213,7 @@ class DataObject:
         return name in self._schema.fields
 
     def resize(self, meta_size: int | None = None, data_size: int | None = None) -> None:
-        """Move the border between metadata and data, or the end of the data.  No bytes move.
+        """Change the sizes of the metadata and data sections, without moving any bytes.
 
         Both sizes are in bytes, and their sum must not exceed `capacity`.  Without `data_size`, the data ends
         where it did before.  Existing views and handles keep their ranges.
@@ -259,7 +261,7 @@ class DataObject:
         return None
 
     def dump(self, limit: int = 256) -> str:
-        """Return the text of the tag's printer, or else a hex dump of `limit` bytes of each section."""
+        """Format the object with its tag's printer, or else as a hex dump of `limit` bytes per section."""
         if (printer := printers.get(self.tag)) is not None:
             return printer(self)
         lines = []
@@ -274,15 +276,15 @@ class DataObject:
         return "\n".join(lines)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the object to a file, for `Node.load_object`."""
+        """Write the object to a file that `Node.load_object` can read."""
         write_file(path, self.tag, self._record.schema, (self.header, self.metadata, self.data))
 
     # -- sharing -----------------------------------------------------------------------------------------
 
     def handle(self, section: str = "data") -> ObjectHandle:
-        """Return a handle of the ``"data"``, ``"metadata"`` or ``"header"``.
+        """Return a handle to the ``"data"``, ``"metadata"`` or ``"header"`` section.
 
-        A remote client's new object is uploaded first, unless it was already published or pushed.
+        If a remote client created the object and has not published or pushed it yet, this uploads it first.
         """
         if self._live().unsent:
             self._runner._run_blocking(self._live().exchange("put"))
@@ -292,12 +294,12 @@ class DataObject:
 
     @operation
     def push(self) -> Steps[None]:
-        """Overwrite the whole object with the local copy.  Has no effect unless `is_copy`."""
+        """Overwrite the whole object with the local copy.  Has no effect unless `is_copy` is true."""
         yield from self._live().exchange("put")
 
     @operation
     def pull(self) -> Steps[None]:
-        """Overwrite the local copy with the object's contents.  Has no effect unless `is_copy`."""
+        """Overwrite the local copy with the object's contents.  Has no effect unless `is_copy` is true."""
         if not self._live().unsent:
             yield from self._live().exchange("get")
 
@@ -307,14 +309,14 @@ class DataObject:
         return int((yield wire.CountReferences(self._record.number)))
 
     def copy(self) -> DataObject:
-        """Return another `DataObject` with the same memory, which can be released separately."""
+        """Return another `DataObject` that shares this one's memory but can be released separately."""
         return DataObject(self._runner, self._live())
 
     __copy__ = copy
 
     @operation
     def deep_copy(self, pool: ObjectPool | str | None = None) -> Steps[DataObject]:
-        """Return an independent object with equal contents, by default in the pool with the same name."""
+        """Return an independent copy of the object.  `pool` defaults to the name of the original's pool."""
         return self._deep_copy(pool)
 
     def __deepcopy__(self, memo: object) -> DataObject:
@@ -396,14 +398,16 @@ class ObjectPlan:
         needed = len(self.metadata) + self.data_size
         capacity = needed if self.capacity is None else self.capacity
         if capacity < needed:
-            raise UsageError(f"capacity is {capacity}, but metadata and data need {needed} bytes. Raise it")
+            raise UsageError(
+                f"capacity is {capacity}, but metadata and data need {needed} bytes. Increase capacity"
+            )
         record = wire.ObjectRecord(
             number, tag, self.schema, HEADER.size + capacity, HEADER.size + len(self.metadata)
         )
         if record.padded_size > MAX_REGION_BYTES or len(self.schema) > MAX_OBJECT_SCHEMA_BYTES:
             raise TooLargeError(
-                f"cannot create an object of {capacity} bytes whose fields take {len(self.schema)} bytes to "
-                f"describe: the limits are {MAX_REGION_BYTES} and {MAX_OBJECT_SCHEMA_BYTES}. Split it"
+                f"cannot create an object of {capacity} bytes with a schema of {len(self.schema)} bytes: "
+                f"the limits are {MAX_REGION_BYTES} and {MAX_OBJECT_SCHEMA_BYTES} bytes. Split it"
             )
         return record
 
@@ -441,7 +445,7 @@ class ObjectPlan:
     def adopt(
         self, runner: ObjectRunner, data: memoryview, cleanup: Callback | None, argument: Any
     ) -> Steps[DataObject]:
-        """Create the object around `data`."""
+        """Create an object that wraps `data` without copying it."""
         session, pid = runner._object_session(), os.getpid()
         reference = ObjectReference(session)
         record = self._record(reference.token)

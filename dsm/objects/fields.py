@@ -34,7 +34,7 @@ class ObjectField(msgspec.Struct, frozen=True):
 
 
 class ObjectSchema(msgspec.Struct, frozen=True):
-    """The whole data section as an array, and the named fields in it."""
+    """Describes the data section, both as a single array and as named fields."""
 
     array: ObjectField
     fields: dict[str, ObjectField]
@@ -48,7 +48,7 @@ def array_schema(shape: Any, dtype: Any, fields: dict[str, ObjectField] | None =
 
 
 def pack(values: Mapping[str, Any]) -> tuple[bytes, int, list[tuple[int, memoryview]]]:
-    """Return the schema of named values, their total size, and the offset and bytes of each."""
+    """Lay out named values; return their schema, their total size, and each value's offset and bytes."""
     if not isinstance(values, Mapping) or not all(isinstance(name, str) for name in values):
         raise UsageError(f"fields is {short_repr(values)}. Pass a dict whose keys are strings")
     fields, parts, end = {}, [], 0
@@ -95,17 +95,17 @@ def decode_schema(schema: bytes) -> ObjectSchema:
 
 
 def read(field: ObjectField, data: np.ndarray[Any, Any], whole: bool = False) -> Any:
-    """Return a field's value.  An array for the `whole` section adapts its shape to a resized section."""
+    """Return a field's value.  With `whole`, adjust the array's shape if the data section was resized."""
     try:
         dtype, shape = check_dtype(decode_dtype(field.dtype)), field.shape
         if whole and math.prod(shape) * dtype.itemsize != len(data):
             items, row = len(data) // dtype.itemsize, math.prod(shape[1:])
             shape = (items // row, *shape[1:]) if row and not items % row else (items,)
         if field.offset + math.prod(shape) * dtype.itemsize > len(data):
-            raise ValueError("it ends after the data")
+            raise ValueError("the field extends past the end of the data")
         return _DECODERS[field.kind](np.ndarray(shape, dtype, data[field.offset :]))
     except ImportError:
-        raise UsageError("cannot read an Arrow table without pyarrow. Install dsm's extra 'arrow'") from None
+        raise UsageError("cannot read an Arrow table without pyarrow. Install dsm's 'arrow' extra") from None
     except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, SyntaxError) as error:
         raise _damaged(error) from None
 

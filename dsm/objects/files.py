@@ -21,12 +21,12 @@ _CRC_BYTES: Final = 4
 
 
 def pieces(view: memoryview) -> Iterator[memoryview]:
-    """Split a view, so that a copy of each part is small."""
+    """Split a view into pieces that are small enough to copy one at a time."""
     return (view[start : start + OBJECT_PIECE_BYTES] for start in range(0, len(view), OBJECT_PIECE_BYTES))
 
 
 def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: Iterable[memoryview]) -> None:
-    """Write an object.  An existing file is replaced only by a complete one."""
+    """Write an object.  An existing file is replaced only once the new file is complete."""
     target = Path(path).resolve()
     if target.exists() and not target.is_file():
         raise UsageError(f"cannot save to {str(path)!r}: it is not a regular file. Choose another path")
@@ -46,7 +46,7 @@ def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: 
 
 
 class ObjectFile:
-    """Reads a file up to its data, so that the caller can allocate the object."""
+    """Reads everything before a file's data section first, so that the caller can allocate the object."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file

@@ -15,8 +15,8 @@ _TEXT = re.compile(r"dsm-object:([0-9a-f]{1,16}):(\d{1,9}|-):(\d{1,19}|-):(\d{1,
 class ObjectHandle:
     """A range of bytes in an object, for one-sided operations.  It does not keep the object alive.
 
-    ``handle[a:b]`` is a window, counted in bytes.  Send a handle to another process as a pickle or as
-    ``str(handle)``.
+    ``handle[a:b]`` returns a *window*: a handle to bytes ``a`` to ``b`` of the range.  Send a handle to
+    another process as a pickle or as ``str(handle)``.
 
     Attributes
     ----------
@@ -62,11 +62,11 @@ class ObjectHandle:
 
     @classmethod
     def parse(cls, handle: ObjectHandle | str) -> ObjectHandle:
-        """Convert ``str(handle)`` back to a handle.  A handle is returned unchanged."""
+        """Convert ``str(handle)`` back to a handle.  If passed an `ObjectHandle`, return it unchanged."""
         if isinstance(handle, ObjectHandle):
             return handle
         match = _TEXT.fullmatch(handle) if isinstance(handle, str) else None
         if match is None:
-            raise UsageError(f"{short_repr(handle)} is not a handle. Pass obj.handle(), or its text")
+            raise UsageError(f"{short_repr(handle)} is not a handle. Pass obj.handle(), or str() of a handle")
         node, region = (None if each == "-" else int(each) for each in match.group(2, 3))
         return cls(int(match[1], 16), node, region, int(match[4]), int(match[5]))

@@ -27,7 +27,7 @@ def byte_view(buffer: Any, what: str) -> memoryview:
 
 
 class ObjectMemory:
-    """An object in private memory.  For a wrapped object, `adopted` is the data, which follows `first`."""
+    """An object in private memory.  A wrapped object has its data in `adopted` and the rest in `first`."""
 
     def __init__(self, first: memoryview, adopted: memoryview | None = None) -> None:
         self._first = first
@@ -71,7 +71,7 @@ class ObjectMemory:
 
 
 class ClusterMemory(Protocol):
-    """The shared memory that a worker has and a remote client lacks; see `dsm.worker.objectheaps`."""
+    """Access to shared memory, for workers but not remote clients; see `dsm.worker.objectheaps`."""
 
     def proof(self, session: int) -> bytes: ...
     def heap(self, number: int) -> Any: ...

@@ -39,14 +39,14 @@ class ObjectPool:
 
     @property
     def heap(self) -> Any:
-        """The `Heap` behind this pool, for its `options`, `statistics` and `trim`.  Only workers have it."""
+        """The underlying `Heap`, which provides `options`, `statistics` and `trim`.  For workers only."""
         if self._runner._object_heaps is None:
             raise UsageError("a remote client cannot open the heap of a pool. Use info() and check()")
         return self._runner._object_heaps.heap(self._number)
 
     @operation
     def info(self) -> Steps[ObjectPoolInfo]:
-        """Return the pool's totals.  Raise `ClosedError` if it is closed and empty."""
+        """Return usage statistics.  Raise `ClosedError` if the pool is closed and empty."""
         return msgspec.convert((yield wire.DescribePool(self._number)), ObjectPoolInfo)
 
     @operation

@@ -1,7 +1,8 @@
 """A process's references to objects, and the jobs that the depot relays to it.
 
-A reference is returned when Python collects its `ObjectReference`.  A finalizer must not wait, so it only
-notes the token.  A background thread reports it, and so does the next operation if that comes first.
+A reference is released when Python collects its `ObjectReference`.  A finalizer must not wait, so it only
+records the token.  A background thread or the next operation, whichever runs first, then reports the release
+to the depot.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ from dsm.wire.depot import DepotRequest
 
 
 class ObjectReference:
-    """One reference at the depot.  It exists before its request, so an interrupted call still returns it."""
+    """A reference that the depot counts.
+
+    It is created before the request is sent, so it is released even if the call is interrupted.
+    """
 
     record: wire.ObjectRecord
 
@@ -38,14 +42,14 @@ class ObjectReference:
         weakref.finalize(self, session.release, self.token).atexit = False
 
     def granted(self, record: Any) -> ObjectReference:
-        """Accept the depot's answer.  Return the session's reference to that object, maybe an older one."""
+        """Accept the depot's answer.  Return the session's existing reference to the object, or this one."""
         self.record = msgspec.convert(record, wire.ObjectRecord)
         self.memory = self.session.memory_of(self.record)
         return self.session.held.setdefault(self.record.number, self)
 
 
 class ObjectSession:
-    """The state of data objects that ends with a `DepotLink`."""
+    """A process's data object state, which lasts only as long as its `DepotLink`."""
 
     def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
         self.link = link
@@ -66,7 +70,7 @@ class ObjectSession:
         self._released: set[int] = set()
 
     def memory_of(self, record: wire.ObjectRecord) -> ObjectMemory | None:
-        """Return an object's own memory, if this process can reach it."""
+        """Return an object's memory, or None if this process cannot access it directly."""
         if record.block is not None and self.cluster is not None:
             return self.cluster.map(record)
         return self.wrapped.get(record.number)
@@ -79,7 +83,7 @@ class ObjectSession:
         return reference.granted((yield wire.HoldObject(reference.token, number)))
 
     def release(self, token: int) -> None:
-        """Return a reference soon.  Finalizers may call this."""
+        """Schedule the release of a reference.  Finalizers may call this."""
         if not self.link.ended:
             self._released.add(token)
             self._jobs.call(self._report_releases, None)

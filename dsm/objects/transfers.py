@@ -47,7 +47,7 @@ def access(
 
 
 def settle(future: Future[Any], work: Callable[[], Any]) -> None:
-    """Give a future the result or the exception of `work`, unless it was cancelled."""
+    """Run `work` and store its result or exception in `future`, unless the future was cancelled."""
     if future.set_running_or_notify_cancel():
         try:
             result = work()
@@ -63,17 +63,17 @@ def _sized(buffer: Any, what: str, handle: ObjectHandle) -> memoryview:
     view = byte_view(buffer, what)
     if len(view) != handle.length:
         raise UsageError(
-            f"{what} has {len(view)} bytes, but the handle has {handle.length}. Slice one of them; windows "
-            "of a handle count bytes"
+            f"{what} has {len(view)} bytes, but the handle has {handle.length}. Slice one of them; handles "
+            "are sliced in bytes"
         )
     return view
 
 
 class TransferCalls(ObjectRunner, Generic[F]):
-    """The one-sided methods of nodes and clients.  `F` is their kind of future."""
+    """The one-sided methods of nodes and clients.  `F` is the type of future that they return."""
 
     def get(self, handle: ObjectHandle | str, into: Any = None) -> F:
-        """Start copying the bytes of a handle into this process.
+        """Start copying the bytes that a handle refers to into this process.
 
         Parameters
         ----------
@@ -89,7 +89,7 @@ class TransferCalls(ObjectRunner, Generic[F]):
         """
         handle = ObjectHandle.parse(handle)
         if into is not None and _sized(into, "into", handle).readonly:
-            raise UsageError("cannot get into a read-only buffer. Pass a bytearray or a writable array")
+            raise UsageError("cannot copy into a read-only buffer. Pass a bytearray or a writable array")
         return self._transfer(handle, "get", b"", into)
 
     def put(self, handle: ObjectHandle | str, data: Any) -> F:
@@ -101,7 +101,7 @@ class TransferCalls(ObjectRunner, Generic[F]):
         return self._transfer(handle, "put", _sized(data, "data", handle))
 
     def fetch_add(self, handle: ObjectHandle | str, value: SupportsIndex = 1) -> F:
-        """Atomically add to the int64 in an aligned window of 8 bytes.  Return a future of the old value."""
+        """Atomically add to the int64 in an aligned 8-byte window.  Return a future for the old value."""
         operand = struct.pack("<q", check_int64(value, "value"))
         return self._transfer(ObjectHandle.parse(handle), "fetch_add", operand)
 
@@ -110,7 +110,7 @@ class TransferCalls(ObjectRunner, Generic[F]):
     ) -> F:
         """Atomically replace the int64 in an aligned window of 8 bytes if it equals `expected`.
 
-        Return a future of whether the value was replaced, as in `Atomic.compare_exchange`.
+        Return a future whose result is True if the value was replaced, as in `Atomic.compare_exchange`.
         """
         operands = struct.pack("<qq", check_int64(expected, "expected"), check_int64(desired, "desired"))
         return self._transfer(ObjectHandle.parse(handle), "compare_exchange", operands)
@@ -133,7 +133,9 @@ class TransferCalls(ObjectRunner, Generic[F]):
     ) -> Steps[Any]:
         reference = yield from self._object_session().hold(handle.number)
         if handle.offset + handle.length > reference.record.size:
-            raise UsageError(f"cannot use {handle}: it ends after the object. Use a handle from handle()")
+            raise UsageError(
+                f"cannot use {handle}: it extends past the end of the object. Use a handle from handle()"
+            )
         if action != "get" and handle.offset < HEADER.size:
             raise UsageError("cannot write to an object's header. Use resize() to change the sizes")
         if action == "put":

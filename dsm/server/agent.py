@@ -34,6 +34,6 @@ class ObjectAgent:
         return dial_depot(self._node._attachment, for_client=True)
 
     def close(self) -> None:
-        """End the session between two jobs, because the depot may then free their objects."""
+        """End the session once no job is running, or the depot could free an object that a job is using."""
         with self._session.working if self._session else threading.Lock():
             self._depot.close(self)

@@ -203,7 +203,7 @@ class Channel:
     # -- turns -------------------------------------------------------------------------------------------
 
     def turn(self, events: int = 0) -> None:
-        """Send or receive as the socket permits.  Without events, handle requests that have already arrived.
+        """Send or receive as the socket permits.  If `events` is 0, handle buffered requests.
 
         An exception closes only this connection.  The exception propagates only if the server's memory is
         gone.
@@ -428,7 +428,7 @@ class Channel:
             self._watch()
 
     def _send_from_cluster(self, parts: list[bytes]) -> None:
-        """Send a reply from the cluster.  Its second part may be a buffer from the quota."""
+        """Forward the cluster's reply to the client.  `parts[1]` may be a buffer charged to the quota."""
         self._sends_buffer = len(parts) > 1 and not self.closed
         if not self._sends_buffer:
             self._release_buffer()

@@ -1,11 +1,11 @@
 """Lets clients of a server use the cluster's leases, and lets the cluster map the server's leases.
 
-A request to a lease of the cluster may have to wait for other nodes, so it runs in one of a few threads,
+A request on a cluster lease may have to wait for other nodes, so it runs in one of a few threads,
 never in the server's loop.  The thread first pins the lease's pages, because a page fault would stop every
 thread of the interpreter.
 
-When a process of the cluster opens a lease of the server, the lease moves into the cluster.  Its bytes are
-copied into a new region, which the server then accesses as any other process would (see
+When a process in the cluster opens one of the server's leases, the lease moves into the cluster.  Its bytes
+are copied into a new region, which the server then accesses as any other process would (see
 `dsm.worker.leaseservers`).
 """
 
@@ -231,7 +231,7 @@ class ClusterLeases:
         return [wire.reply(LeaseOp.LIST, number, rows[first:last], len(rows) // ROW.size)]
 
     def forget(self, client: object) -> None:
-        """Discard the list of a client that has disconnected."""
+        """Discard the LIST results kept for a client that has disconnected."""
         with self._mutex:
             self._lists.pop(client, None)
 
@@ -316,19 +316,19 @@ class ClusterLeases:
 
 
 def check_range(lease: Lease, op: int, offset: int, count: int) -> int:
-    """Check a GET or SET on a lease of the cluster before receiving any bytes; return the number of bytes."""
+    """Check a GET or SET on a cluster lease before receiving any bytes; return the number of bytes."""
     if count == wire.TO_THE_END and op == LeaseOp.GET and offset <= lease.nbytes:
         count = lease.nbytes - offset
     if offset + count > lease.nbytes:
         raise outside_lease(lease.id.bytes, lease.nbytes, offset, count)
     if count > MAX_FOREIGN_TRANSFER_BYTES:
         raise TooLargeError(
-            f"cannot transfer {count} bytes: the maximum for a lease of the cluster is "
-            f"{MAX_FOREIGN_TRANSFER_BYTES}. Transfer them in parts"
+            f"cannot transfer {count} bytes: the limit for a cluster lease is "
+            f"{MAX_FOREIGN_TRANSFER_BYTES} bytes per request. Transfer them in parts"
         )
     if op == LeaseOp.SET and not lease.writable:
         raise NotPermittedError(
-            f"cannot write to lease {lease.id}: this is its read key. Use its write key (Lease.token)"
+            f"cannot write to lease {lease.id}: you passed its read key. Use its write key (Lease.token)"
         )
     return count
 

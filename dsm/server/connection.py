@@ -232,7 +232,7 @@ class ClientConnection(Channel):
         self._drain()
 
     def _set(self, request: RequestHeader, payload: memoryview, now: int) -> int:
-        """Begin writing to a lease; return the number of bytes used."""
+        """Begin writing to a lease; return the number of bytes consumed."""
         memory = self._context.memory
         allocation = self._context.leases.find(request.token, now, write=True)
         _check_range(allocation, request.offset, request.count)
@@ -254,7 +254,7 @@ class ClientConnection(Channel):
     # -- leases of the cluster ---------------------------------------------------------------------------
 
     def _try_cluster(self, request: RequestHeader, payload: memoryview, unknown: UnknownLeaseError) -> int:
-        """Look in the cluster for a lease that this server lacks; return the number of bytes used.
+        """Look in the cluster for a lease that this server lacks; return the number of bytes consumed.
 
         The request waits until the lease is found, and then again until there is a buffer for its bytes.
         """
@@ -303,7 +303,7 @@ class ClientConnection(Channel):
         cluster.run(LeaseOp(op).name, act, lambda reply: self.replied(op, number, reply))
 
     def replied(self, op: int, number: int, reply: list[bytes] | DSMError) -> None:
-        """Send the reply from the cluster, and continue with the next request."""
+        """Forward the cluster's reply to the client, and continue with the next request."""
         self._waiting = False
         if isinstance(reply, DSMError):
             self._context.refused += 1
@@ -317,7 +317,7 @@ class ClientConnection(Channel):
     # -- payloads and errors -----------------------------------------------------------------------------
 
     def _take(self, upload: Upload, payload: memoryview) -> int:
-        """Begin a SET with the part of its payload that has arrived; return the number of bytes used."""
+        """Begin a SET with the part of its payload that has arrived; return the number of bytes consumed."""
         taken = upload.put(payload)
         if upload.remaining:
             self._upload = upload
@@ -351,7 +351,7 @@ class ClientConnection(Channel):
         self._send_error(_SET, number, failure)
 
     def _reject(self, request: RequestHeader, payload: memoryview, error: DSMError) -> int:
-        """Discard the request's payload, then reply with an error; return the number of bytes used."""
+        """Discard the request's payload, then reply with an error; return the number of bytes consumed."""
         if request.payload > self._context.leases.size:
             return self._refuse(request, error)
         if request.payload:

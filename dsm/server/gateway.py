@@ -59,7 +59,7 @@ class DepotGateway:
                 hang_up(sock)
 
     def close(self, forked: bool) -> None:
-        """Disconnect all clients.  In a forked child, close only the inherited descriptors."""
+        """Disconnect all clients.  In a forked child, just close the inherited descriptors instead."""
         for sock in list(self._sockets):
             if forked:
                 sock.close()

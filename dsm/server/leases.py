@@ -61,7 +61,7 @@ class Allocation:
 
 
 def unknown_lease(identity: bytes) -> UnknownLeaseError:
-    """Return the error for a wrong id or key.  It does not reveal which, so clients cannot guess ids."""
+    """Return the error for a wrong id or key.  Both get the same error, so clients cannot probe for ids."""
     return UnknownLeaseError(
         f"no lease has the id {show_id(identity)} and this key, or it ended long ago. Check the token, or "
         "take a new lease"
@@ -75,7 +75,7 @@ def outside_lease(identity: bytes, size: int, offset: int, count: int) -> UsageE
 
 
 class CleaningError(Exception):
-    """Raised if a lease must wait until memory has been cleaned; see `ServerLeases.waiting_for_memory`."""
+    """Raised if a new lease must wait for memory to be cleaned; see `ServerLeases.waiting_for_memory`."""
 
 
 class MovingError(Exception):
@@ -134,7 +134,7 @@ class ServerLeases:
         if nbytes > self.largest:
             raise TooLargeError(
                 f"cannot lease {nbytes} bytes: the largest possible lease is {self.largest} bytes. Lease "
-                f"less, or start the server with a larger --size than {show_bytes(self.size)}"
+                f"less, or start the server with a --size larger than {show_bytes(self.size)}"
             )
         if len(self.table) >= MAX_SERVER_LEASES:
             raise FullError(

@@ -1,4 +1,4 @@
-"""The memory that a server leases, which is one region of its node, and the zeroing of ended leases.
+"""Manages the region from which a server leases memory, and zeroes the memory of ended leases.
 
 The kernel copies data between sockets and the region, so the region's pages stay pinned for writing while the
 server is running.  Pages are as large as possible, because pinning takes time for each page.  The system

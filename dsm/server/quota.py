@@ -1,4 +1,4 @@
-"""A limit on the total size of buffers.  Clients that need more than is free wait in order.
+"""A limit on the total size of buffers.  If too few bytes are free, clients wait in order of arrival.
 
 This module only counts bytes.  It does not allocate buffers or know about connections.
 """

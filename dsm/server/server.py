@@ -35,7 +35,7 @@ _NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 class Server:
-    """Leases memory over TCP.  Clients can use `dsm.connect`, ``dsm lease`` or any other language.
+    """Leases memory over TCP.  Clients can use `dsm.connect` or ``dsm lease``, or be written in any language.
 
     Parameters
     ----------
@@ -161,7 +161,7 @@ class Server:
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the service; None while it is running and after `close`."""
+        """The error that stopped the server; None while it is running and after `close`."""
         return self._error
 
     # -- properties --------------------------------------------------------------------------------------
@@ -178,12 +178,12 @@ class Server:
 
     @property
     def size(self) -> int:
-        """Number of bytes to lease."""
+        """Total number of bytes that the server can lease out."""
         return self._nbytes
 
     @property
     def node(self) -> Node | None:
-        """The node that provides the memory; None before `start` if none was passed."""
+        """The node that provides the memory; if no node was passed, this is None until `start`."""
         return self._node
 
     def figures(self) -> dict[str, int]:
