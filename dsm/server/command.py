@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import threading
-from types import FrameType
 
 from dsm import log
 from dsm.errors import DSMError, UsageError
@@ -57,21 +56,21 @@ example:
 
 def run(options: argparse.Namespace) -> int:
     """Serve until a signal arrives; return 1 if the server failed."""
-    stopped = threading.Event()
-
-    def stop(number: int, frame: FrameType | None) -> None:
-        stopped.set()
-
+    # The kernel may deliver a signal to any thread, which would not wake this one.  Python then still writes
+    # to the wake-up descriptor.
+    stopped, stop = os.pipe()
+    os.set_blocking(stop, False)
+    signal.set_wakeup_fd(stop)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, stop)
+        signal.signal(number, lambda *_: None)
     try:
         log.configure(os.environ)
         secret = _secret(options.secret_file)
         server = Server(options.listen, bytes_of(options.size, "--size"), secret)
         with server:
             print(_as_json(server) if options.json else _as_text(server, options), flush=True)
-            threading.Thread(target=_stop_at_end, args=(server.ended, stopped), daemon=True).start()
-            stopped.wait()
+            threading.Thread(target=_stop_at_end, args=(server.ended, stop), daemon=True).start()
+            os.read(stopped, 1)
             if server.error is not None:
                 print(f"dsm serve: the server failed: {server.error}", file=sys.stderr)
                 return 1
@@ -84,9 +83,9 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _stop_at_end(ended: threading.Event, stopped: threading.Event) -> None:
+def _stop_at_end(ended: threading.Event, stop: int) -> None:
     ended.wait()
-    stopped.set()
+    os.write(stop, b"\0")
 
 
 def _secret(path: str | None) -> bytes | None:

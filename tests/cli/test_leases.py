@@ -1,5 +1,6 @@
 """`dsm serve` and the lease verbs, as programs."""
 
+import ctypes
 import json
 import os
 import signal
@@ -313,3 +314,14 @@ def test_a_command_stops_waiting_after_its_timeout(tmp_path):
         done = subprocess.run(line, capture_output=True, text=True, timeout=60)
         process.send_signal(signal.SIGCONT)
         assert done.returncode == 1 and "within 0.3 s" in done.stderr
+
+
+def test_a_server_ends_when_another_thread_receives_the_signal():
+    with lease_server() as (process, _):
+
+        def ended():
+            for thread in set(map(int, os.listdir(f"/proc/{process.pid}/task"))) - {process.pid}:
+                ctypes.CDLL(None).tgkill(process.pid, thread, signal.SIGTERM)
+            return process.poll() is not None
+
+        wait_until(ended)
