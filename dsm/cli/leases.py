@@ -26,7 +26,8 @@ import time
 from collections.abc import Callable, Iterator
 
 from dsm.cli import Verb
-from dsm.client import LeaseClient, RemoteLease, connect
+from dsm.client.blocking import LeaseCalls, RemoteLease
+from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
 from dsm.errors import (
     DSMError,
@@ -48,7 +49,7 @@ _START_S = 5.0
 def _verb(
     name: str,
     add_arguments: Callable[[argparse.ArgumentParser], None],
-    act: Callable[[LeaseClient, argparse.Namespace], None],
+    act: Callable[[LeaseCalls, argparse.Namespace], None],
 ) -> Verb:
     """Return a verb that connects to the server and calls `act`."""
 
@@ -93,7 +94,7 @@ def _verb(
     return Verb(add_all, run)
 
 
-def _connect(options: argparse.Namespace) -> LeaseClient:
+def _connect(options: argparse.Namespace) -> LeaseCalls:
     """Connect to the server, retrying refused connections in case it is still starting."""
     secret: Secret = None
     if options.no_secret:
@@ -103,7 +104,7 @@ def _connect(options: argparse.Namespace) -> LeaseClient:
     deadline = time.monotonic() + min(_START_S, options.timeout)
     while True:
         try:
-            return connect(options.server, secret=secret, timeout=options.timeout)
+            return LeaseCalls(ServerConnection.from_options(options.server, secret, options.timeout))
         except NodeLostError as error:
             if not isinstance(error.__context__, ConnectionRefusedError) or time.monotonic() >= deadline:
                 raise
@@ -148,7 +149,7 @@ def _add_lease(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _lease(client: LeaseClient, options: argparse.Namespace) -> None:
+def _lease(client: LeaseCalls, options: argparse.Namespace) -> None:
     lease = client.lease(options.size, options.duration)
     if not options.json:
         print(lease.token)
@@ -177,7 +178,7 @@ def _add_get(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _get(client: LeaseClient, options: argparse.Namespace) -> None:
+def _get(client: LeaseCalls, options: argparse.Namespace) -> None:
     offset = bytes_of(options.offset, "--offset")
     lease = client.open(options.token)
     end = lease.nbytes if options.length is None else offset + bytes_of(options.length, "--length")
@@ -223,7 +224,7 @@ def _add_set(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _set(client: LeaseClient, options: argparse.Namespace) -> None:
+def _set(client: LeaseCalls, options: argparse.Namespace) -> None:
     if (options.data is None) == (options.file is None):
         raise UsageError("expected one source of data: pass either DATA, --in FILE, or - for standard input")
     offset = bytes_of(options.offset, "--offset")
@@ -282,11 +283,11 @@ def _add_renew(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _renew(client: LeaseClient, options: argparse.Namespace) -> None:
+def _renew(client: LeaseCalls, options: argparse.Namespace) -> None:
     client.open(options.token).renew(options.duration)
 
 
-def _release(client: LeaseClient, options: argparse.Namespace) -> None:
+def _release(client: LeaseCalls, options: argparse.Namespace) -> None:
     client.open(options.token).release()
 
 
@@ -298,7 +299,7 @@ def _add_leases(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--watch", type=float, metavar="S", help="print again every S seconds until Ctrl-C")
 
 
-def _leases(client: LeaseClient, options: argparse.Namespace) -> None:
+def _leases(client: LeaseCalls, options: argparse.Namespace) -> None:
     if options.watch is not None and not 0 < options.watch < float("inf"):
         raise UsageError(f"--watch is {options.watch}: pass a positive number of seconds")
     as_text = _leases_json if options.json else _leases_table
@@ -312,7 +313,7 @@ def _leases(client: LeaseClient, options: argparse.Namespace) -> None:
             time.sleep(options.watch)
 
 
-def _leases_json(client: LeaseClient) -> str:
+def _leases_json(client: LeaseCalls) -> str:
     leases = [
         {
             "id": str(lease.id),
@@ -326,7 +327,7 @@ def _leases_json(client: LeaseClient) -> str:
     return json.dumps({"server": client.address, "leases": leases, "figures": client.figures()})
 
 
-def _leases_table(client: LeaseClient) -> str:
+def _leases_table(client: LeaseCalls) -> str:
     rows = [("id", "size", "ends in", "age", "memory")]
     rows += [
         (

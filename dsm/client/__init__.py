@@ -4,7 +4,8 @@ They do not depend on nodes, the shim or numpy.  Requests and replies are proces
 no I/O; the blocking and asyncio clients only transfer the bytes.
 
 ==================  =================================================================================
-`blocking`          `connect`, `LeaseClient`, `RemoteLease`: each call waits for its reply
+`connecting`        `connect`, `LeaseClient`: each call waits for its reply
+`blocking`          the lease calls of that client, and `RemoteLease`
 `asynchronous`      `connect_async`, `AsyncLeaseClient`, `AsyncRemoteLease`: the same for asyncio
 `pipeline`          `Pipeline`: many requests in one round trip
 `connection`        the blocking socket
@@ -17,14 +18,16 @@ no I/O; the blocking and asyncio clients only transfer the bytes.
 
 from __future__ import annotations
 
+import importlib
 from typing import TYPE_CHECKING, Any
 
-from dsm.client.blocking import LeaseClient, RemoteLease, connect
+from dsm.client.blocking import RemoteLease
 from dsm.client.lease import ServerLeaseInfo as LeaseInfo
 from dsm.client.pipeline import Pipeline, Result
 
 if TYPE_CHECKING:
     from dsm.client.asynchronous import AsyncLeaseClient, AsyncRemoteLease, connect_async
+    from dsm.client.connecting import LeaseClient, connect
 
 __all__ = [
     "AsyncLeaseClient",
@@ -40,9 +43,8 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import asyncio only when it is needed (PEP 562)."""
+    """Import each client, with asyncio or msgspec, only when it is needed (PEP 562)."""
     if name not in __all__:
         raise AttributeError(f"module 'dsm.client' has no attribute {name!r}")
-    from dsm.client import asynchronous
-
-    return getattr(asynchronous, name)
+    module = "connecting" if name in ("LeaseClient", "connect") else "asynchronous"
+    return getattr(importlib.import_module(f"dsm.client.{module}"), name)

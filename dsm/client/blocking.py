@@ -1,6 +1,6 @@
-"""`connect` and `LeaseClient`: the lease service for programs that wait for each reply.
+"""The lease calls of the blocking client, and the thread that reports the end of leases.
 
-This module contains the public calls, and the thread that reports the end of leases.
+The lease commands use this module directly, because they start faster without pages and data objects.
 """
 
 from __future__ import annotations
@@ -19,13 +19,9 @@ from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
 from dsm.client.lease import ClientLease, ServerLeaseInfo
-from dsm.client.options import Secret, checked_timeout, server_address, server_secret
 from dsm.client.pipeline import Pipeline
 from dsm.client.protocol import Buffer, Reply, closed_error
-from dsm.depotclient.pages import PageCalls
-from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError
-from dsm.objects.calls import ObjectCalls
 from dsm.wire.address import show_address
 from dsm.wire.leaseservice import unpack_figures
 
@@ -33,72 +29,13 @@ from dsm.wire.leaseservice import unpack_figures
 _CLOSE_S = 1.0
 
 
-def connect(
-    address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
-) -> LeaseClient:
-    """Connect to a lease server.
+class LeaseCalls:
+    """The methods of `LeaseClient` for leases.  Creating an instance connects it."""
 
-    Parameters
-    ----------
-    address : str, optional
-        ``HOST:PORT``, as in ``"127.0.0.1:7412"`` or ``"[::1]:7412"``.  Default: DSM_SERVER or, if that is not
-        set, port 7412 on this machine.
-    secret : str, bytes or False, optional
-        The server's secret.  Default: DSM_SECRET, or the contents of the file DSM_SECRET_FILE.  A client
-        with a secret refuses a server that does not ask for one; pass False to use no secret.
-    timeout : float or None, default 30.0
-        How many seconds to wait for an unresponsive server, or None to wait forever.
-
-    Returns
-    -------
-    LeaseClient
-        A connected client, which is also a context manager.
-
-    Raises
-    ------
-    NodeLostError
-        No server answers at the address.
-    AuthenticationError
-        The secrets differ, or only one side has one.
-    WaitTimeoutError
-        The server did not answer in time.
-    UsageError
-        An argument is invalid.
-
-    Examples
-    --------
-    >>> with dsm.connect("127.0.0.1:7412") as client:  # doctest: +SKIP
-    ...     with client.lease("1K", "60s") as lease:
-    ...         lease.set(b"hello")
-    ...         print(lease.get(0, 5), lease.token)
-    """
-    return _connected(
-        ServerConnection(server_address(address), server_secret(secret), checked_timeout(timeout))
-    )
-
-
-def _connected(connection: ServerConnection, depot: DepotClient | None = None) -> LeaseClient:
-    with connection.lock:
-        connection.connect()
-    return LeaseClient(connection, depot)
-
-
-class LeaseClient(PageCalls, ObjectCalls):
-    """A persistent connection to a lease server, as returned by `connect`.
-
-    Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  A
-    signal handler or ``__del__`` method that interrupts a call may close the client, but must use a clone to
-    send requests.  Otherwise, it gets a `UsageError`.
-
-    If the connection breaks, the next call reconnects.  A call that was in progress is retried once
-    if its request did not reach the server, or if repeating it does no harm (get, set, renew and all
-    queries).  `lease` and `release` raise `NodeLostError` instead, because they may already have taken
-    effect.
-    """
-
-    def __init__(self, connection: ServerConnection, depot: DepotClient | None = None) -> None:
+    def __init__(self, connection: ServerConnection) -> None:
+        with connection.lock:
+            connection.connect()
         self._connection = connection
-        self._depot = (depot or DepotClient(connection.dial_depot, connection.timeout)).used_by(self)
         self._expiry_thread: ExpiryThread | None = None
         self._mutex = threading.RLock()  # a signal handler may close the client
         _clients.add(self)
@@ -180,20 +117,15 @@ class LeaseClient(PageCalls, ObjectCalls):
 
     # -- lifecycle ---------------------------------------------------------------------------------------
 
-    def clone(self) -> LeaseClient:
-        """Return a client of the same server with its own connection, for another thread."""
-        return _connected(self._connection.clone(), self._depot)
-
     def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
-        self._depot.close(self)
         self._connection.close()  # no expiry thread can start after this
         with self._mutex:
             thread, self._expiry_thread = self._expiry_thread, None
         if thread is not None:
             thread.close()
 
-    def __enter__(self) -> LeaseClient:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(
@@ -230,7 +162,7 @@ class LeaseClient(PageCalls, ObjectCalls):
         self._connection.after_fork()
 
 
-_clients: weakref.WeakSet[LeaseClient] = weakref.WeakSet()
+_clients: weakref.WeakSet[LeaseCalls] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
@@ -250,7 +182,7 @@ class RemoteLease(ClientLease):
     """
 
     def __init__(
-        self, client: LeaseClient, identity: bytes, key: bytes | None, read_key: bytes | None, nbytes: int,
+        self, client: LeaseCalls, identity: bytes, key: bytes | None, read_key: bytes | None, nbytes: int,
         remaining_ms: int,
     ) -> None:  # fmt: skip
         super().__init__(identity, key, read_key, nbytes, remaining_ms)

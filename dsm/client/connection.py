@@ -16,6 +16,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
+from dsm.client.options import Secret, checked_timeout, server_address, server_secret
 from dsm.client.protocol import (
     COPY_BYTES,
     Buffer,
@@ -75,6 +76,11 @@ class ServerConnection:
         self._no_spin = 0
         #: Whether `close` was called.
         self.closed = False
+
+    @classmethod
+    def from_options(cls, address: str | None, secret: Secret, timeout: float | None) -> ServerConnection:
+        """Return a connection for the arguments of `dsm.connect`."""
+        return cls(server_address(address), server_secret(secret), checked_timeout(timeout))
 
     def clone(self) -> ServerConnection:
         """Return a new connection to the same server.  It connects on first use."""

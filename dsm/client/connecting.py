@@ -1,0 +1,79 @@
+"""`connect` and `LeaseClient`: the blocking client for leases, versioned pages and data objects."""
+
+from __future__ import annotations
+
+from dsm.client.blocking import LeaseCalls
+from dsm.client.connection import ServerConnection
+from dsm.client.options import Secret
+from dsm.depotclient.pages import PageCalls
+from dsm.depotclient.session import DepotClient
+from dsm.objects.calls import ObjectCalls
+
+
+def connect(
+    address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
+) -> LeaseClient:
+    """Connect to a lease server.
+
+    Parameters
+    ----------
+    address : str, optional
+        ``HOST:PORT``, as in ``"127.0.0.1:7412"`` or ``"[::1]:7412"``.  Default: DSM_SERVER or, if that is not
+        set, port 7412 on this machine.
+    secret : str, bytes or False, optional
+        The server's secret.  Default: DSM_SECRET, or the contents of the file DSM_SECRET_FILE.  A client
+        with a secret refuses a server that does not ask for one; pass False to use no secret.
+    timeout : float or None, default 30.0
+        How many seconds to wait for an unresponsive server, or None to wait forever.
+
+    Returns
+    -------
+    LeaseClient
+        A connected client, which is also a context manager.
+
+    Raises
+    ------
+    NodeLostError
+        No server answers at the address.
+    AuthenticationError
+        The secrets differ, or only one side has one.
+    WaitTimeoutError
+        The server did not answer in time.
+    UsageError
+        An argument is invalid.
+
+    Examples
+    --------
+    >>> with dsm.connect("127.0.0.1:7412") as client:  # doctest: +SKIP
+    ...     with client.lease("1K", "60s") as lease:
+    ...         lease.set(b"hello")
+    ...         print(lease.get(0, 5), lease.token)
+    """
+    return LeaseClient(ServerConnection.from_options(address, secret, timeout))
+
+
+class LeaseClient(LeaseCalls, PageCalls, ObjectCalls):
+    """A persistent connection to a lease server, as returned by `connect`.
+
+    Threads may share a client, but they take turns.  `clone` returns a client with its own connection.  A
+    signal handler or ``__del__`` method that interrupts a call may close the client, but must use a clone to
+    send requests.  Otherwise, it gets a `UsageError`.
+
+    If the connection breaks, the next call reconnects.  A call that was in progress is retried once
+    if its request did not reach the server, or if repeating it does no harm (get, set, renew and all
+    queries).  `lease` and `release` raise `NodeLostError` instead, because they may already have taken
+    effect.
+    """
+
+    def __init__(self, connection: ServerConnection, depot: DepotClient | None = None) -> None:
+        super().__init__(connection)
+        self._depot = (depot or DepotClient(connection.dial_depot, connection.timeout)).used_by(self)
+
+    def clone(self) -> LeaseClient:
+        """Return a client of the same server with its own connection, for another thread."""
+        return LeaseClient(self._connection.clone(), self._depot)
+
+    def close(self) -> None:
+        """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
+        self._depot.close(self)
+        super().close()
