@@ -42,9 +42,14 @@ def _struct_in(kind: Any) -> type[msgspec.Struct] | None:
     return None
 
 
+def _fields(struct: type[msgspec.Struct]) -> list[str]:
+    """Return the fields that become columns.  Only `dsm status` shows the depot."""
+    return [name for name in struct.__struct_fields__ if name != "depot"]
+
+
 def _columns(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str]]:
     hints = typing.get_type_hints(struct)
-    for name in struct.__struct_fields__:
+    for name in _fields(struct):
         kind = hints[name]
         inner = _struct_in(kind)
         if inner is not None:
@@ -58,7 +63,7 @@ def _columns(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[s
 def _values(struct: type[msgspec.Struct], row: Any) -> Iterator[Any]:
     """Yield the values of the columns of `struct`; all are None if `row` is None."""
     hints = typing.get_type_hints(struct)
-    for name in struct.__struct_fields__:
+    for name in _fields(struct):
         value = None if row is None else getattr(row, name)
         inner = _struct_in(hints[name])
         if inner is not None:

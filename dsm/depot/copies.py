@@ -37,8 +37,8 @@ class GrantedCopy:
 class PageCopies(DepotService):
     """The cached copies of all tables."""
 
-    def __init__(self, board: Switchboard) -> None:
-        self._board = board
+    def __init__(self, switchboard: Switchboard) -> None:
+        self._switchboard = switchboard
         #: Page -> session -> copy.  Pages without copies are absent.
         self.pages: dict[PageKey, dict[int, GrantedCopy]] = {}
         #: In order of expiry.
@@ -46,8 +46,8 @@ class PageCopies(DepotService):
         self._serials = itertools.count()
         #: How many changes are waiting for each page or whole table.
         self._frozen: Counter[PageKey | int] = Counter()
-        board.services.append(self)
-        board.handlers[Invalidated] = self._acknowledged
+        switchboard.services.append(self)
+        switchboard.handlers[Invalidated] = self._acknowledged
 
     def grant(self, key: PageKey, session: int, stamp: int) -> float:
         """Let a session cache a page; return the copy's lifetime in seconds from sending the request."""
@@ -56,7 +56,7 @@ class PageCopies(DepotService):
         copies = self.pages.setdefault(key, {})
         if session in copies:
             stamp = max(stamp, self._by_serial.pop(copies[session].serial).stamp)
-        copy = GrantedCopy(key, session, next(self._serials), stamp, self._board.now + COPY_EXPIRY_S)
+        copy = GrantedCopy(key, session, next(self._serials), stamp, self._switchboard.now + COPY_EXPIRY_S)
         copies[session] = self._by_serial[copy.serial] = copy
         return _CLIENT_EXPIRY_S
 
@@ -86,7 +86,7 @@ class PageCopies(DepotService):
         self._frozen.update(frozen)
         for copy in copies:
             copy.waiters.append(gone)
-            self._board.notify(copy.session, INVALIDATE, *copy.key, copy.serial)
+            self._switchboard.notify(copy.session, INVALIDATE, *copy.key, copy.serial)
 
     def _acknowledged(self, call: DepotCall, request: Invalidated) -> None:
         copy = self._by_serial.get(request.serial)
@@ -104,7 +104,10 @@ class PageCopies(DepotService):
         return bool(self._by_serial)
 
     def tick(self) -> None:
-        while self._by_serial and (oldest := next(iter(self._by_serial.values()))).expiry <= self._board.now:
+        while (
+            self._by_serial
+            and (oldest := next(iter(self._by_serial.values()))).expiry <= self._switchboard.now
+        ):
             self._remove(oldest)
 
     def session_ended(self, session: int, cleanly: bool) -> None:

@@ -66,8 +66,8 @@ def _remove(claims: list[PageClaim] | deque[PageClaim], claim: PageClaim) -> Non
 class PageLocks(DepotService):
     """The locks of all tables.  `describe` returns the name of a page for error messages."""
 
-    def __init__(self, board: Switchboard, describe: Callable[[PageKey], str]) -> None:
-        self._board = board
+    def __init__(self, switchboard: Switchboard, describe: Callable[[PageKey], str]) -> None:
+        self._switchboard = switchboard
         self._describe = describe
         self.pages: dict[PageKey, LockedPage] = {}
         self.claims: dict[DepotCall, PageClaim] = {}
@@ -77,7 +77,7 @@ class PageLocks(DepotService):
         self._awaited: dict[tuple[int, int], PageKey] = {}
         #: Claims that can take their next step, beginning with the one that is taking it.
         self._ready: deque[PageClaim] = deque()
-        board.services.append(self)
+        switchboard.services.append(self)
 
     def acquire(self, claim: PageClaim, timeout: float | None) -> None:
         """Lock the pages of a claim and call `claim.granted`, or answer its request with an error."""
@@ -87,7 +87,7 @@ class PageLocks(DepotService):
             if key in self.pages and (self.pages[key].queue or not self.pages[key].admits(claim)):
                 self._revoke_expired(key)
         if timeout is not None:
-            claim.deadline = self._board.now + timeout
+            claim.deadline = self._switchboard.now + timeout
         self.claims[claim.call] = claim
         self._resume([claim])
 
@@ -133,7 +133,7 @@ class PageLocks(DepotService):
         claim.granted(claim)
 
     def _wait(self, claim: PageClaim, key: PageKey) -> None:
-        if claim.deadline <= self._board.now:
+        if claim.deadline <= self._switchboard.now:
             self._time_out(claim, key)
         elif self._would_deadlock(claim, key):
             message = (
@@ -164,7 +164,7 @@ class PageLocks(DepotService):
 
     def refuse(self, claim: PageClaim, error: DSMError) -> None:
         """End a claim, and fail its request."""
-        self._board.fail(claim.call, error)
+        self._switchboard.fail(claim.call, error)
         self.release(claim)
 
     def _time_out(self, claim: PageClaim, key: PageKey) -> None:
@@ -173,7 +173,7 @@ class PageLocks(DepotService):
 
     def _revoke_expired(self, key: PageKey) -> None:
         for holder in list(self.pages[key].holders) if key in self.pages else ():
-            if holder.expiry <= self._board.now:
+            if holder.expiry <= self._switchboard.now:
                 self.withdraw(holder.call)
 
     def busy(self) -> bool:
@@ -182,7 +182,7 @@ class PageLocks(DepotService):
     def tick(self) -> None:
         for key in dict.fromkeys(self._waiting.values()):
             self._revoke_expired(key)
-        for claim in [each for each in self._waiting if each.deadline <= self._board.now]:
+        for claim in [each for each in self._waiting if each.deadline <= self._switchboard.now]:
             if claim in self._waiting:
                 self._time_out(claim, self._waiting[claim])
 

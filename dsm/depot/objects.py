@@ -68,11 +68,11 @@ def _check_room(count: int, limit: int, what: str) -> None:
 class ObjectService(DepotService):
     """Handles the requests of `dsm.wire.objects`.  `key` is the secret that authenticates workers."""
 
-    def __init__(self, board: Switchboard, heaps: PoolHeaps, key: bytes) -> None:
-        self._board = board
+    def __init__(self, switchboard: Switchboard, heaps: PoolHeaps, key: bytes) -> None:
+        self._switchboard = switchboard
         self._key = key
-        self.pools = PoolService(board, heaps)
-        self.relay = JobRelay(board)
+        self.pools = PoolService(switchboard, heaps)
+        self.relay = JobRelay(switchboard)
         self.objects: dict[int, StoredObject] = {}
         self.names: dict[str, StoredObject] = {}
         #: The tags that are registered or in use.
@@ -83,8 +83,8 @@ class ObjectService(DepotService):
         #: All waiters by name, in order of arrival.  Those of `NeedObject` also have a deadline.
         self._waiters: defaultdict[str, dict[NameWaiter, None]] = defaultdict(dict)
         self._deadlines: dict[NameWaiter, float] = {}
-        board.services.append(self)
-        board.handlers |= {
+        switchboard.services.append(self)
+        switchboard.handlers |= {
             wire.CreateObject: self._create,
             wire.HoldObject: self._hold,
             wire.ReleaseObjects: lambda call, request: self._release(call.session, request.tokens),
@@ -154,7 +154,9 @@ class ObjectService(DepotService):
             if block:
                 self.pools.free(block)
             raise
-        record = replace(record, pool=pool, node=block.node if block else self._board.sessions[session].node)
+        record = replace(
+            record, pool=pool, node=block.node if block else self._switchboard.sessions[session].node
+        )
         stored = self.objects[record.number] = StoredObject(record, None if block else session)
         if not block:
             self._wrapped[session].add(record.number)
@@ -193,7 +195,7 @@ class ObjectService(DepotService):
             self.pools.remove(record.block)
         if stored.owner is not None:
             self._wrapped[stored.owner].remove(record.number)
-            self._board.notify(stored.owner, wire.FREED, record.number)
+            self._switchboard.notify(stored.owner, wire.FREED, record.number)
 
     # -- names -------------------------------------------------------------------------------------------
 
@@ -216,10 +218,10 @@ class ObjectService(DepotService):
         waiter = self._tokens[call.session][request.token] = NameWaiter(call, request.token, request.name)
         self._waiters[request.name][waiter] = None
         if isinstance(request, wire.WantObject):
-            self._board.answer(call, None)
+            self._switchboard.answer(call, None)
         else:
             self._deadlines[waiter] = (
-                math.inf if request.timeout is None else self._board.now + request.timeout
+                math.inf if request.timeout is None else self._switchboard.now + request.timeout
             )
         if request.name in self.names:
             self._wake(request.name)
@@ -229,9 +231,9 @@ class ObjectService(DepotService):
         for waiter in self._waiters.pop(name, {}):
             record = self._take(waiter.call.session, waiter.token, self.names[name])
             if self._deadlines.pop(waiter, None) is None:
-                self._board.notify(waiter.call.session, wire.PUBLISHED, waiter.token, record)
+                self._switchboard.notify(waiter.call.session, wire.PUBLISHED, waiter.token, record)
             else:
-                self._board.answer(waiter.call, record)
+                self._switchboard.answer(waiter.call, record)
 
     def _forget(self, waiter: NameWaiter) -> None:
         self._tokens[waiter.call.session].pop(waiter.token, None)
@@ -322,10 +324,12 @@ class ObjectService(DepotService):
         return any(deadline < math.inf for deadline in self._deadlines.values())
 
     def tick(self) -> None:
-        for waiter in [each for each, deadline in self._deadlines.items() if deadline <= self._board.now]:
+        for waiter in [
+            each for each, deadline in self._deadlines.items() if deadline <= self._switchboard.now
+        ]:
             self._forget(waiter)
             text = f"no object named {waiter.name!r} was published in time. Check the name, or wait longer"
-            self._board.fail(waiter.call, WaitTimeoutError(text))
+            self._switchboard.fail(waiter.call, WaitTimeoutError(text))
 
     def withdraw(self, call: DepotCall) -> bool:
         waiter = next((each for each in self._deadlines if each.call == call), None)

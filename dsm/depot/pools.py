@@ -28,14 +28,14 @@ class PoolHeaps(Protocol):
 class PoolService:
     """Opens and closes pools, and counts their blocks."""
 
-    def __init__(self, board: Switchboard, heaps: PoolHeaps) -> None:
+    def __init__(self, switchboard: Switchboard, heaps: PoolHeaps) -> None:
         self._heaps = heaps
         #: By the number of the heap.  A closed pool stays here while it has objects.
         self.totals: dict[int, ObjectPoolInfo] = {}
         self._options: dict[int, HeapOptions] = {}
         self._open: dict[str, int] = {}
         self._serials = itertools.count(1)
-        board.handlers |= {
+        switchboard.handlers |= {
             wire.OpenPool: self._open_pool,
             wire.ClosePool: self._close,
             wire.DescribePool: lambda _, request: self.describe(request.heap),

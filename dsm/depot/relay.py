@@ -38,21 +38,21 @@ class RelayedJob:
 class JobRelay(DepotService):
     """The jobs in flight, and the *agents*: the sessions of lease servers, which act for remote clients."""
 
-    def __init__(self, board: Switchboard) -> None:
-        self._board = board
+    def __init__(self, switchboard: Switchboard) -> None:
+        self._switchboard = switchboard
         self.agents: set[int] = set()
         self.jobs: dict[int, RelayedJob] = {}
         self._load: Counter[int] = Counter()
         self._serials = itertools.count()
-        board.services.append(self)
-        board.handlers[JobDone] = self._done
+        switchboard.services.append(self)
+        switchboard.handlers[JobDone] = self._done
 
     def agent(self, node: int | None = None) -> int:
         """Choose an agent, preferring those without overdue jobs, and then those on `node`."""
         if not self.agents:
             raise NodeLostError("cannot reach the object's memory: the lease server has ended. Connect again")
-        late = {job.session for job in self.jobs.values() if job.deadline <= self._board.now}
-        sessions = self._board.sessions
+        late = {job.session for job in self.jobs.values() if job.deadline <= self._switchboard.now}
+        sessions = self._switchboard.sessions
         return min(self.agents, key=lambda each: (each in late, sessions[each].node != node, each))
 
     def start(
@@ -66,8 +66,10 @@ class JobRelay(DepotService):
             raise FullError("cannot reach the object: the process that serves it is overloaded. Try again")
         self._load[session] += nbytes
         serial = next(self._serials)
-        self.jobs[serial] = RelayedJob(call, session, self._board.now + timeout, nbytes, succeeded, ended)
-        self._board.notify(session, JOB, serial, *job)
+        self.jobs[serial] = RelayedJob(
+            call, session, self._switchboard.now + timeout, nbytes, succeeded, ended
+        )
+        self._switchboard.notify(session, JOB, serial, *job)
         return LATER
 
     def _done(self, call: DepotCall, request: JobDone) -> None:
@@ -81,14 +83,14 @@ class JobRelay(DepotService):
                 raise error_for(request.status, request.value if isinstance(request.value, str) else "")
             value = job.succeeded(request.value, job.call is not None)
             if job.call is not None:
-                self._board.answer(job.call, value)
+                self._switchboard.answer(job.call, value)
         except DSMError as error:
             self._fail(job, error)
         job.ended()
 
     def _fail(self, job: RelayedJob, error: DSMError) -> None:
         if job.call is not None:
-            self._board.fail(job.call, error)
+            self._switchboard.fail(job.call, error)
         job.call = None
 
     def busy(self) -> bool:
@@ -96,7 +98,7 @@ class JobRelay(DepotService):
 
     def tick(self) -> None:
         for job in self.jobs.values():
-            if job.call is not None and job.deadline <= self._board.now:
+            if job.call is not None and job.deadline <= self._switchboard.now:
                 text = "the process that serves the object did not answer in time: it is stopped or cut off"
                 self._fail(job, PageTimeoutError(f"{text}. {_UNKNOWN}"))
 

@@ -66,7 +66,7 @@ class TableService:
 
     Parameters
     ----------
-    board
+    switchboard
         Delivers the requests.
     max_bytes
         The limit for the size of all tables together.
@@ -74,16 +74,16 @@ class TableService:
         A random number for the first table, so that a client cannot confuse the tables of two clusters.
     """
 
-    def __init__(self, board: Switchboard, max_bytes: int, first_number: int) -> None:
-        self._board = board
+    def __init__(self, switchboard: Switchboard, max_bytes: int, first_number: int) -> None:
+        self._switchboard = switchboard
         self._max_bytes = max_bytes
         self._reserved = 0
         self._numbers = itertools.count(first_number)
         self._named: dict[str, int] = {}
         self.tables: dict[int, StoredTable] = {}
-        self.locks = PageLocks(board, self._describe)
-        self.copies = PageCopies(board)
-        board.handlers |= {
+        self.locks = PageLocks(switchboard, self._describe)
+        self.copies = PageCopies(switchboard)
+        switchboard.handlers |= {
             wire.OpenTable: self._open,
             wire.DescribeTable: self._info,
             wire.ResizeTable: self._resize,
@@ -139,7 +139,7 @@ class TableService:
                 before = table.count
                 self._set_count(table, count)
             except DSMError as error:
-                self._board.fail(call, error)
+                self._switchboard.fail(call, error)
                 return
             if request.count is None:
                 del self.tables[self._named.pop(table.name)]
@@ -148,7 +148,7 @@ class TableService:
                 for index, (_, version) in table.pages.items():
                     if count <= index < before:
                         table.pages[index] = b"", version + 1
-            self._board.answer(call, None)
+            self._switchboard.answer(call, None)
 
         removed = [key for key in self.copies.pages if key[0] == number and key[1] >= count]
         self.copies.invalidate(removed, [number], resize)
@@ -186,9 +186,9 @@ class TableService:
 
     def _lock(self, call: DepotCall, request: wire.LockPage) -> object:
         def granted(claim: PageClaim) -> None:
-            claim.expiry = self._board.now + request.duration
+            claim.expiry = self._switchboard.now + request.duration
             try:
-                self._board.answer(call, (call.number, *self._fetch(request.key, request.known)))
+                self._switchboard.answer(call, (call.number, *self._fetch(request.key, request.known)))
             except DSMError as error:  # the page was removed during the wait
                 self.locks.refuse(claim, error)
 
@@ -205,7 +205,7 @@ class TableService:
         return claim
 
     def _renew(self, call: DepotCall, request: wire.RenewLock) -> None:
-        self._held(call, request.lock).expiry = self._board.now + request.duration
+        self._held(call, request.lock).expiry = self._switchboard.now + request.duration
 
     # -- committing --------------------------------------------------------------------------------------
 
@@ -234,9 +234,9 @@ class TableService:
 
     def _finish(self, call: DepotCall, request: CommitPages, claim: PageClaim) -> None:
         try:
-            self._board.answer(call, self._store(request))
+            self._switchboard.answer(call, self._store(request))
         except DSMError as error:
-            self._board.fail(call, error)
+            self._switchboard.fail(call, error)
         self.locks.release(claim)
 
     def _validate(self, request: CommitPages) -> None:

@@ -7,5 +7,6 @@
 * Synchronization: `sync`, `calls`, `lending`, `ordering`.
 * Heaps and leases: `heaps`, `heappool`, `heapextents`, `heapcache`, `heapdebug`, `heapbacking`,
   `leaserequests`.
+* Versioned pages and data objects: `depot`, `objectstreams`.
 * Reports: `status`, `statistics`, `pagetable`, `tracing`, `resources`.
 """

@@ -67,9 +67,9 @@ class DepotDriver:
     def __init__(self, loop: Loop, log: LimitedLog, heaps: PoolHeaps, key: bytes) -> None:
         self._loop = loop
         self._log = log
-        self.board = Switchboard()
-        self.tables = TableService(self.board, config.table_bytes(os.environ), secrets.randbits(48))
-        self.objects = ObjectService(self.board, heaps, key)
+        self.switchboard = Switchboard()
+        self.tables = TableService(self.switchboard, config.table_bytes(os.environ), secrets.randbits(48))
+        self.objects = ObjectService(self.switchboard, heaps, key)
         self._sockets: dict[int, DepotSocket] = {}
         self._numbers = itertools.count()
         self._buffer = memoryview(bytearray(_RECEIVE_BYTES))
@@ -119,7 +119,7 @@ class DepotDriver:
 
     def adopt(self, sock: socket.socket, closed: Callable[[], None] = lambda: None) -> DepotSocket:
         """Serve an authenticated connection, and call `closed` when it ends."""
-        client = DepotSocket(next(self._numbers), sock, DepotReader(self.board.request_type()), closed)
+        client = DepotSocket(next(self._numbers), sock, DepotReader(self.switchboard.request_type()), closed)
         sock.setblocking(False)
         tune(sock)
         self._sockets[client.number] = client
@@ -134,7 +134,7 @@ class DepotDriver:
 
     def _turn(self, client: DepotSocket) -> None:
         """Send pending output, read new input, and handle up to `FAIR_SHARE` requests."""
-        reader, board = client.reader, self.board
+        reader, switchboard = client.reader, self.switchboard
         try:
             if client.unsent:
                 with contextlib.suppress(BlockingIOError):
@@ -151,7 +151,7 @@ class DepotDriver:
                 if request is None:
                     client.behind = False
                     break
-                board.receive(client.number, *request, time.monotonic())
+                switchboard.receive(client.number, *request, time.monotonic())
                 self._flush()
         except (OSError, WireError) as error:
             if isinstance(error, WireError):
@@ -180,7 +180,7 @@ class DepotDriver:
             self._loop.modify(client.sock.fileno(), events)
 
     def _flush(self) -> None:
-        for connection, number, body in self.board.outbox:  # `_close` may append more
+        for connection, number, body in self.switchboard.outbox:  # `_close` may append more
             client = self._sockets.get(connection)
             if client is None:
                 continue
@@ -190,7 +190,7 @@ class DepotDriver:
                 client.backlog.append((number, body))
             else:
                 self._send(client, frame(number, body))
-        self.board.outbox.clear()
+        self.switchboard.outbox.clear()
 
     def _send(self, client: DepotSocket, data: bytes) -> None:
         try:
@@ -202,7 +202,7 @@ class DepotDriver:
             self._watch(client)
 
     def _tick(self) -> None:
-        self._ticking = self.board.tick(time.monotonic())
+        self._ticking = self.switchboard.tick(time.monotonic())
         self._flush()
         if self._ticking:
             self._loop.call_later(DEPOT_TICK_S, self._tick)
@@ -214,15 +214,15 @@ class DepotDriver:
             self._loop.unwatch(client.sock.fileno())
             hang_up(client.sock)
             client.on_close()
-            self.board.disconnected(client.number, time.monotonic())
+            self.switchboard.disconnected(client.number, time.monotonic())
 
     def node_lost(self, node: int) -> None:
         """Disconnect the workers of a dead node."""
-        self.board.node_lost(node, time.monotonic())
+        self.switchboard.node_lost(node, time.monotonic())
         self._flush()
 
     def close(self) -> None:
         """Disconnect all clients."""
-        self.board.services.clear()  # free no blocks: the heaps have already shut down
+        self.switchboard.services.clear()  # free no blocks: the heaps have already shut down
         for client in list(self._sockets.values()):
             self._close(client)

@@ -250,7 +250,7 @@ def test_a_barrier_is_broken_for_good_after_its_home_has_died():
         for worker in (first, second):
             assert lost in worker.call(meet_or_say, name, 2)
             assert lost in worker.call(reset_or_say, name, 2)
-        assert "was lost with node 2, its home" in first.call(open_anew, name, 2)
+        assert "was lost with node 2, which was its home" in first.call(open_anew, name, 2)
 
 
 def reset_or_say(node, name, parties):

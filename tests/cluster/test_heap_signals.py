@@ -102,18 +102,21 @@ def _interrupted(node, name, seconds):
             raised.append(number)
             raise _Interrupt
 
+    def churn():  # a function, because an exception at the end of a loop can bypass `with` on Python 3.14
+        while time.monotonic() < end:
+            armed[:] = (True,)
+            held.append(heap.alloc(rng.choice((10, 100, 3000, 70_000, 300_000)), zero=False))
+            while len(held) > 40:
+                block = held.pop(rng.randrange(len(held)))
+                if not block.freed:
+                    block.free()
+        armed.clear()
+
     signal.signal(signal.SIGALRM, handler)
     signal.setitimer(signal.ITIMER_REAL, 0.002, 0.002)
     while time.monotonic() < end:
         with contextlib.suppress(_Interrupt):
-            while time.monotonic() < end:
-                armed[:] = (True,)
-                held.append(heap.alloc(rng.choice((10, 100, 3000, 70_000, 300_000)), zero=False))
-                while len(held) > 40:
-                    block = held.pop(rng.randrange(len(held)))
-                    if not block.freed:
-                        block.free()
-            armed.clear()
+            churn()
     signal.setitimer(signal.ITIMER_REAL, 0)
     for block in held:
         if not block.freed:

@@ -66,7 +66,7 @@ def chosen_runs(name):
     """Return the runs of the suite.  The largest one is repeated under the default consistency."""
     rows = covering(matrix(name))
     default = rows[0] | {"--consistency": "sequential"}
-    return rows if default in rows else [*rows, default]
+    return [*rows, default] if default in matrix(name) and default not in rows else rows
 
 
 def matrix(name):

@@ -116,7 +116,7 @@ class DepotBench:
             self._turn()
         self.wait(1.0)
         assert not self._watched and not self._timers
-        check_empty(self.driver.board, self.driver.tables.locks, self.driver.tables.copies)
+        check_empty(self.driver.switchboard, self.driver.tables.locks, self.driver.tables.copies)
         for number, table in self.driver.tables.tables.items():
             assert all(len(data) <= table.page_length for data, _ in table.pages.values())
             if table.count:
@@ -163,7 +163,7 @@ def depot_requests(data: bytes) -> None:
         return options[next(stream, 0) % len(options)]
 
     with running_depot() as bench:
-        requests = _request_types(bench.driver.board.request_type())
+        requests = _request_types(bench.driver.switchboard.request_type())
         for byte in stream:
             action, client = divmod(byte, _CONNECTIONS)
             if action < 58:

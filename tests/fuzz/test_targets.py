@@ -146,7 +146,7 @@ for seed in targets.seeds():
         targets.one(seed[:2] + b"\\x81\\xa4body" * 40_000)
 from fuzz import depot
 with depot.running_depot() as bench:
-    requests = bench.driver.board.request_type()
+    requests = bench.driver.switchboard.request_type()
 for body in [each[8:] for each in depot.valid_frames()]:
     for place in range(len(body)):
         for claim in [*huge, b"\\x91" * 200_000]:

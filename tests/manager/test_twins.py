@@ -101,7 +101,9 @@ def test_a_kept_twin_has_the_contents_that_were_sent(side):
 def test_a_second_twin_is_an_error(side):
     writer = side()
     writer.twins.make(4, 2)
-    with pytest.raises(InternalError, match="twins for pages 3 to 4 of region 1: one exists"):
+    with pytest.raises(
+        InternalError, match="twins for pages 3 to 4 of region 1: one of them already has a twin"
+    ):
         writer.twins.make(3, 2)
     writer.twins.drop(rows((0, 16)))
     writer.twins.make(3, 2)

@@ -242,8 +242,8 @@ def _first_span(pool):
         (lambda pool: setattr(_first_span(pool), "end", BASE), "is not a block of the allocator"),
         (lambda pool: pool._spans.update({9: _first_span(pool)}), "table of spans by address"),
         (lambda pool: pool._spans.clear(), "spare|still listed"),
-        (lambda pool: setattr(_first_span(pool), "live", 4), "counted 4 objects, the map has 5"),
-        (lambda pool: _first_span(pool).allocated.__setitem__(0, 2), "counted 5 objects, the map has 6"),
+        (lambda pool: setattr(_first_span(pool), "live", 4), "counted 4 objects, but the map has 5"),
+        (lambda pool: _first_span(pool).allocated.__setitem__(0, 2), "counted 5 objects, but the map has 6"),
         (lambda pool: setattr(_first_span(pool), "fresh", 1), "its untouched part begins at 0x1"),
         (lambda pool: _first_span(pool).spare.pop(), "objects were lost"),
         (
@@ -254,7 +254,7 @@ def _first_span(pool):
             lambda pool: _first_span(pool).spare.__setitem__(0, _first_span(pool).start),
             "is both free and allocated",
         ),
-        (lambda pool: pool._partial[3].clear(), "is wrongly listed as full or free"),
+        (lambda pool: pool._partial[3].clear(), "is wrongly listed as full or as partly free"),
         (
             lambda pool: pool._partial[4].update({object(): None}),
             "a freed span is still listed as partly free",

@@ -278,7 +278,7 @@ def mistakes_are_explained(node, tmp):
         "read-only memory": lambda: node.fetch_add(frozen.handle()).result(),
         "aligned": lambda: node.fetch_add(handle[1:9]).result(),
         "header": lambda: node.put(obj.handle("header")[:1], b"x").result(),
-        "ends after": lambda: node.get(f"{handle}0").result(),
+        "past the end": lambda: node.get(f"{handle}0").result(),
         "cannot move": lambda: frozen.resize(1),
         "cannot pickle": lambda: pickle.dumps(obj),
         "exists with kind": lambda: node.pool(kind="eager"),

@@ -20,8 +20,8 @@ class ObjectWorld:
     """The service with its heaps and clients.  A session has one connection with the same number."""
 
     def __init__(self):
-        self.board = Switchboard()
-        self.service = ObjectService(self.board, self, KEY)
+        self.switchboard = Switchboard()
+        self.service = ObjectService(self.switchboard, self, KEY)
         self.fresh = itertools.count(1).__next__
         self.now = 0
         self.heaps, self.requests, self.answers = {}, {}, {}
@@ -56,12 +56,12 @@ class ObjectWorld:
 
     def ask(self, session, request):
         self.requests[number := self.fresh()] = request
-        self.board.receive(session, number, request, self.now)
+        self.switchboard.receive(session, number, request, self.now)
         self.deliver()
         return self.answers.get(number)
 
     def deliver(self):
-        for session, number, body in self.board.outbox:
+        for session, number, body in self.switchboard.outbox:
             if number:
                 assert number not in self.answers
                 self.answers[number] = body
@@ -86,10 +86,10 @@ class ObjectWorld:
                     self.jobs[session, serial] = job
                 case None, (wire.FREED, (freed,)):
                     self.cleaned.append(freed)
-        self.board.outbox.clear()
+        self.switchboard.outbox.clear()
 
     def kill(self, session):
-        self.board.disconnected(session, self.now)
+        self.switchboard.disconnected(session, self.now)
         self.deliver()
         lost = {number for number, owner in self.owners.items() if owner == session}
         self.holds = {key: n for key, n in self.holds.items() if key[0] != session and n not in lost}
@@ -105,7 +105,7 @@ class ObjectWorld:
         def recent(items):
             return rng.choice(list(items)[-6:] or [0])
 
-        session, name = rng.choice(list(self.board.sessions)), rng.choice("abc")
+        session, name = rng.choice(list(self.switchboard.sessions)), rng.choice("abc")
         heap, number = recent(self.heaps), recent(self.records)
         requests = [
             wire.OpenPool(name, {}, []),
@@ -126,7 +126,7 @@ class ObjectWorld:
             self.begin()
         elif chance < 0.1:
             self.now += 2
-            self.board.tick(self.now)
+            self.switchboard.tick(self.now)
             self.deliver()
         elif chance < 0.25:
             self.create(session, rng.choice([heap, None]), self.allocate(heap) if chance < 0.15 else None)
@@ -150,7 +150,9 @@ class ObjectWorld:
         assert sum(tag.objects for tag in status.types) == len(alive)
         assert len(self.heaps) == sum(bool(pool.objects or not pool.closed) for pool in status.pools)
         for number, owner in self.owners.items():
-            assert owner not in self.board.sessions or self.cleaned.count(number) == (number not in alive)
+            assert owner not in self.switchboard.sessions or self.cleaned.count(number) == (
+                number not in alive
+            )
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -161,13 +163,13 @@ def test_memory_lives_exactly_as_long_as_its_references(seed):
     for _ in range(500):
         world.step(rng)
         world.check()
-    for session in list(world.board.sessions):
+    for session in list(world.switchboard.sessions):
         world.kill(session)
     for name in "abc":
         world.ask(world.begin(), wire.DropName(name))
     world.check()
     assert len(world.records) > 20
-    assert not (world.service.objects or world.service._waiters or world.board.tick(world.now))
+    assert not (world.service.objects or world.service._waiters or world.switchboard.tick(world.now))
 
 
 def test_only_workers_provide_memory():

@@ -5,6 +5,7 @@ import os
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import threading
@@ -13,7 +14,6 @@ import time
 import pytest
 
 import dsm
-from dsm.client.connection import _timeval
 from dsm.wire import leaseservice as wire
 from dsm.wire.leaseservice import LeaseOp
 from helpers.waiting import wait_until
@@ -146,7 +146,9 @@ def test_a_second_broken_connection_raises_an_error():
 def test_a_silent_server_times_out_and_its_late_reply_is_dropped():
     with Liar(_silent, _serve) as liar, dsm.connect(liar.address, timeout=20) as client:
         client._connection.timeout = 0.2
-        client._connection._sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(0.2))
+        client._connection._sock.setsockopt(
+            socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", 0, 200_000)
+        )
         begin = time.monotonic()
         with pytest.raises(dsm.WaitTimeoutError, match=r"did not answer PING within 0\.2 s"):
             client.ping()
@@ -160,8 +162,8 @@ def test_the_timeout_applies_to_every_connection():
         for _ in range(2):
             client.ping()
             for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-                held = client._connection._sock.getsockopt(socket.SOL_SOCKET, option, len(_timeval(20)))
-                assert held == _timeval(20)
+                held = client._connection._sock.getsockopt(socket.SOL_SOCKET, option, 16)
+                assert held == struct.pack("@ll", 20, 0)
             client._connection.drop()
 
 

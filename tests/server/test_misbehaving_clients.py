@@ -65,7 +65,7 @@ def test_a_malformed_handshake_closes_the_connection(server, client, data):
 @pytest.mark.parametrize(
     "fields",
     [
-        {"op": 0}, {"op": 10}, {"op": 255}, {"op": LeaseOp.GET, "payload": 1},
+        {"op": 0}, {"op": 11}, {"op": 255}, {"op": LeaseOp.GET, "payload": 1},
         {"op": LeaseOp.PING, "payload": 1 << 63}, {"op": LeaseOp.SET, "payload": (1 << 40) + 1},
     ],
     ids=str,

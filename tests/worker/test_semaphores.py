@@ -53,7 +53,7 @@ def test_a_bounded_semaphore_never_has_more_than_its_initial_units(node):
     with semaphore:
         assert run_in_threads(semaphore.release) == [None], "any thread of this process can release"
         semaphore.acquire()
-    with pytest.raises(dsm.UsageError, match=r"it has 2\. Ask for fewer"):
+    with pytest.raises(dsm.UsageError, match=r"it has only 2\. Ask for fewer"):
         semaphore.acquire(3)
 
 

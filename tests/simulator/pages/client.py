@@ -108,7 +108,7 @@ class SimulatedClient:
         sock = SimulatedSocket(self.depot, self)
         self.sockets.append(sock)
         self.depot.receive(sock.number, (0, greeting))
-        if self._session not in self.depot.board.sessions:
+        if self._session not in self.depot.switchboard.sessions:
             self.depot.receive(sock.number, None)
         return sock
 

@@ -56,7 +56,7 @@ class PagesCluster:
         for client in self.clients:
             client.close()
         world.run(max_events)
-        check_empty(depot.board)
+        check_empty(depot.switchboard)
         self._record_contents()
 
     def _record_contents(self) -> None:
@@ -83,7 +83,7 @@ class PagesCluster:
             "call interrupted": lambda: world.after(0, client.perform, client.interrupt),
             "session closed": lambda: world.after(0, client.perform, client.close),
             "node declared dead": lambda: world.after(
-                0, depot.perform, lambda: depot.board.node_lost(client.number, depot.now)
+                0, depot.perform, lambda: depot.switchboard.node_lost(client.number, depot.now)
             ),
         }
         [name] = random.choices(list(failures), (1, 3, 1, 3, 3, 1, 1))

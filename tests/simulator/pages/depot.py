@@ -64,8 +64,8 @@ class SimulatedDepot:
         self.world = world
         self.pages = pages
         self._check = check
-        self.board = Switchboard()
-        self.service = TableService(self.board, 1 << 20, TABLE)
+        self.switchboard = Switchboard()
+        self.service = TableService(self.switchboard, 1 << 20, TABLE)
         self.referee = LockReferee()
         self.sockets: dict[int, SimulatedSocket] = {}
         #: For sessions, connections, threads and requests.
@@ -76,8 +76,8 @@ class SimulatedDepot:
         self._latency = SECOND // world.random.choice((20, 100, 1000))
         self._ticking = False
         for request in (BeginSession(0, None), OpenTable("table", pages, PAGE_LENGTH), EndSession()):
-            self.board.receive(0, 0, request, 0.0)
-        self.board.outbox.clear()
+            self.switchboard.receive(0, 0, request, 0.0)
+        self.switchboard.outbox.clear()
 
     @property
     def now(self) -> float:
@@ -91,10 +91,10 @@ class SimulatedDepot:
     def perform(self, action: Callable[[], None]) -> None:
         """Run an event of this process.  `World.stop` postpones it."""
         action()
-        for connection, number, body in self.board.outbox:
+        for connection, number, body in self.switchboard.outbox:
             if connection in self.sockets:
                 self._send(connection, number, body)
-        self.board.outbox.clear()
+        self.switchboard.outbox.clear()
         if self.knows_threads:
             check_no_deadlock(self.service.locks)
         self._check()
@@ -105,10 +105,10 @@ class SimulatedDepot:
         self.world.note(What.DEPOT_IN, 0, connection, more=message or "the end")
         if message is None:
             self._send(connection, 0, None)
-            self.board.disconnected(connection, self.now)
+            self.switchboard.disconnected(connection, self.now)
         else:
             self.referee.requested(connection, *message, self.now)
-            self.board.receive(connection, *message, self.now)
+            self.switchboard.receive(connection, *message, self.now)
         if not self._ticking:
             self._ticking = True
             self.world.after(_TICK, self._tick)
@@ -124,7 +124,7 @@ class SimulatedDepot:
         self.sockets[connection].down.send((number, body))
 
     def _tick(self, _: None) -> None:
-        self._ticking = self.board.tick(self.now)
+        self._ticking = self.switchboard.tick(self.now)
         self.perform(lambda: self.referee.check_deadlines(self.service.locks, self.now))
         if self._ticking:
             self.world.after(_TICK, self._tick)
