@@ -1,4 +1,4 @@
-"""Operations on stream sockets that the lease service and the depot share."""
+"""Socket helpers that both the lease service and the depot use."""
 
 from __future__ import annotations
 

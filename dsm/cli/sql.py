@@ -263,7 +263,7 @@ def _choose_cluster(address: str | None) -> ClusterStatus:
         silent = "".join(
             f"; the manager at {each.socket} does not answer: {each.reason}" for each in found.silent
         )
-        raise NoClusterError(f"no dsm cluster of this user is running on this machine{silent}")
+        raise NoClusterError(f"you have no dsm cluster running on this machine{silent}")
     if len(found.clusters) > 1:
         sockets = (min(node.socket for node in each.nodes) for each in found.clusters if each.nodes)
         raise UsageError(

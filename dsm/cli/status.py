@@ -37,7 +37,7 @@ from dsm.wire.status import (
 )
 
 _NO_CLUSTER = (
-    "no dsm cluster of this user is running on this machine. A cluster exists only while `dsm run`, "
+    "you have no dsm cluster running on this machine. A cluster exists only while `dsm run`, "
     "`dsm node` or the program that started it is running"
 )
 _STATES = {"R": "running", "S": "sleeping", "D": "in the kernel", "I": "idle", "": "ended"}

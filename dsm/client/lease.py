@@ -119,7 +119,7 @@ def listed(found: list[ServerLeaseInfo], reply: Reply) -> bool:
 
 
 class ClientLease(LeaseHandle):
-    """The state that both kinds of handles share: the keys, the size, and the time left.
+    """State common to `RemoteLease` and `AsyncRemoteLease`: the keys, the size and the time left.
 
     Other handles may renew or release the lease, so the deadline is the one that the server last reported.
     """

@@ -76,7 +76,7 @@ class Directory:
         self.serve(message, message.page, message.count)
 
     def serve(self, message: Message, page: int, count: int) -> None:
-        """Start transactions for these pages of a GET, and queue the GET for pages that are busy."""
+        """Serve a GET: start transactions for idle pages, and queue the request for busy ones."""
         busy = self.busy
         if count == 1:
             transaction = busy.get(page)

@@ -116,6 +116,8 @@ class PageTableRequests:
             return
         page, count = request.page, request.count
         if not (page >= 0 and 0 < count <= MAX_ROWS and page + count <= frames.region.pages):
-            raise WireError(f"invalid range of pages: {page}+{count} of {frames.region.pages}")
+            raise WireError(
+                f"invalid range of pages: {count} from page {page}, in a region of {frames.region.pages}"
+            )
         rows = self._pages.engine.rows(request.region, page, count, time.monotonic_ns())
         reply(meta.PageTablePart(rows.tobytes()))

@@ -20,7 +20,7 @@ _NODE = 0
 
 
 class RankScripts:
-    """Watches each script that the launcher's daemon started, once one of its descendants has attached."""
+    """Watches the scripts that a launcher started.  A script is watched once its descendant attaches."""
 
     def __init__(self, loop: Loop, ranks: JobRanks, daemon: int) -> None:
         self._loop = loop

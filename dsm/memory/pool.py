@@ -292,7 +292,7 @@ class Pool:
             ("managed bytes", self._managed, self._used + self._spare + self._allocator.free_bytes),
         ):
             if counted != found:
-                raise InternalError(f"pool: counted {counted} {name}, found {found}")
+                raise InternalError(f"pool: the counter for {name} is {counted}, but a recount gives {found}")
         if self._peak < self._used:
             raise InternalError(f"pool: {self._used} bytes are used, more than the peak of {self._peak}")
 

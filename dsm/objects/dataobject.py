@@ -407,7 +407,8 @@ class ObjectPlan:
         if record.padded_size > MAX_REGION_BYTES or len(self.schema) > MAX_OBJECT_SCHEMA_BYTES:
             raise TooLargeError(
                 f"cannot create an object of {capacity} bytes with a schema of {len(self.schema)} bytes: "
-                f"the limits are {MAX_REGION_BYTES} and {MAX_OBJECT_SCHEMA_BYTES} bytes. Split it"
+                f"the limit is {MAX_REGION_BYTES} bytes for an object and {MAX_OBJECT_SCHEMA_BYTES} bytes "
+                "for its schema. Split the data into several objects"
             )
         return record
 

@@ -95,8 +95,8 @@ class _NodeSearch:
             if process in self._program or addresses & proc.manager_sockets(process.pid).keys():
                 raise UsageError(
                     f"cannot attach to the node of parent process {process.pid}: it is in another network "
-                    "namespace. Run both in one namespace, start `dsm node` in each and set DSM_NODE, or set "
-                    "DSM_PRIVATE=1 for a separate cluster"
+                    "namespace. Either run both processes in the same namespace, or start `dsm node` in "
+                    "each namespace and set DSM_NODE. For a separate cluster, set DSM_PRIVATE=1"
                 )
 
     def _named(self) -> Attachment | None:

@@ -102,7 +102,8 @@ class Lease(LeaseHandle):
     def expires_in(self) -> float:
         """A lower bound on the seconds until the lease expires; 0.0 once it has ended.
 
-        The value counts down from the coordinator's last report.  When it reaches zero, this process asks the
+        The value counts down from the remaining time that the coordinator
+        last reported.  When it reaches zero, this process asks the
         coordinator again, because another process may have renewed the lease.  If another process shortens
         the lease, this process does not notice until the lease ends.
         """

@@ -188,7 +188,7 @@ def _label(pages: PageRange) -> str:
 
 
 class PinTable:
-    """All pins in this process, which can overlap."""
+    """The pins that this process holds.  Their page ranges can overlap."""
 
     def __init__(self, regions: RegionTable) -> None:
         self._regions = regions

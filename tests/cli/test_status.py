@@ -283,7 +283,7 @@ def test_status_1_if_there_is_no_manager(monkeypatch, capsys):
     assert printed.returncode == 1 and "no manager answers at @dsm-unknown" in printed.stderr
     monkeypatch.setattr(inspection, "manager_sockets", dict)
     assert status._print_once(None, False, "") == 1
-    assert "no dsm cluster of this user is running on this machine" in capsys.readouterr().err
+    assert "you have no dsm cluster running on this machine" in capsys.readouterr().err
 
 
 def test_a_private_node_is_found_by_its_variable():
