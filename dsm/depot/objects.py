@@ -44,6 +44,9 @@ class StoredObject:
     owner: int | None
     holds: int = 0
     jobs: int = 0
+    #: How many of the jobs are writes, and the session that runs them.
+    writes: int = 0
+    writer: int = 0
     names: set[str] = field(default_factory=set)
 
     @property
@@ -131,7 +134,12 @@ class ObjectService(DepotService):
             return self._add(call.session, record)
 
         def allocated(value: Any, awaited: bool) -> wire.ObjectRecord | None:
-            block = msgspec.convert(value, wire.ObjectBlock)
+            try:
+                block = msgspec.convert(value, wire.ObjectBlock)
+            except msgspec.ValidationError:
+                raise WireError(
+                    "the lease server that allocated the object sent a malformed result"
+                ) from None
             if awaited:
                 return self._add(call.session, replace(record, block=block))
             self.pools.free(block)
@@ -310,12 +318,19 @@ class ObjectService(DepotService):
 
         def ended() -> None:
             stored.jobs -= 1
+            stored.writes -= action != "get"
             self._collect(stored)
 
-        session = self.relay.agent(stored.record.node) if stored.owner is None else stored.owner
+        if stored.writes:  # another agent could overtake a write whose caller has timed out
+            session = stored.writer
+        else:
+            session = self.relay.agent(stored.record.node) if stored.owner is None else stored.owner
         job = "access", replace(stored.record, schema=b""), action, request.offset, length, request.data
         self.relay.start(call, session, request.timeout, job, length, checked, ended)
         stored.jobs += 1
+        if action != "get":
+            stored.writes += 1
+            stored.writer = session
         return LATER
 
     # -- time and departures -----------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from __future__ import annotations
 import socket
 
 from dsm.coherence.states import State
-from dsm.limits import OBJECT_PIECE_BYTES
+from dsm.limits import DEPOT_TIMEOUT_S, OBJECT_PIECE_BYTES
 from dsm.loop import OUT, Loop
 from dsm.manager.pages import PageDriver
 from dsm.sockets import tune
@@ -31,6 +31,20 @@ class ObjectStream:
         self._sent = 0
         tune(sock)
         loop.watch(sock.fileno(), self._turn)
+        self._check_progress(-1)
+
+    def _check_progress(self, before: int) -> None:
+        """Disconnect a reader that has stalled.  If it resumes, it fetches the remaining pages."""
+        if self._sock.fileno() < 0:
+            return
+        if (sent := self._sent) == before:
+            self._close()
+        else:
+            self._loop.call_later(DEPOT_TIMEOUT_S, lambda: self._check_progress(sent))
+
+    def _close(self) -> None:
+        self._loop.unwatch(self._sock.fileno())
+        self._sock.close()
 
     def _turn(self, _events: int) -> None:
         try:
@@ -38,8 +52,7 @@ class ObjectStream:
         except OSError as error:
             more = isinstance(error, BlockingIOError)
         if not more:
-            self._loop.unwatch(self._sock.fileno())
-            self._sock.close()
+            self._close()
 
     def _receive(self) -> bool:
         data = self._sock.recv(STREAM_REQUEST.size - len(self._request))

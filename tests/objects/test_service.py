@@ -200,6 +200,33 @@ def test_the_bytes_in_flight_to_a_silent_owner_are_bounded():
     assert (answers[0], answers[-1][0]) == (None, Status.FULL)
 
 
+def _world_with_agents():
+    world = ObjectWorld()
+    for agent in (world.begin(), world.begin()):
+        world.ask(agent, wire.OfferAgent(wire.worker_proof(KEY, agent)))
+    client = world.begin()
+    return world, client, world.ask(client, wire.OpenPool("p", {}, []))[1]
+
+
+@pytest.mark.parametrize(("action", "data", "agents"), [("put", b"1", 1), ("get", b"", 2)])
+def test_another_agent_overtakes_a_late_read_but_not_a_late_write(action, data, agents):
+    world, client, heap = _world_with_agents()
+    _, record = world.create(client, heap, world.allocate(heap))
+    world.ask(client, wire.AccessObject(record.number, action, 16, 1, data, 1))
+    world.now = 2
+    world.switchboard.tick(world.now)
+    world.ask(client, wire.AccessObject(record.number, "put", 16, 1, b"2", 1))
+    assert (len(world.jobs), len({agent for agent, _ in world.jobs})) == (2, agents)
+
+
+def test_a_malformed_block_fails_only_the_request():
+    world, client, heap = _world_with_agents()
+    world.create(client, heap)
+    request, ((agent, serial),) = max(world.requests), world.jobs
+    world.ask(agent, wire.JobDone(serial, 0, "nonsense"))
+    assert world.answers[request][0] == Status.WIRE
+
+
 def test_names_are_listed_in_batches():
     world = ObjectWorld()
     _, record = world.create(session := world.begin())
