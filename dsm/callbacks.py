@@ -7,6 +7,7 @@ does not keep the interpreter from exiting.  `Callbacks` takes no lock, because 
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -49,7 +50,7 @@ class Callbacks:
         self._queue.append((callback, argument))
         if self._closed:
             self._queue.clear()
-        elif not self._running:
+        elif not self._running and not sys.is_finalizing():  # Python 3.11 would hang in Thread.start
             try:
                 self._start()
             except RuntimeError as error:

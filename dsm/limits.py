@@ -172,6 +172,10 @@ OBJECT_BATCH = 8192
 #: The depot relays objects in pieces of this size, and limits the bytes in flight to each process.
 OBJECT_PIECE_BYTES = 1024 * 1024
 MAX_RELAYED_BYTES = 256 * OBJECT_PIECE_BYTES
+#: The most pieces that the tasks of an asyncio client have in flight.
+OBJECT_PIECES_IN_FLIGHT = 16
+#: In a lazy pool without a limit, an object of this size gets its own pages.
+OBJECT_DIRECT_BYTES = 64 * 1024 * 1024
 #: A get of this size streams from the object's node.  If the node is silent this long, it fetches pages.
 OBJECT_STREAM_BYTES = 4 * 1024 * 1024
 OBJECT_STREAM_TIMEOUT_S = 2.0

@@ -12,7 +12,9 @@ from typing import Any, TypeVar
 from dsm.depot.cache import Steps
 from dsm.depotclient.session import SILENCE_STEP_S, DepotClient, DepotConnection, patience
 from dsm.errors import ClosedError, DSMError
+from dsm.limits import OBJECT_PIECES_IN_FLIGHT
 from dsm.wire.depot import AnswerBody, DepotRequest, Withdraw, frame, value_of
+from dsm.wire.objects import AccessObject
 
 T = TypeVar("T")
 
@@ -27,6 +29,7 @@ class AsyncDepotConnection(asyncio.Protocol):
         #: The result of a future is None if the connection was lost.
         self._waiting: dict[int, asyncio.Future[AnswerBody | None]] = {}
         self._arrivals = 0
+        self._pieces = asyncio.Semaphore(OBJECT_PIECES_IN_FLIGHT)
 
     @property
     def broken(self) -> bool:
@@ -88,7 +91,11 @@ class AsyncDepotConnection(asyncio.Protocol):
             request = next(steps)
             while True:
                 try:
-                    value = await self.ask(request)
+                    if isinstance(request, AccessObject):
+                        async with self._pieces:
+                            value = await self.ask(request)
+                    else:
+                        value = await self.ask(request)
                 except DSMError as error:
                     request = steps.throw(error)
                 else:

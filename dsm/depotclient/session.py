@@ -14,13 +14,14 @@ import itertools
 import os
 import signal
 import socket
+import sys
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
 
 from dsm.depot.cache import PageCache, Steps
-from dsm.errors import ClosedError, DSMError, NodeLostError, PageTimeoutError
+from dsm.errors import ClosedError, DSMError, LimitError, NodeLostError, PageTimeoutError
 from dsm.sockets import hang_up, limit_waits, shut_down
 from dsm.wire import depot as wire
 from dsm.wire.depot import DepotReader, DepotRequest, frame, value_of
@@ -63,6 +64,13 @@ def patience(request: DepotRequest, timeout: float | None) -> float:
 
 def _closed() -> ClosedError:
     return ClosedError("cannot reach the depot: this node or client is closed. Attach or connect again")
+
+
+def _no_thread(why: str) -> LimitError:
+    return LimitError(
+        f"cannot start the thread that pages and objects need: {why}. Make the first call that uses them "
+        "earlier in the program"
+    )
 
 
 class DepotConnection:
@@ -149,9 +157,13 @@ class DepotLink:
     """One session at the depot, from its first connection until it breaks or is closed."""
 
     def __init__(self, client: DepotClient) -> None:
+        if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
+            raise _no_thread("Python is exiting")
         # The thread must not keep the client alive, so copy what it needs.
         self.dial, self.timeout = client.dial, client.timeout
-        self._caches, self._handlers = client.caches, client.handlers
+        self._caches = client.caches
+        #: By topic.  The thread for notices keeps them alive until the session ends.
+        self.handlers: dict[str, NoticeHandler] = {}
         self.session = int.from_bytes(os.urandom(7))
         self.sockets: set[socket.socket] = set()
         self.idle: list[DepotConnection] = []
@@ -160,7 +172,12 @@ class DepotLink:
         self._thread = threading.Thread(target=self._listen, name="dsm-depot", daemon=True)
         self._finalizer = weakref.finalize(client, self.close)
         self._finalizer.atexit = False  # the program's own exit handlers may still use the depot
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            self._end()
+            self._notices.close()
+            raise _no_thread(str(error)) from None
 
     def connect(self) -> DepotConnection:
         """Open another connection."""
@@ -183,7 +200,7 @@ class DepotLink:
     def _listen(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGSYS})
         sock, reader = self._notices.sock, DepotReader(wire.NoticeBody)
-        handlers = self._handlers
+        handlers = self.handlers
         try:
             limit_waits(sock, None)
             while data := sock.recv(_RECEIVE_BYTES):
@@ -260,8 +277,6 @@ class DepotClient:
         self.node = node
         #: By the number of the table.  A cache lives as long as a handle of its table.
         self.caches: weakref.WeakValueDictionary[int, PageCache] = weakref.WeakValueDictionary()
-        #: By topic.  The thread for notices keeps them alive until the session ends.
-        self.handlers: dict[str, NoticeHandler] = {}
         #: The ids of the open nodes or clients that use this object.
         self._users: set[int] = set()
         self._link: DepotLink | None = None

@@ -8,6 +8,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from dsm.callbacks import Callback, check_callback
+from dsm.depot.cache import Steps
 from dsm.objects.calls import CommonObjectCalls
 from dsm.objects.runner import AsyncObjectRunner
 
@@ -17,6 +18,10 @@ class AsyncObjectCalls(CommonObjectCalls[asyncio.Future[Any]], AsyncObjectRunner
 
     def _public_future(self, future: Future[Any]) -> asyncio.Future[Any]:
         return asyncio.wrap_future(future, loop=asyncio.get_running_loop())
+
+    async def _run_after(self, earlier: Future[None], steps: Steps[Any]) -> Any:
+        await self._public_future(earlier)
+        return await self._run_steps(steps)
 
     def want(self, name: str, callback: Callback) -> asyncio.Task[Any]:
         """Call ``callback(obj)`` once a name is published.  The callback may be a coroutine function.

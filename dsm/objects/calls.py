@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import inspect
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -14,6 +15,7 @@ import msgspec
 from dsm.arguments import check_timeout
 from dsm.callbacks import Callback, check_callback
 from dsm.depot.cache import Steps
+from dsm.errors import UsageError
 from dsm.limits import OBJECT_BATCH
 from dsm.log import logger
 from dsm.objects.files import ObjectFile
@@ -21,14 +23,23 @@ from dsm.objects.handles import ObjectHandle
 from dsm.objects.memory import byte_view
 from dsm.objects.pools import DEFAULT_POOL, ObjectPool, open_pool, required_name
 from dsm.objects.runner import operation
+from dsm.objects.scheduler import settle
 from dsm.objects.session import ObjectReference
-from dsm.objects.transfers import F, TransferCalls, settle
+from dsm.objects.transfers import F, TransferCalls
 from dsm.units import bytes_of
 from dsm.wire import objects as wire
 from dsm.wire.status import ObjectTypeInfo
 
 if TYPE_CHECKING:
     from dsm.objects.dataobject import DataObject
+
+
+def _check_plain_function(callback: object) -> None:
+    check_callback(callback)
+    if inspect.iscoroutinefunction(callback):
+        raise UsageError(
+            "cannot use an async function here: it would never be awaited. Pass a plain function"
+        )
 
 
 class CommonObjectCalls(TransferCalls[F]):
@@ -110,7 +121,7 @@ class CommonObjectCalls(TransferCalls[F]):
         from dsm.objects.fields import array_schema
 
         if cleanup is not None:
-            check_callback(cleanup)
+            _check_plain_function(cleanup)
         data = byte_view(array, "the array")
         typed = array if isinstance(array, np.ndarray) else np.asarray(memoryview(array))
         plan = ObjectPlan(tag, *encode_meta(meta, meta_size), *array_schema(typed.shape, typed.dtype))
@@ -166,7 +177,8 @@ class CommonObjectCalls(TransferCalls[F]):
         Raises
         ------
         UsageError
-            Another object has that name, and `replace` is false.
+            Another object has that name, and `replace` is false.  Or a remote client has changed a new object
+            since `DataObject.handle` uploaded it, and has not pushed the changes.
         """
         from dsm.objects.dataobject import check_object
 
@@ -174,6 +186,12 @@ class CommonObjectCalls(TransferCalls[F]):
         body = check_object(obj)._live()
         if body.unsent:
             yield from body.exchange("put")
+        elif body.uploaded_checksum is not None and body.uploaded_checksum != obj.checksum():
+            raise UsageError(  # another upload could overwrite what others have put through the handle
+                f"cannot publish {name!r}: the local copy has changed since handle() uploaded it. Call "
+                "obj.push() first"
+            )
+        body.uploaded_checksum = None
         yield wire.PublishObject(name, body.reference.record.number, bool(replace))
 
     @operation
@@ -183,7 +201,7 @@ class CommonObjectCalls(TransferCalls[F]):
         Raises
         ------
         WaitTimeoutError
-            `timeout` seconds have passed.  None means no limit.
+            The name was not published within `timeout` seconds.  None means no limit.
         """
         from dsm.objects.dataobject import opened
 
@@ -215,7 +233,7 @@ class CommonObjectCalls(TransferCalls[F]):
         from dsm.objects.dataobject import printers
 
         if printer is not None:
-            check_callback(printer)
+            _check_plain_function(printer)
         yield wire.RegisterTag(required_name(tag, "the type"), True)
         printers[tag] = printer
 
@@ -247,7 +265,7 @@ class ObjectCalls(CommonObjectCalls[Future[Any]]):
         from dsm.objects.dataobject import opened
 
         required_name(name, "the object")
-        check_callback(callback)
+        _check_plain_function(callback)
         session = self._object_session()
         reference = ObjectReference(session)
         token = reference.token

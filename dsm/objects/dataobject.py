@@ -12,7 +12,7 @@ import mmap
 import os
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn, Self
 
@@ -30,6 +30,7 @@ from dsm.objects.handles import ObjectHandle
 from dsm.objects.memory import HEADER, ObjectMemory
 from dsm.objects.pools import DEFAULT_POOL, ObjectPool, open_pool, required_name
 from dsm.objects.runner import ObjectRunner, operation
+from dsm.objects.scheduler import scheduler
 from dsm.objects.session import ObjectReference
 from dsm.objects.transfers import NOTHING, access
 from dsm.wire import objects as wire
@@ -62,6 +63,8 @@ class ObjectBody:
         self.memory = reference.memory or _private_memory(reference.record)
         #: True for a remote client's new object until its first upload.
         self.unsent = new and reference.memory is None
+        #: The checksum of what `DataObject.handle` uploaded, until the next push, pull or publish.
+        self.uploaded_checksum: int | None = None
 
     def exchange(self, action: wire.Action) -> Steps[None]:
         """Upload or download a local copy."""
@@ -69,9 +72,11 @@ class ObjectBody:
         if self.reference.memory is None:
             for start, stop in ((record.border, record.size), (0, record.border)):
                 view = self.memory.view(start, stop - start)
+                if view.readonly and action == "get":  # wrapped memory that a forked child inherited
+                    continue
                 source, target = (view, NOTHING) if action == "put" else (NOTHING, view)
                 yield from access(self.reference, action, start, source, target)
-        self.unsent = False
+        self.unsent, self.uploaded_checksum = False, None
 
 
 def _private_memory(record: wire.ObjectRecord) -> ObjectMemory:
@@ -109,8 +114,13 @@ class DataObject:
         body = self._body
         if body is None:
             raise ClosedError("cannot use this object: it was released. Open it again by its name or handle")
-        if body.reference.session.link.ended and self._record.block and body.reference.memory:
-            # A forked child needs its own reference.
+        session = body.reference.session
+        if (
+            session.link.ended
+            and body.reference.memory
+            and (self._record.block or session.pid != os.getpid())
+        ):
+            # A forked child needs its own reference.  Wrapped memory becomes its local copy.
             body.reference = self._runner._run_blocking(
                 self._runner._object_session().hold(self._record.number)
             )
@@ -209,8 +219,11 @@ class DataObject:
             raise UnknownNameError(f"no field named {name!r}. The object has {short_repr(self.fields)}")
         return fields.read(self._schema.fields[name], self._bytes("data"))
 
-    def __contains__(self, name: str) -> bool:
-        return name in self._schema.fields
+    def __contains__(self, name: object) -> bool:
+        return isinstance(name, str) and name in self._schema.fields
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.fields)
 
     def resize(self, meta_size: int | None = None, data_size: int | None = None) -> None:
         """Change the sizes of the metadata and data sections, without moving any bytes.
@@ -288,18 +301,20 @@ class DataObject:
         """
         if self._live().unsent:
             self._runner._run_blocking(self._live().exchange("put"))
+            self._live().uploaded_checksum = self.checksum()
         record = self._record
         region = record.block.region if record.block else None
         return ObjectHandle(record.number, record.node, region, *self._range(section))
 
-    @operation
-    def push(self) -> Steps[None]:
-        """Overwrite the whole object with the local copy.  Has no effect unless `is_copy` is true."""
-        yield from self._live().exchange("put")
+    def push(self) -> Any:
+        """Wait for this process's operations on the object; then, if `is_copy`, upload the whole copy."""
+        return self._runner._run_after(scheduler.drained(self._record.number), self._live().exchange("put"))
 
-    @operation
-    def pull(self) -> Steps[None]:
-        """Overwrite the local copy with the object's contents.  Has no effect unless `is_copy` is true."""
+    def pull(self) -> Any:
+        """Wait for this process's operations on the object; then, if `is_copy`, refresh the whole copy."""
+        return self._runner._run_after(scheduler.drained(self._record.number), self._pull())
+
+    def _pull(self) -> Steps[None]:
         if not self._live().unsent:
             yield from self._live().exchange("get")
 
@@ -420,12 +435,23 @@ class ObjectPlan:
 
     def allocate(self, runner: ObjectRunner, pool: ObjectPool | str) -> Steps[DataObject]:
         """Create the object in a pool, with zeros as its data."""
+        if isinstance(pool, ObjectPool):
+            return (yield from self._allocate_in(runner, pool))
+        self._record(0)  # an invalid object must not start a pool
+        current = yield from open_pool(runner, pool)
+        while True:
+            try:
+                return (yield from self._allocate_in(runner, current))
+            except ClosedError:  # another process may have just closed the pool
+                failed, current = current, (yield from open_pool(runner, pool))
+                if current._number == failed._number:
+                    raise
+
+    def _allocate_in(self, runner: ObjectRunner, pool: ObjectPool) -> Steps[DataObject]:
         session = runner._object_session()
         reference, cluster = ObjectReference(session), session.cluster
         record = self._record(reference.token)
-        if not isinstance(pool, ObjectPool):
-            pool = yield from open_pool(runner, pool)
-        elif pool._runner._blocking_depot() is not runner._blocking_depot():
+        if pool._runner._blocking_depot() is not runner._blocking_depot():
             raise UsageError(f"cannot use {pool!r}: another node or client opened it. Pass its name")
         proof = b""
         if cluster is not None:

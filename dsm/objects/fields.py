@@ -79,6 +79,15 @@ def _encode(value: Any) -> tuple[Any, Any]:
         with arrow.ipc.new_stream(sink, value.schema) as writer:
             writer.write(value)
         return "arrow", sink.getvalue()
+    if isinstance(value, np.ma.MaskedArray):
+        raise ValueError("its mask would be lost. Pass the data and the mask as two fields")
+    if isinstance(value, list | tuple):
+        array = np.asarray(value)
+        if array.dtype.kind in "SU" and array.tolist() != np.asarray(value, object).tolist():
+            raise ValueError(
+                "an array of strings would change some of its items. Pass them as separate fields"
+            )
+        return "array", array
     return "array", value
 
 

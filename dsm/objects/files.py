@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import struct
 import zlib
@@ -32,8 +33,13 @@ def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: 
         raise UsageError(f"cannot save to {str(path)!r}: it is not a regular file. Choose another path")
     temporary = target.with_name(f".dsm-{os.urandom(8).hex()}")
     start = _PREFIX.pack(_MAGIC, _VERSION, len(tag.encode()), len(schema)) + tag.encode() + schema
+    mode = target.stat().st_mode & 0o777 if target.exists() else None
     try:
-        with temporary.open("xb") as file:
+        with open(
+            temporary, "xb", opener=functools.partial(os.open, mode=0o666 if mode is None else mode)
+        ) as file:
+            if mode is not None:
+                os.fchmod(file.fileno(), mode)  # the umask may have removed some bits
             crc = 0
             for section in (memoryview(start), *sections):
                 for data in map(bytes, pieces(section)):  # a copy, because other processes may be writing

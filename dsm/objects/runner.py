@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from dsm.depot.cache import Steps
@@ -38,6 +39,11 @@ class ObjectRunner:
     def _run_steps(self, steps: Steps[Any]) -> Any:
         """Return the result of an operation; for an asyncio client, return a coroutine."""
         return self._depot.run(self._after_releases(steps))
+
+    def _run_after(self, earlier: Future[None], steps: Steps[Any]) -> Any:
+        """Like `_run_steps`, but wait for `earlier` first."""
+        earlier.result()
+        return self._run_steps(steps)
 
     def _run_blocking(self, steps: Steps[T]) -> T:
         return self._blocking_depot().run(self._after_releases(steps))

@@ -21,6 +21,7 @@ from dsm.depot.cache import Steps
 from dsm.depotclient.session import ENDED, DepotClient, DepotLink
 from dsm.errors import ClosedError, DSMError, status_of
 from dsm.limits import DEPOT_TIMEOUT_S, OBJECT_BATCH
+from dsm.objects.forks import ForkKeeper
 from dsm.objects.memory import ClusterMemory, ObjectMemory
 from dsm.wire import objects as wire
 from dsm.wire.depot import DepotRequest
@@ -54,6 +55,7 @@ class ObjectSession:
     def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
         self.link = link
         self.cluster = cluster
+        self.pid = os.getpid()
         #: How long another process may take for a job.
         self.timeout = min(link.timeout or DEPOT_TIMEOUT_S, 1e9)
         #: By the number of the object.
@@ -158,11 +160,23 @@ _sessions: dict[DepotLink, ObjectSession] = {}
 os.register_at_fork(after_in_child=_sessions.clear)
 
 
+def references_to(number: int) -> list[ObjectReference]:
+    """Return this process's references to an object, without contacting the depot."""
+    return [held for session in list(_sessions.values()) if (held := session.held.get(number))]
+
+
+def _all_references() -> list[ObjectReference]:
+    return [held for each in list(_sessions.values()) for weak in each.held.valuerefs() if (held := weak())]
+
+
+ForkKeeper(_all_references).install()
+
+
 def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSession:
     """Return the current session of a client; begin one if necessary."""
     link = client.link()
     session = _sessions.get(link) or _sessions.setdefault(link, ObjectSession(link, cluster))
-    client.handlers.update(
+    link.handlers.update(
         {
             wire.JOB: session._job,
             wire.PUBLISHED: session._published,
@@ -170,6 +184,8 @@ def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSess
             ENDED: _ended,
         }
     )
+    if link.ended:  # possibly before it had the handler
+        _ended(link)
     return session
 
 

@@ -1,33 +1,27 @@
 """One-sided gets, puts and atomic operations.
 
-They run in background threads.  All operations on one object use the same thread, which keeps them in order.
+`dsm.objects.scheduler` runs them in the background, in order for each object.
 """
 
 from __future__ import annotations
 
-import functools
-import os
 import struct
-from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Generic, SupportsIndex, TypeVar
 
 from dsm.arguments import check_int64
-from dsm.callbacks import Callbacks
 from dsm.depot.cache import Steps
-from dsm.errors import DSMError, UsageError
-from dsm.limits import OBJECT_PIECE_BYTES, OBJECT_TRANSFER_THREADS
+from dsm.errors import UsageError
+from dsm.limits import OBJECT_PIECE_BYTES
 from dsm.objects.handles import ObjectHandle
 from dsm.objects.memory import HEADER, byte_view
 from dsm.objects.runner import ObjectRunner
-from dsm.objects.session import ObjectReference
+from dsm.objects.scheduler import scheduler
+from dsm.objects.session import ObjectReference, references_to
 from dsm.wire.objects import AccessObject, Action
 
 F = TypeVar("F")
 NOTHING = memoryview(bytearray())
-
-_threads: dict[int, Callbacks] = {}
-os.register_at_fork(after_in_child=_threads.clear)
 
 
 def access(
@@ -44,19 +38,6 @@ def access(
         target[piece] = yield AccessObject(
             number, action, offset + start, count, bytes(source[piece]), timeout
         )
-
-
-def settle(future: Future[Any], work: Callable[[], Any]) -> None:
-    """Run `work` and store its result or exception in `future`, unless the future was cancelled."""
-    if future.set_running_or_notify_cancel():
-        try:
-            result = work()
-        except DSMError as error:  # drop the traceback, whose frames would keep the object alive
-            future.set_exception(error.with_traceback(None))
-        except BaseException as error:
-            future.set_exception(error)
-        else:
-            future.set_result(result)
 
 
 def _sized(buffer: Any, what: str, handle: ObjectHandle) -> memoryview:
@@ -120,17 +101,17 @@ class TransferCalls(ObjectRunner, Generic[F]):
     ) -> F:
         future: Future[Any] = Future()
         public = self._public_future(future)
-        steps = self._transfer_steps(handle, action, source, into)
-        thread = _threads.setdefault(handle.number % OBJECT_TRANSFER_THREADS, Callbacks("dsm-transfers"))
-        thread.call(functools.partial(settle, future), lambda: self._run_blocking(steps))
+        steps = self._transfer_steps(handle, action, source, into, references_to(handle.number))
+        scheduler.submit(handle.number, future, lambda: self._run_blocking(steps))
         return public
 
     def _public_future(self, future: Future[Any]) -> F:
         return future  # type: ignore[return-value]
 
     def _transfer_steps(
-        self, handle: ObjectHandle, action: Action, source: bytes | memoryview, into: Any
+        self, handle: ObjectHandle, action: Action, source: bytes | memoryview, into: Any, _kept: object
     ) -> Steps[Any]:
+        """Run an operation.  `_kept` keeps the object alive even if the caller releases it meanwhile."""
         reference = yield from self._object_session().hold(handle.number)
         if handle.offset + handle.length > reference.record.size:
             raise UsageError(
@@ -141,7 +122,10 @@ class TransferCalls(ObjectRunner, Generic[F]):
         if action == "put":
             return (yield from access(reference, action, handle.offset, source, NOTHING))
         if action != "get" and (handle.length != 8 or (handle.offset - reference.record.border) % 8):
-            raise UsageError(f"{action} needs an aligned window of 8 bytes. Pass handle[8 * i : 8 * i + 8]")
+            raise UsageError(
+                f"{action} needs an aligned window of 8 bytes. Pass handle[8 * i : 8 * i + 8] of the data. "
+                "If you resize the metadata, change its size by a multiple of 8 to keep the data aligned"
+            )
         into = bytearray(handle.length) if into is None else into
         yield from access(reference, action, handle.offset, source, byte_view(into, "into"))
         if action == "compare_exchange":

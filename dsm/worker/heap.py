@@ -35,6 +35,7 @@ from dsm.memory.sizeclasses import BY_STEP, MAX_SMALL_BYTES, class_of
 from dsm.types import HEAP_MANAGERS, HeapOptions
 from dsm.units import bytes_of
 from dsm.wire import control, heaps
+from dsm.wire.objects import HEAP_PREFIX
 from dsm.worker import current, heapdebug
 from dsm.worker.block import NO_CLASS, Block, BlockRef, PoolBlock
 from dsm.worker.directblocks import DirectBlock, DirectBlocks
@@ -285,8 +286,12 @@ class Heap:
         ------
         ClosedError
             The heap was already destroyed.
+        UsageError
+            The heap belongs to a pool of data objects.
         """
         self._memory.check_open()
+        if self.name.startswith(HEAP_PREFIX):
+            raise UsageError(f"cannot destroy heap {self.name!r}: it belongs to a pool. Use pool.close()")
         try:
             self._memory.context.attachment.session.call(heaps.DestroyHeap(self._memory.number), control.Done)
         except UnknownNameError:

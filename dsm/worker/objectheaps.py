@@ -10,7 +10,7 @@ import numpy as np
 
 from dsm import _native
 from dsm.errors import ClosedError, PageLostError, PeerError, UnknownNameError, UsageError
-from dsm.limits import OBJECT_STREAM_BYTES, OBJECT_STREAM_TIMEOUT_S
+from dsm.limits import OBJECT_DIRECT_BYTES, OBJECT_STREAM_BYTES, OBJECT_STREAM_TIMEOUT_S
 from dsm.objects.memory import ObjectMemory
 from dsm.sockets import authenticate, limit_waits, tune
 from dsm.wire import control
@@ -104,8 +104,11 @@ class ObjectHeaps:
         try:
             found = self.heap(heap)
             found._check_size(nbytes)
-            if direct := found.options.manager == "direct":
-                address, fresh = found.alloc(nbytes).address, True
+            options = found.options
+            # Zeroing a reused block would give memory to all of its pages.
+            large = nbytes >= OBJECT_DIRECT_BYTES and options.kind == "lazy" and not options.max_bytes
+            if direct := large or options.manager == "direct":
+                address, fresh = found.alloc(nbytes, manager="direct").address, True
             else:  # bypass the block cache, because the block will not return to it
                 allocated = found._memory.allocate(nbytes, ALIGNMENT)
                 address, fresh = allocated.address, allocated.fresh

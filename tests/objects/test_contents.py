@@ -1,5 +1,6 @@
 """Everything that one process does with an object works the same in a worker and in a remote client."""
 
+import asyncio
 import copy
 import pickle
 import queue
@@ -123,6 +124,21 @@ def the_stored_file_is_read_and_written(node, tmp):
     assert np.shares_memory(obj["x"], obj.array)
     sample(node).save(tmp / "o")
     assert [path.read_bytes() for path in tmp.iterdir()] == [SAMPLE.read_bytes()]
+
+
+@program
+def an_object_is_a_collection_of_field_names(node, tmp):
+    obj = node.pack_object({"a": 1, "b": [["x"], ["y"]]})
+    assert (list(obj), "a" in obj, [] in obj) == (["a", "b"], True, False)
+
+
+@program
+def saving_keeps_the_permissions(node, tmp):
+    (path := tmp / "o").touch()
+    for mode in (0o600, 0o666):
+        path.chmod(mode)
+        sample(node).save(path)
+        assert path.stat().st_mode & 0o777 == mode
 
 
 @program
@@ -268,6 +284,11 @@ def mistakes_are_explained(node, tmp):
         "C-contiguous": lambda: node.wrap_object(np.zeros(4)[::2]),
         "as bytes": lambda: node.get(handle, np.empty(4, object)),
         "field 'x'": lambda: node.pack_object({"x": {}}),
+        "mask would be lost": lambda: node.pack_object({"x": np.ma.array([1], mask=[1])}),
+        "'mixed'.*would change": lambda: node.pack_object({"mixed": [1, "x"]}),
+        "'nul'.*would change": lambda: node.pack_object({"nul": [b"a\0"]}),
+        "async function": lambda: node.wrap_object(b"x", asyncio.sleep),
+        "never be awaited": lambda: node.want("x", asyncio.sleep),
         "no field named": lambda: obj["x"],
         "not a data object": lambda: node.publish("x", np.zeros(1)),
         "is None": lambda: node.need(None),
