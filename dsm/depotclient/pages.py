@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from time import monotonic, sleep
 from typing import Any, Generic, Self, TypeVar
 
 from dsm.depotclient.pagesteps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
 from dsm.depotclient.session import DepotClient, this_thread
-from dsm.errors import ConflictError
+from dsm.errors import ConflictError, UsageError
 from dsm.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
 from dsm.limits import TRANSACTION_ATTEMPTS
@@ -79,6 +80,8 @@ class PageCalls:
         ConflictError
             All `attempts` ended in a conflict.
         """
+        if inspect.iscoroutinefunction(function):
+            raise UsageError("cannot run a coroutine in a blocking transaction. Use dsm.connect_async()")
         pauses = backoffs(attempts)
         while True:
             pause = next(pauses, None)

@@ -5,6 +5,8 @@ These classes check arguments and build requests.  Their subclasses run the requ
 
 from __future__ import annotations
 
+import contextlib
+import os
 import random
 import time
 from collections.abc import Iterator
@@ -58,6 +60,25 @@ def _natural(value: Any, name: str) -> int:
     return value if type(value) is int and 0 <= value <= _MAX_U64 else check_count(value, name, 0, _MAX_U64)
 
 
+def _as_bytes(data: Any) -> bytes:
+    with contextlib.suppress(TypeError, ValueError, AttributeError):
+        if not hasattr(data, "dtype"):
+            return bytes(memoryview(data))
+        if not data.dtype.hasobject:
+            return bytes(data.tobytes())
+    raise UsageError(
+        f"cannot write this {type(data).__name__} to a page. Pass bytes, or an array without Python objects"
+    )
+
+
+def _check_process(pid: int) -> None:
+    if pid != os.getpid():
+        raise NotOwnerError(
+            "cannot finish the edit or transaction: it belongs to the parent of this forked process. Fork "
+            "outside the `with` block"
+        )
+
+
 def open_table(
     client: DepotClient, name: str, count: int | None, page_length: int | str | None, cache: int | str | None
 ) -> Steps[PageCache]:
@@ -98,19 +119,15 @@ class TableSteps:
         return self._cache.number, _natural(index, "index")
 
     def _bytes(self, data: Any) -> bytes:
-        try:
-            view = data if type(data) is bytes else memoryview(data)
-        except (TypeError, ValueError):
-            raise UsageError(
-                f"cannot write a {type(data).__name__} to a page. Pass bytes, a bytearray or a numeric array"
-            ) from None
-        nbytes = len(data) if type(data) is bytes else view.nbytes  # type: ignore[union-attr]
+        if type(data) is not bytes:
+            data = _as_bytes(data)
+        nbytes = len(data)
         if nbytes > self.page_length:
             raise UsageError(
                 f"cannot write {nbytes} bytes to table {self.name!r}: each page holds {self.page_length} "
                 "bytes. Split the data, or create a table with a larger page_length"
             )
-        return bytes(view)
+        return bytes(data)
 
     def _read(self, index: int) -> Steps[Versioned]:
         return self._cache.read(_natural(index, "index"), time.monotonic())
@@ -154,6 +171,7 @@ class LockSteps:
         #: While the lock is held: its connection and its number.
         self._connection: Any = None
         self._number = 0
+        self._pid = 0
         self._draft = bytearray()
         #: The version of the page while it is locked; after an edit, the version that was written.
         self.version = 0
@@ -168,7 +186,7 @@ class LockSteps:
             if self._optional:
                 return None
             raise
-        self._connection = connection
+        self._connection, self._pid = connection, os.getpid()
         if self._shared:
             return data
         self._draft = bytearray(data)
@@ -187,6 +205,8 @@ class LockSteps:
         )
 
     def _release(self, failed: bool) -> Steps[None]:
+        if not failed:
+            _check_process(self._pid)
         key, cache = self._key, self._table._cache
         if not failed and not self._shared and len(self._draft) == cache.page_length:
             writes = {key: bytes(self._draft)}
@@ -221,11 +241,13 @@ class TransactionSteps:
         self._writes: dict[PageKey, bytes] = {}
         self._written_bytes = 0
         self._open = False
+        self._pid = 0
 
     def _begin(self) -> None:
         if self._open:
             raise UsageError("cannot enter the same transaction twice. Create another one")
         self._reads, self._writes, self._written_bytes, self._open = {}, {}, 0, True
+        self._pid = os.getpid()
 
     def _key(self, table: TableSteps, index: int, pages: dict[PageKey, Any]) -> PageKey:
         if not self._open:
@@ -262,6 +284,7 @@ class TransactionSteps:
         self._open = False
         expected = {key: version for key, (_, version) in self._reads.items()}
         if error is None:
+            _check_process(self._pid)
             yield from commit(self._caches, expected, self._writes, thread, self._timeout)
         elif isinstance(error, Exception) and len(expected) > 1:
             # The program may have failed only because it read pages from before and after another commit.

@@ -1,7 +1,7 @@
 """`attach`: connect this process to a node.
 
-A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`).  A forked child keeps the
-same `Node` object, but attaches as a separate worker.
+A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`).  A forked child
+keeps the same `Node` object, but attaches as a separate worker.
 """
 
 from __future__ import annotations

@@ -173,7 +173,7 @@ def count_release_pins(more: int) -> None:
 
 
 def post(op: Op, number: int, a: int = 0, b: int = 0, *, what: str) -> None:
-    """Send a one-way call; the manager does not reply.  The manager handles it before any later calls from this thread."""
+    """Send a one-way call.  The manager handles it before any later calls from this thread."""
     try:
         while not _native.call_post(op, number, a, b):
             time.sleep(_RETRY_S)  # brief calls and faults soon free their slots

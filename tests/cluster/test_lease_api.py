@@ -82,7 +82,7 @@ def lease(node):
         (1, None, "positive number"),
         (1, "soon", "duration is 'soon'"),
         (1, "1d", "duration"),
-        (1, MAX_DURATION_MS, "at most"),
+        (1, MAX_DURATION_MS, "up to"),
     ],
 )
 def test_invalid_sizes_and_durations_are_refused(node, nbytes, duration, words):

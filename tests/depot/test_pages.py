@@ -52,6 +52,14 @@ def test_data_that_is_not_a_page_is_refused(table, data):
         table.update(0, data)
 
 
+def test_an_array_of_dates_is_stored_and_one_of_pointers_is_refused(client):
+    table = client.pages("dates", 1, 8)
+    table.update(0, np.array([5], "M8[s]"))
+    with pytest.raises(dsm.UsageError, match="Python objects"):
+        table.update(0, np.array([None]))
+    assert table.read(0) == ((5).to_bytes(8, "little"), 1)
+
+
 def test_each_way_in_which_opening_fails_has_its_error(client, table):
     with pytest.raises(dsm.UnknownNameError, match="no table named 'absent'"):
         client.pages("absent")

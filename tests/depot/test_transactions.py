@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import dsm
+from helpers.page_programs import fork_in_a_transaction
 
 
 def test_writes_to_several_tables_appear_at_the_end_of_the_block(client, table, other):
@@ -76,3 +79,10 @@ def test_misuse_is_explained(client, table, other):
         t.read(other, 0)
     with pytest.raises(dsm.UsageError, match="outside its `with` block"):
         t.write(table, 0, b"")
+    with pytest.raises(dsm.UsageError, match="connect_async"):
+        client.transact(asyncio.sleep)
+
+
+def test_only_the_parent_commits_a_transaction_that_is_open_at_a_fork(cluster, table):
+    assert cluster.workers[0].call(fork_in_a_transaction, table.name) == 3
+    assert table.version(0) == 1

@@ -33,7 +33,7 @@ def test_it_passes_the_test_vectors(command):
     vectors = sorted((ROOT / "tests" / "vectors").glob("lease*.txt"))
     done = _run(command, "vectors", *vectors)
     assert done.returncode == 0, done.stderr
-    assert done.stdout == "18 cases passed\n"
+    assert done.stdout == "19 cases passed\n"
 
 
 def test_it_detects_a_wrong_test_vector(command, tmp_path):

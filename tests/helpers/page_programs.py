@@ -38,3 +38,15 @@ def update_in_a_child(node, name):
     if os.fork() == 0:
         os._exit(table.update(0, b"fork"))
     return os.waitstatus_to_exitcode(os.wait()[1]), table.read(0)
+
+
+def fork_in_a_transaction(node, name):
+    try:
+        with node.transaction() as t:
+            t.write(node.pages(name), 0, b"once")
+            child = os.fork()
+    except dsm.NotOwnerError:
+        os._exit(3)
+    if not child:
+        os._exit(0)
+    return os.waitstatus_to_exitcode(os.wait()[1])

@@ -6,6 +6,7 @@ import tempfile
 def test_joblib(run, first):
     program = f"""
         {first}
+        from operator import attrgetter
         import joblib
 
         def through(backend):
@@ -14,7 +15,7 @@ def test_joblib(run, first):
         through("loky")(abs, range(4))
         for backend in ("loky", "multiprocessing"):
             check_map(through(backend))
-            assert through(backend)(type, [np.ones(300_000)]) == [np.memmap]
+            assert through(backend)(attrgetter("__class__"), [np.ones(300_000)]) == [np.memmap]
         check_saves_values(joblib.dump, joblib.load)
     """
     run(program, "joblib")

@@ -237,7 +237,7 @@ def test_the_limit_counts_whole_pages_of_all_leases():
 
 
 def test_a_lease_cannot_exceed_the_range_of_addresses(world):
-    with pytest.raises(TooLargeError, match="addresses"):
+    with pytest.raises(TooLargeError, match="address range"):
         world.create(1, nbytes=1 << 45)
     assert world.leases.used == 0 and not world.regions
 

@@ -232,11 +232,11 @@ def _first_span(pool):
 @pytest.mark.parametrize(
     ("break_it", "named"),
     [
-        (lambda pool: setattr(pool, "_managed", 7), "counted 7 managed bytes, found"),
-        (lambda pool: setattr(pool, "_used", 7), "counted 7 used bytes, found 1344"),
-        (lambda pool: setattr(pool, "_spare", 7), "counted 7 spare bytes, found 16064"),
-        (lambda pool: setattr(pool, "_objects", 7), "counted 7 objects, found 5"),
-        (lambda pool: setattr(pool, "_span_count", 7), "counted 7 spans, found 1"),
+        (lambda pool: setattr(pool, "_managed", 7), "counter for managed bytes is 7, but a recount gives"),
+        (lambda pool: setattr(pool, "_used", 7), "counter for used bytes is 7, but a recount gives 1344"),
+        (lambda pool: setattr(pool, "_spare", 7), "counter for spare bytes is 7, but a recount gives 16064"),
+        (lambda pool: setattr(pool, "_objects", 7), "counter for objects is 7, but a recount gives 5"),
+        (lambda pool: setattr(pool, "_span_count", 7), "counter for spans is 7, but a recount gives 1"),
         (lambda pool: setattr(pool, "_peak", 7), "more than the peak of 7"),
         (lambda pool: pool._allocator._used.pop(BASE), "is neither free nor allocated"),
         (lambda pool: setattr(_first_span(pool), "end", BASE), "is not a block of the allocator"),

@@ -334,7 +334,7 @@ def test_a_client_needs_neither_numpy_nor_the_shim(server):
 import sys
 class Refuse:
     def find_spec(self, name, path=None, target=None):
-        if name.partition(".")[0] in ("numpy", "cffi", "_cffi_backend", "msgspec") or "_native" in name:
+        if name.partition(".")[0] in ("numpy", "cffi", "_cffi_backend") or "_native" in name:
             raise ImportError(name + " is not to be had")
 sys.meta_path.insert(0, Refuse())
 import asyncio, dsm

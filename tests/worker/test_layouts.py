@@ -39,7 +39,9 @@ def test_a_dtype_survives_its_description(dtype):
     assert again.isalignedstruct == dtype.isalignedstruct
 
 
-@pytest.mark.parametrize("dtype", ["O", [("a", "O")], np.dtypes.StringDType()], ids=str)
+@pytest.mark.parametrize(
+    "dtype", ["O", [("a", "O")], *(["T"] if hasattr(np.dtypes, "StringDType") else [])], ids=str
+)
 def test_a_dtype_with_objects_is_an_error(dtype):
     with pytest.raises(UsageError, match="objects"):
         layouts.check_dtype(dtype)
