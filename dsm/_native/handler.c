@@ -90,7 +90,10 @@ SIGNAL_SAFE bool dsm_try_copy(void *to, const void *from, uint64_t bytes) {
   }
   escape = &failure;
   atomic_signal_fence(memory_order_seq_cst);
-  memcpy(to, from, bytes);
+  /* One page at a time, because memcpy may copy backwards, which would prevent read-ahead. */
+  for (uint64_t at = 0, step = dsm_worker.os_page; at < bytes; at += step) {
+    memcpy((char *)to + at, (const char *)from + at, bytes - at < step ? bytes - at : step);
+  }
   atomic_signal_fence(memory_order_seq_cst);
   escape = NULL;
   return true;

@@ -42,6 +42,18 @@ def fill(node):
     node.array("a", WORDS)[:] = 1
 
 
+def faults_of_a_write(node):
+    before = node.statistics().faults
+    with open(os.devnull, "wb", buffering=0) as file:
+        file.write(node.open("a"))
+    return node.statistics().faults - before
+
+
+def test_a_write_reads_ahead(two):
+    two.workers[1].call(fill)
+    assert two.workers[0].call(faults_of_a_write) < 8 * WORDS / 4096 / 4
+
+
 def save_lost(node, path):
     with open(path, "wb", buffering=0) as file, pytest.raises(OSError, match="Bad address"):
         file.write(node.open("a"))
