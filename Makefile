@@ -75,8 +75,9 @@ setup: $(VENV)/.shim  ## create .venv, install dsm and its tools there, and buil
 demo: setup  ## smooth a terrain on two nodes with four workers, and write terrain.png
 	@$(BIN)/dsm run -n 4 --nodes 2 examples/terrain.py --check --size $(SIZE)
 
+# Many tests wait for timeouts, so one more process keeps the processors busy.
 test: setup  ## run the test suite, or a part of it: PYTEST_ARGS="-k name"
-	@$(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -n $$(($(JOBS) + 1)) --dist worksteal $(PYTEST_ARGS)
 
 newer: setup  ## run the tests that depend on the interpreter with a Python newer than 3.11
 	@.ci/with-python '$(filter-out 3.11,$(VERSIONS))' test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
