@@ -16,7 +16,7 @@ layer  contents
 3      ``manager``: the process that serves a node;
        ``depotclient``, ``objects``: versioned pages and data objects, for workers and clients
 2      ``_native``: the C code that catches page faults, with its Python wrapper
-1      ``wire``, ``coherence``, ``sync``, ``memory``: protocols and data structures, without I/O
+1      ``wire``, ``coherence``, ``sync``, ``memory``, ``depot``: protocols, without I/O
 0      ``errors``, ``limits``, ``types``, ``config`` and other modules that all layers use
 =====  =========================================================================================
 
