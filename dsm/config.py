@@ -5,6 +5,7 @@
 ``DSM_LEASE_BYTES``                  maximum total size of all mapped leases; set on the first node
 ``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
+``DSM_REPLICAS``                     default number of backups of each page
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
@@ -19,7 +20,7 @@ import os
 from collections.abc import Mapping
 
 from dsm.errors import UsageError
-from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, PAGE_TIMEOUT_S
+from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REPLICAS, PAGE_TIMEOUT_S
 from dsm.units import bytes_of
 
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
@@ -87,6 +88,20 @@ def table_bytes(environ: Mapping[str, str]) -> int:
     text = environ.get("DSM_TABLE_BYTES")
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return bytes_of(text, "DSM_TABLE_BYTES") if text else memory // 2
+
+
+def default_replicas(environ: Mapping[str, str]) -> int | None:
+    """Return the default number of backups; None if it is not set.
+
+    Raises
+    ------
+    UsageError
+        DSM_REPLICAS is not a valid number of backups.
+    """
+    text = environ.get("DSM_REPLICAS", "").strip()
+    if text and text not in map(str, range(MAX_REPLICAS + 1)):
+        raise UsageError(f"DSM_REPLICAS is {text!r}; it must be a number of backups from 0 to {MAX_REPLICAS}")
+    return int(text) if text else None
 
 
 def syscalls(environ: Mapping[str, str]) -> bool:

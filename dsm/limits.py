@@ -200,3 +200,14 @@ assert MIN_STALENESS_NS < MAX_STALENESS_NS < 1 << 62, "a copy's remaining time f
 assert LEASE_COPY_BYTES < MAX_LEASE_UNREAD_BYTES, "a copied answer fits into the buffer"
 assert MAX_FOREIGN_TRANSFER_BYTES <= MAX_FOREIGN_BYTES, "there is enough memory for the largest request"
 assert HOLD_NS < UNAPPLIED_MAX_NS < HOLD_WAIT_MAX_NS
+
+# -- companies -----------------------------------------------------------------------------------------------
+
+#: Maximum number of backups that an array or a cluster can ask for.
+MAX_REPLICAS = 7
+#: Maximum size of one change that a leader sends to its backups.  A whole transaction must fit.
+MAX_CHANGE_BYTES = 2 * MAX_TRANSACTION_BYTES
+#: A member of a chain stops sending while this many bytes are unacknowledged.
+CHAIN_WINDOW_BYTES = 4 * 1024 * 1024
+#: A leader sends this many bytes of a snapshot at a time.
+FILL_STEP_BYTES = 1024 * 1024

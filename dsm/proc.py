@@ -191,3 +191,12 @@ def _read(pid: int | str, name: str) -> bytes:
         if error.errno in (errno.EMFILE, errno.ENFILE):  # out of descriptors; the process may still exist
             raise
         return b""
+
+
+def host_identity() -> str:
+    """Return a text that is equal for processes on the same running kernel, also in different containers."""
+    try:
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            return file.read().strip()
+    except OSError:
+        return os.uname().nodename

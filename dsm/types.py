@@ -61,6 +61,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     use: str = "array"
     #: Name of the heap that this memory belongs to.  The region counts toward that heap's size limit.
     heap: str | None = None
+    #: Number of backups of each page.  The coordinator replaces None with the cluster's default.
+    replicas: int | None = None
 
 
 class RegionInfo(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ FLOORS = {
     "dsm.dtypes": 0.75,
     "dsm.wire": 1,
     "dsm.coherence": 1,
+    "dsm.companies": 1,
     "dsm.sync": 1,
     "dsm.memory": 1,
     "dsm.depot": 1,
@@ -71,6 +72,7 @@ SIDEWAYS = {
     "dsm.properties": ("dsm.errors", "dsm.limits", "dsm.types", "dsm.units"),
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
+    "dsm.companies": ("dsm.wire.companies",),
     "dsm.sync": ("dsm.wire.calls",),
     "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages", "dsm.wire.objects", "dsm.wire.status"),
     # A benchmark measures clusters, and starts them as the users' own tests do.

@@ -18,7 +18,7 @@ from dsm import log
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
 from dsm.launch.managers import END_S, READY_S, LaunchedManager
-from dsm.launch.options import add_page_timeout, apply_page_timeout
+from dsm.launch.options import add_shared_options, apply_shared_options
 from dsm.launch.signals import Signals
 from dsm.loop import Loop
 from dsm.manager_process import manager_command, manager_environment
@@ -76,7 +76,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--secret-file", type=Path, metavar="F", help="the file that contains the cluster's secret"
     )
-    add_page_timeout(parser)
+    add_shared_options(parser)
     parser.add_argument(
         "--name", metavar="HEX", help="hexadecimal name for DSM_NODE=@dsm-HEX (default: random)"
     )
@@ -286,7 +286,7 @@ def main(arguments: Sequence[str]) -> int:
     """Run ``dsm node``; return its exit status."""
     parser = _parser()
     options = parser.parse_args(arguments)
-    apply_page_timeout(parser, options)
+    apply_shared_options(parser, options)
     try:
         log.configure(os.environ)
         check_reachable(options.listen, options.join)

@@ -8,20 +8,31 @@ import os
 from dsm import limits
 
 
-def add_page_timeout(parser: argparse.ArgumentParser) -> None:
-    """Add the option ``--page-timeout``."""
+def add_shared_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options."""
     parser.add_argument(
         "--page-timeout",
         type=float,
         metavar="S",
         help=f"how many seconds a thread waits for a page (default: {limits.PAGE_TIMEOUT_S:g}; 0: no limit)",
     )
+    parser.add_argument(
+        "--replicas",
+        type=int,
+        metavar="R",
+        help="keep backups on R other nodes, so that the job survives the loss of R nodes (default: 0)",
+    )
 
 
-def apply_page_timeout(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Check ``--page-timeout`` and pass it on to the managers in DSM_PAGE_TIMEOUT."""
-    if options.page_timeout is None:
-        return
-    if not options.page_timeout >= 0:
-        parser.error(f"--page-timeout is {options.page_timeout}: pass a number of seconds, or 0 for no limit")
-    os.environ["DSM_PAGE_TIMEOUT"] = str(options.page_timeout)
+def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    """Check the options, and pass them on to the managers as environment variables."""
+    if options.page_timeout is not None:
+        if not options.page_timeout >= 0:
+            parser.error(
+                f"--page-timeout is {options.page_timeout}: pass a number of seconds, or 0 for no limit"
+            )
+        os.environ["DSM_PAGE_TIMEOUT"] = str(options.page_timeout)
+    if options.replicas is not None:
+        if not 0 <= options.replicas <= limits.MAX_REPLICAS:
+            parser.error(f"--replicas is {options.replicas}: pass a number from 0 to {limits.MAX_REPLICAS}")
+        os.environ["DSM_REPLICAS"] = str(options.replicas)

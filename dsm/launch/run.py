@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dsm import limits, log
 from dsm.errors import UsageError
 from dsm.launch import job
-from dsm.launch.options import add_page_timeout, apply_page_timeout
+from dsm.launch.options import add_shared_options, apply_shared_options
 
 _EPILOG = """\
 examples:
@@ -45,7 +45,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--timeout", type=float, metavar="S", help="stop everything after S seconds and exit with 124"
     )
-    add_page_timeout(parser)
+    add_shared_options(parser)
     parser.add_argument(
         "--on-failure",
         choices=("stop", "continue"),
@@ -79,7 +79,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
         )
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         parser.error(f"--timeout is {options.timeout}: pass a positive number of seconds")
-    apply_page_timeout(parser, options)
+    apply_shared_options(parser, options)
     if not options.program:
         parser.error("no program: pass a script, or -m and a module")
     if not options.module:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, get_args
 
+from msgspec.structs import replace
+
 from dsm.errors import DSMError, Status, UsageError, status_of
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
@@ -50,6 +52,8 @@ class Coordinator:
         Maximum total size of all mapped leases in bytes; None for no limit.
     lease_space
         Maximum size of one lease in bytes, which depends on the address range.
+    replicas
+        Default number of backups.
     """
 
     def __init__(
@@ -61,6 +65,7 @@ class Coordinator:
         ranks: int,
         lease_bytes: int | None,
         lease_space: int,
+        replicas: int = 0,
     ) -> None:
         self._store = store
         self._members = members
@@ -76,7 +81,9 @@ class Coordinator:
         #: worker exits.
         self._extent_owners: dict[int, WorkerId] = {}
         self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space)
-        Admission(store, members, acceptor, ranks, lambda: self.ranks.missing, self._node_lost)
+        admission = Admission(store, members, acceptor, ranks, lambda: self.ranks.missing, self._node_lost)
+        self.companies = admission.companies
+        self._replicas = replicas
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
@@ -90,6 +97,7 @@ class Coordinator:
             meta.TakeRank: self._take_rank,
             meta.ReleaseRank: self._release_rank,
             meta.WorkerGone: self._worker_gone,
+            meta.BackupsFilled: self._backups_filled,
             meta.ListNamed: self._list_named,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
@@ -196,6 +204,10 @@ class Coordinator:
         self.leases.remove_workers(lambda each: each == lost)
         answer(meta.Finished())
 
+    def _backups_filled(self, _worker: WorkerId, body: meta.BackupsFilled, answer: Answer) -> None:
+        self.companies.filled(body.company, body.term)
+        answer(meta.Finished())
+
     def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
         answer(meta.FoundRegions(self._store.list_regions()))
 
@@ -213,6 +225,9 @@ class Coordinator:
 
         If `ready` is false, the creator must fill the region before other workers can open it.
         """
+        if options.replicas is None:
+            is_array = options.use == "array"
+            options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
         region, created = self._store.create_region(options, tuple(self._members.nodes), ready)
         if not created:
             self._when_ready(region, answer)
@@ -227,6 +242,9 @@ class Coordinator:
             else:
                 answer(_destroyed(region))
 
+        def added() -> None:
+            self.companies.require(region.options.replicas or 0, announced)
+
         self._unready[number] = []
         self._announcing.add(number)
         if not ready:
@@ -234,7 +252,7 @@ class Coordinator:
         if options.use == "extent" and options.heap is None:
             self._extent_owners[number] = creator
         try:
-            self._announcer.announce(MetaKind.REGION_ADD, announced, region)
+            self._announcer.announce(MetaKind.REGION_ADD, added, region)
         except DSMError:
             self._forget(number)
             self._store.destroy_region(number)

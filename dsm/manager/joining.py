@@ -19,12 +19,14 @@ from typing import TypeVar
 
 import msgspec
 
+from dsm import proc
 from dsm.errors import AuthenticationError, DSMError, NodeLostError, WireError, error_for, status_of
 from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, JOIN_WAIT_S
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor, announced_address, parse_address
+from dsm.manager.companies import RosterKeeper
 from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership, Sender
 from dsm.manager.metadata.store import MetadataStore
@@ -75,7 +77,7 @@ class Joining:
         members = self._members
         link = self._connect(text, 0, NO_NODE)
         own = announced_address(members.address, link.sock.getsockname()[0])
-        members.send(link, MetaKind.JOIN, meta.Join(own))
+        members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity()))
         link.flush()
         welcome = self._wait_for(link, meta.Welcome, JOIN_WAIT_S)
         validation.from_coordinator(welcome, welcome.node)
@@ -226,6 +228,7 @@ class Admission:
         self._queue: deque[tuple[Link, meta.Join]] = deque()
         #: The number that the next node gets.
         self._next_number = 1
+        self.companies = RosterKeeper(store, members, self._announce)
         members.on_unreachable = self._lost
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
         members.on(MetaKind.READY, lambda link, *_: self._ready(link))
@@ -241,7 +244,7 @@ class Admission:
             return
         members = self._members
         try:
-            node = self._store.add_member(join.address)
+            node = self._store.add_member(join.address, join.host)
         except DSMError as error:
             members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(Failed(status_of(error), str(error))))
             link.flush()
@@ -252,10 +255,9 @@ class Admission:
         self._acceptor.set_deadline(
             link, f"it did not connect to every member within {JOIN_TIMEOUT_S:g} s of being admitted"
         )
-        members.epoch = self._store.epoch()
         live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node in members.nodes]
         regions = self._store.list_regions(named_only=False)
-        welcome = meta.Welcome(node, members.epoch, members.cluster.hex(), self._ranks, live, regions)
+        welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
         members.send(link, MetaKind.WELCOME, welcome)
         if missing := self._missing():
             members.send(link, MetaKind.RANKS, meta.Ranks(missing))
@@ -269,7 +271,7 @@ class Admission:
         logger.info("node %d joined from %s", link.node, link.peer)
         self._members.nodes = sorted([*self._members.nodes, link.node])
         self._joining = None
-        self._announce()
+        self.companies.replan()
         self._admit_next()
 
     def _unreachable(self, link: Link, node: int) -> None:
@@ -292,11 +294,14 @@ class Admission:
         self._store.remove_member(node)
         if link is self._joining:
             self._admit_next()
-        members.epoch = self._store.epoch()
-        self._on_lost(node)
-        self._announce()
+        has_replicas = members.roster.replicas > 0
+        if not has_replicas:
+            self._on_lost(node)
+        self.companies.replan()
         if was_member:
             members.on_node_lost(node)
+        if has_replicas:  # the new leaders must be in place first
+            self._on_lost(node)
 
     def _admit_next(self) -> None:
         self._joining = None
@@ -309,6 +314,8 @@ class Admission:
         """Send the list of live nodes to every node."""
         members = self._members
         members.decided = self._next_number if self._joining is None else self._joining.node
+        members.epoch, members.roster = self._store.epoch(), self._store.roster()
+        body = meta.Members(members.epoch, members.nodes, members.decided, members.roster)
         for link in members.links.values():
-            members.send(link, MetaKind.MEMBERS, meta.Members(members.epoch, members.nodes, members.decided))
+            members.send(link, MetaKind.MEMBERS, body)
         members.on_change()

@@ -16,12 +16,13 @@ from functools import partial
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
-from dsm.config import address_range, lease_bytes, page_timeout
+from dsm.config import address_range, default_replicas, lease_bytes, page_timeout
 from dsm.errors import Status
 from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
+from dsm.manager.companies import connect_replicator
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
@@ -148,6 +149,7 @@ class Manager:
     def _create_parts(self) -> None:
         node, links, call_later = self.members.node, self.members.links, self.loop.call_later
         patience = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
+        self.replicator = connect_replicator(self.members, self._inbox, self._client, call_later)
         self.pages = PageDriver(node, self.board, links, self._inbox, patience)
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)
@@ -197,7 +199,8 @@ class Manager:
         """Become the coordinator of a new cluster."""
         low, high = _addresses()
         store = EmbeddedStore(self._ranks, low, high)
-        store.add_member(self.members.address)
+        store.add_member(self.members.address, proc.host_identity())
+        replicas = default_replicas(os.environ) or 0
         self.coordinator = Coordinator(
             store,
             self.members,
@@ -206,11 +209,13 @@ class Manager:
             self._ranks,
             lease_bytes(os.environ),
             largest_region(low, high),
+            replicas,
         )
         self._client.local = self.coordinator.ask
         self.depot = DepotDriver(self.loop, self._limited, self._heaps, self._depot_key)
         self._acceptor.to_depot = self.depot.adopt
         self.sessions.on(control.OpenDepot, self.depot.open_pair)
+        self.coordinator.companies.require(replicas, lambda: None)
 
     def run(self) -> None:
         """Serve until `stop`."""
@@ -261,6 +266,7 @@ class Manager:
 
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
+        self.replicator.update(self.members.roster)
 
     def _node_lost(self, node: int) -> None:
         self.pages.node_lost(node)

@@ -22,6 +22,7 @@ from dsm.log import LimitedLog, logger
 from dsm.manager import validation
 from dsm.manager.link import Inbox, Link, Traffic
 from dsm.wire import membership as meta
+from dsm.wire.companies import Roster
 from dsm.wire.header import Family, Fields, pack
 from dsm.wire.membership import MetaKind
 
@@ -69,18 +70,24 @@ class Membership:
         self.nodes: list[int] = [0]
         #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
         self.decided = 1
+        self.roster = Roster()
+        #: With replicas: the latest epoch that each other node has reached.  All messages that it sent in
+        #: earlier epochs have arrived.
+        self.reached: dict[int, int] = {}
+        #: Called with a node whose entry in `reached` has grown.
+        self.on_reached: list[Callable[[int], None]] = []
         #: Called with each link that has closed.
         self.on_link_lost: Callable[[Link], None] = lambda link: None
         #: Called with ``(link, reason)`` when a link closes, if the peer had been assigned a node number.
         self.on_unreachable: Callable[[Link, str], None] = self._report_unreachable
         #: Called with each node that the coordinator declares dead.
         self.on_node_lost: Callable[[int], None] = lambda node: None
-        #: Called when `epoch` or `nodes` has changed.
+        #: Called when `epoch`, `nodes` or `roster` has changed, before `on_node_lost`.
         self.on_change: Callable[[], None] = lambda: None
         #: Called with the reason when this node must shut down.
         self.shut_down: Callable[[str], None] = lambda reason: None
         self.on(MetaKind.LEAVE, self._leaves, Sender.ANYONE)
-        self.on(MetaKind.MEMBERS, lambda link, request, body: self._update(body), Sender.COORDINATOR)
+        self.on(MetaKind.MEMBERS, self._announced)
 
     # -- messages ----------------------------------------------------------------------------------------
 
@@ -211,6 +218,18 @@ class Membership:
         if coordinator is not None:
             self.send(coordinator, MetaKind.LOST, number=node)
 
+    def _announced(self, link: Link, _request: int, members: meta.Members) -> None:
+        """Handle MEMBERS from the coordinator, or a copy that another member has forwarded."""
+        if not members.roster.replicas:
+            self._check_sender(link, MetaKind.MEMBERS, Sender.COORDINATOR)
+        validation.from_coordinator(members, self.node)
+        if members.epoch > self.epoch or not self.roster.replicas:
+            self._update(members)
+        if members.roster.replicas and members.epoch > self.reached.get(link.node, 0):
+            self.reached[link.node] = members.epoch
+            for reached in self.on_reached:
+                reached(link.node)
+
     def _update(self, members: meta.Members) -> None:
         """Accept the coordinator's list of live nodes."""
         dead = sorted(set(self.nodes) - set(members.nodes))
@@ -219,10 +238,15 @@ class Membership:
             logger.info("joined: nodes %s", joined)
         self.epoch = members.epoch
         self.nodes = sorted(members.nodes)
-        self.on_change()
+        self.roster = members.roster
         for node in dead:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
+        if members.roster.replicas:  # ordering rule 31
+            for node in self.links.keys() & self.nodes:
+                self.send(self.links[node], MetaKind.MEMBERS, members)
+        self.on_change()
+        for node in dead:
             self.on_node_lost(node)
         decided = max(self.decided, members.decided, self.nodes[-1] + 1)
         for node, link in list(self.links.items()):

@@ -27,7 +27,7 @@ import socket
 import subprocess
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
 from types import TracebackType
@@ -159,14 +159,19 @@ class ManagerProcess:
     """A manager process of a `Cluster`."""
 
     def __init__(
-        self, secret: str, options: list[str], cpus: set[int] | None, host: Sequence[str] = ()
+        self,
+        secret: str,
+        options: list[str],
+        cpus: set[int] | None,
+        host: Sequence[str] = (),
+        settings: Mapping[str, str] = {},
     ) -> None:
         ready, theirs = os.pipe()
         guard, self._guard = os.pipe()
         descriptors = ["--ready-fd", str(theirs), "--guard-fd", str(guard)]
         self.process = start(
             [*host, *manager_command(), *options, *descriptors],
-            env=manager_environment(secret),
+            env={**manager_environment(secret), **settings},
             pass_fds=[theirs, guard],
             own_group=True,
         )
@@ -210,6 +215,8 @@ class Cluster:
         Processors that the processes may use; default: all.
     network : Network, optional
         Separate hosts for the nodes, with links that can be cut; default: loopback.
+    replicas : int, optional
+        Number of backups, as in ``dsm run --replicas``.
 
     Attributes
     ----------
@@ -226,6 +233,7 @@ class Cluster:
         *,
         cpus: set[int] | None = None,
         network: Network | None = None,
+        replicas: int | None = None,
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
@@ -234,6 +242,7 @@ class Cluster:
         self.managers: list[ManagerProcess] = []
         self.workers: list[Worker] = []
         secret = secrets.token_hex(32)
+        settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
         size = nodes * workers
         hosts = [[] if network is None else network.command(node) for node in range(nodes)]
         try:
@@ -242,7 +251,7 @@ class Cluster:
                 options = ["--listen", f"{address}:0", "--ranks", str(size)]
                 if node:
                     options += ["--join", self.managers[0].listen]
-                self.managers.append(ManagerProcess(secret, options, cpus, hosts[node]))
+                self.managers.append(ManagerProcess(secret, options, cpus, hosts[node], settings))
             for rank in range(size):
                 node = rank // workers
                 self.workers.append(Worker(self.managers[node].socket, rank, size, cpus, hosts[node]))

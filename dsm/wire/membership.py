@@ -12,6 +12,7 @@ import msgspec
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
+from dsm.wire.companies import Roster
 from dsm.wire.control import (
     CountWorkers,
     CreateRegion,
@@ -37,7 +38,7 @@ class MetaKind(IntEnum):
     WELCOME = 2
     #: New node to coordinator: I am connected to every member.
     READY = 3
-    #: Coordinator to members: `Members`.
+    #: Coordinator to members: `Members`.  With replicas, members also forward it to each other.
     MEMBERS = 4
     #: Member to coordinator: `WorkerQuestion`, answered by REPLY.
     ASK = 5
@@ -87,6 +88,8 @@ class Join(msgspec.Struct, frozen=True):
     """A new node's request to join.  `address` is the ``host:port`` at which the node accepts other nodes."""
 
     address: str
+    #: Equal for nodes that would fail together.
+    host: str = ""
 
 
 class Welcome(msgspec.Struct, frozen=True):
@@ -108,6 +111,14 @@ class Members(msgspec.Struct, frozen=True):
     nodes: list[int]
     #: Nodes with lower numbers are dead unless they are in `nodes`.
     decided: int = 0
+    roster: Roster = Roster()
+
+
+class BackupsFilled(msgspec.Struct, frozen=True, tag=True):
+    """A leader reports that its company's new backups are complete.  Answer: `Finished`."""
+
+    company: int
+    term: int
 
 
 class TakeRank(msgspec.Struct, frozen=True, tag=True):
@@ -186,7 +197,7 @@ class PageTablePart(msgspec.Struct, frozen=True):
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
-    | ReleaseRank
+    | ReleaseRank | BackupsFilled
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress

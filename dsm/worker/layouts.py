@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from dsm import limits
 from dsm.arguments import as_integer, check_name, short_repr
+from dsm.config import default_replicas
 from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
 from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionInfo, RegionOptions
@@ -102,6 +103,17 @@ def check_options(page_size: int, consistency: str, home: str | int, nbytes: int
         )
 
 
+def check_replicas(replicas: int | None) -> int | None:
+    """Return the number of backups of a new region; None leaves the choice to the cluster."""
+    if replicas is None:
+        return default_replicas(os.environ)
+    advice = f"Pass a number of backups from 0 to {limits.MAX_REPLICAS}"
+    count = as_integer(replicas, "replicas", advice)
+    if not 0 <= count <= limits.MAX_REPLICAS:
+        raise UsageError(f"replicas is {count}. {advice}")
+    return count
+
+
 def check_staleness(consistency: str, max_staleness: float | None) -> int:
     """Convert `max_staleness` to nanoseconds; return 0 if `consistency` is not ``"bounded"``."""
     if consistency != "bounded":
@@ -173,6 +185,7 @@ def array_options(
     fill: Any,
     order: str,
     max_staleness: float | None = None,
+    replicas: int | None = None,
 ) -> RegionOptions:
     """Check the arguments of `Node.array` and return the options for the array's region."""
     sizes, found = check_shape(shape), check_dtype(dtype)
@@ -202,6 +215,7 @@ def array_options(
         home=home,
         fill=fill_bytes,
         max_staleness_ns=check_staleness(consistency, max_staleness),
+        replicas=check_replicas(replicas),
         layout=ArrayLayout(sizes, encode_dtype(found), order),
     )
 
@@ -215,6 +229,7 @@ def region_options(
     home: str | int,
     fill: int | bytes,
     max_staleness: float | None = None,
+    replicas: int | None = None,
 ) -> RegionOptions:
     """Check the arguments of `Node.region` and return the options for the region."""
     size = as_integer(nbytes, "nbytes", "Pass an integer number of bytes")
@@ -234,16 +249,20 @@ def region_options(
         home=home,
         fill=fill if any(fill) else b"",
         max_staleness_ns=check_staleness(consistency, max_staleness),
+        replicas=check_replicas(replicas),
     )
 
 
 def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool = True) -> None:
     """Raise `UsageError` if an existing region has different options from the requested ones.
 
-    If `contents` is False, the fill value is allowed to differ.
+    If `contents` is False, the fill value is allowed to differ.  The region may have more replicas than
+    requested.
     """
     if not contents:
         requested = msgspec.structs.replace(requested, fill=existing.fill)
+    if (requested.replicas or 0) <= (existing.replicas or 0):
+        requested = msgspec.structs.replace(requested, replicas=existing.replicas)
     if requested == existing:
         return
     if (requested.layout is None) != (existing.layout is None):
@@ -269,6 +288,7 @@ def describe_options(options: RegionOptions) -> dict[str, str]:
         "page_size": str(options.page_size),
         "consistency": repr(options.consistency),
         "home": repr(options.home),
+        "replicas": str(options.replicas or 0),
     }
     if options.max_staleness_ns:
         words["max_staleness"] = f"{options.max_staleness_ns / 1e9:g}"

@@ -123,7 +123,7 @@ class Node(PageCalls, ObjectCalls):
     def array(
         self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
         consistency: str | None = None, page_size: int = 4096, home: str | int = "first-touch",
-        fill: Any = 0, order: str = "C", max_staleness: float | None = None,
+        fill: Any = 0, order: str = "C", max_staleness: float | None = None, replicas: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array, or open it if an array with that name exists.
 
@@ -161,6 +161,9 @@ class Node(PageCalls, ObjectCalls):
         max_staleness
             Maximum age of a value in seconds, from 0.005 to 3600.  This is required with ``"bounded"`` and
             not allowed otherwise.
+        replicas
+            Number of other nodes that keep a backup of each page, from 0 to 7.  The array survives the death
+            of that many nodes at a time.  None uses DSM_REPLICAS or ``dsm run --replicas``, otherwise 0.
 
         Returns
         -------
@@ -186,13 +189,14 @@ class Node(PageCalls, ObjectCalls):
             )
         options = layouts.array_options(
             name, shape, dtype, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            order=order, max_staleness=max_staleness,
+            order=order, max_staleness=max_staleness, replicas=replicas,
         )  # fmt: skip
         return self._regions.create(options)[0].whole_array()
 
     def from_array(
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
+        replicas: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared copy of an array, or open the shared array with that name if it exists.
 
@@ -202,7 +206,7 @@ class Node(PageCalls, ObjectCalls):
 
         Parameters
         ----------
-        name, consistency, page_size, home, max_staleness
+        name, consistency, page_size, home, max_staleness, replicas
             The same as in `array`.
         array
             Anything that `numpy.asarray` accepts.  The shared array has the same shape, dtype and order.
@@ -221,7 +225,7 @@ class Node(PageCalls, ObjectCalls):
             source = np.asarray(array)
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
-            order="F" if source.flags.fnc else "C", max_staleness=max_staleness,
+            order="F" if source.flags.fnc else "C", max_staleness=max_staleness, replicas=replicas,
         )  # fmt: skip
         region, created = self._regions.create(options, ready=False)
         target = region.whole_array()
@@ -255,13 +259,13 @@ class Node(PageCalls, ObjectCalls):
     def region(
         self, name: str | None, nbytes: SupportsIndex | None = None, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
-        max_staleness: float | None = None,
+        max_staleness: float | None = None, replicas: int | None = None,
     ) -> Region:  # fmt: skip
         """Create a region of raw memory, or open it if a region with that name exists.
 
         Parameters
         ----------
-        name, consistency, page_size, home, max_staleness
+        name, consistency, page_size, home, max_staleness, replicas
             The same as in `array`.
         nbytes
             Size in bytes.  None opens an existing region, which can also be the region of an array.
@@ -288,7 +292,7 @@ class Node(PageCalls, ObjectCalls):
             return self._regions.open(name)
         options = layouts.region_options(
             name, nbytes, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            max_staleness=max_staleness,
+            max_staleness=max_staleness, replicas=replicas,
         )  # fmt: skip
         return self._regions.create(options)[0]
 

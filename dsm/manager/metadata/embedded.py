@@ -37,12 +37,13 @@ from dsm.manager.metadata.store import MemberRecord
 from dsm.memory.addresses import AddressRange
 from dsm.types import FENCE, JOB_BARRIER, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.units import show_bytes
+from dsm.wire.companies import Roster
 
 # AUTOINCREMENT never reuses the number of a deleted row.
 _SCHEMA = """
 CREATE TABLE cluster (epoch INTEGER NOT NULL, next_node INTEGER NOT NULL);
 INSERT INTO cluster VALUES (0, 0);
-CREATE TABLE members (node INTEGER PRIMARY KEY, address TEXT NOT NULL, epoch INTEGER NOT NULL);
+CREATE TABLE members (node INTEGER PRIMARY KEY, address TEXT NOT NULL, epoch INTEGER NOT NULL, host TEXT);
 CREATE TABLE regions (
     number INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, options BLOB NOT NULL,
     address INTEGER NOT NULL, members BLOB NOT NULL, ready INTEGER NOT NULL,
@@ -80,6 +81,7 @@ class EmbeddedStore:
         self, ranks: int = 0, address_low: int = ADDRESS_LOW, address_high: int = ADDRESS_HIGH
     ) -> None:
         self._ranks = ranks
+        self._roster = Roster()
         self._addresses = AddressRange(address_low, address_high)
         self._database = sqlite3.connect(":memory:", isolation_level=None)
         self._database.executescript(_SCHEMA)
@@ -94,7 +96,7 @@ class EmbeddedStore:
         """Return the number of membership changes so far."""
         return self._number("SELECT epoch FROM cluster")
 
-    def add_member(self, address: str) -> int:
+    def add_member(self, address: str, host: str = "") -> int:
         """Add a node; see `MetadataStore.add_member`."""
         with self._transaction() as database:
             node = self._number("SELECT next_node FROM cluster")
@@ -105,7 +107,7 @@ class EmbeddedStore:
                     f"({live} are live), and node numbers are not reused. Start a new cluster"
                 )
             database.execute("UPDATE cluster SET epoch = epoch + 1, next_node = next_node + 1")
-            database.execute("INSERT INTO members SELECT ?, ?, epoch FROM cluster", (node, address))
+            database.execute("INSERT INTO members SELECT ?, ?, epoch, ? FROM cluster", (node, address, host))
         return node
 
     def remove_member(self, node: int) -> None:
@@ -116,8 +118,17 @@ class EmbeddedStore:
 
     def members(self) -> list[MemberRecord]:
         """Return the live nodes in ascending order."""
-        rows = self._database.execute("SELECT node, address, epoch FROM members ORDER BY node")
+        rows = self._database.execute("SELECT node, address, epoch, host FROM members ORDER BY node")
         return [MemberRecord(*row) for row in rows]
+
+    def roster(self) -> Roster:
+        """Return the companies."""
+        return self._roster
+
+    def set_roster(self, roster: Roster) -> None:
+        """Replace the companies, which begins a new epoch."""
+        self._database.execute("UPDATE cluster SET epoch = epoch + 1")
+        self._roster = roster
 
     # -- regions -----------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ from dsm.limits import (
     MAX_NAME_BYTES,
     MAX_PAGE_BYTES,
     MAX_REGION_BYTES,
+    MAX_REPLICAS,
     MAX_STALENESS_NS,
     MIN_STALENESS_NS,
     OS_PAGE_BYTES,
@@ -78,6 +79,8 @@ def check_options(options: RegionOptions, members: tuple[int, ...]) -> RegionOpt
     _check_consistency(options.consistency)
     _check_staleness(options)
     _check_home(options.home, members)
+    if not 0 <= (options.replicas or 0) <= MAX_REPLICAS:
+        raise UsageError(f"replicas={options.replicas} is invalid; use 0 to {MAX_REPLICAS} backups")
     if options.layout is not None:
         _check_layout(options.layout)
     if options.use not in USES:
@@ -153,6 +156,8 @@ def differences(existing: RegionOptions, asked: RegionOptions) -> list[str]:
         found.append(f"it is {kinds[old is not None]}, not {kinds[new is not None]}")
     for field in ("nbytes", "page_size", "consistency", "max_staleness_ns", "home", "fill"):
         pairs.append((field, getattr(existing, field), getattr(asked, field)))
+    if (asked.replicas or 0) > (existing.replicas or 0):
+        pairs.append(("replicas", existing.replicas or 0, asked.replicas))
     return found + [f"{field} is {_short(a)}, not {_short(b)}" for field, a, b in pairs if a != b]
 
 

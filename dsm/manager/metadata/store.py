@@ -15,6 +15,7 @@ from typing import Protocol
 import msgspec
 
 from dsm.types import HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
+from dsm.wire.companies import Roster
 
 
 class MemberRecord(msgspec.Struct, frozen=True):
@@ -25,6 +26,8 @@ class MemberRecord(msgspec.Struct, frozen=True):
     address: str
     #: Epoch that began when it was added.
     epoch: int
+    #: Equal for nodes that would fail together.
+    host: str = ""
 
 
 class MetadataStore(Protocol):
@@ -38,7 +41,7 @@ class MetadataStore(Protocol):
     def epoch(self) -> int:
         """Return the number of membership changes so far; 1 after the first node was added."""
 
-    def add_member(self, address: str) -> int:
+    def add_member(self, address: str, host: str = "") -> int:
         """Add a node, which begins a new epoch; return the node's number.
 
         Raises
@@ -52,6 +55,12 @@ class MetadataStore(Protocol):
 
     def members(self) -> list[MemberRecord]:
         """Return the live nodes in ascending order."""
+
+    def roster(self) -> Roster:
+        """Return the companies."""
+
+    def set_roster(self, roster: Roster) -> None:
+        """Replace the companies, which begins a new epoch."""
 
     # -- regions -----------------------------------------------------------------------------------------
 

@@ -1,0 +1,89 @@
+"""Replicates state that can be written as keys and values.
+
+Backups only store the records.  The service rebuilds its own structures from them when it takes over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
+
+from dsm.companies.replicator import Replicator
+from dsm.errors import WireError
+from dsm.limits import FILL_STEP_BYTES
+from dsm.wire.companies import Topic
+
+Key = tuple[int | str, ...]
+#: A key and its new value; None deletes the key.
+Record = tuple[Key, bytes | None]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Record]).decode
+
+
+class Ledger:
+    """The records of one service.
+
+    Parameters
+    ----------
+    replicator, topic
+        Where the ledger registers.
+    records
+        ``records(company)`` yields all records on the leader.  The state may change between two records, and
+        each record must be current when it is yielded.
+    restore
+        ``restore(company, records)`` rebuilds the state when this node takes over.
+    """
+
+    def __init__(
+        self,
+        replicator: Replicator,
+        topic: Topic,
+        records: Callable[[int], Iterable[Record]],
+        restore: Callable[[int, dict[Key, bytes]], None],
+    ) -> None:
+        self._replicator = replicator
+        self._topic = topic
+        self._records = records
+        self._restore = restore
+        self._copies: dict[int, dict[Key, bytes]] = {}
+        replicator.register(topic, self)
+
+    def write(self, company: int, records: list[Record]) -> None:
+        """Send records to the backups.  Each backup stores all of them or none."""
+        self._replicator.record(company, self._topic, _encode(records))
+
+    def snapshot(self, company: int) -> Iterator[bytes]:
+        """Yield all records in batches."""
+        batch: list[Record] = []
+        size = 0
+        for key, value in self._records(company):
+            batch.append((key, value))
+            size += len(value or b"") + 64
+            if size >= FILL_STEP_BYTES:
+                yield _encode(batch)
+                batch, size = [], 0
+        if batch:
+            yield _encode(batch)
+
+    def apply(self, company: int, change: bytes) -> None:
+        """Store a batch of records."""
+        try:
+            records = _decode(change)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise WireError(f"malformed records of company {company}: {error}") from None
+        copy = self._copies.setdefault(company, {})
+        for key, value in records:
+            if value is None:
+                copy.pop(key, None)
+            else:
+                copy[key] = value
+
+    def forget(self, company: int) -> None:
+        """Delete a company's records."""
+        self._copies.pop(company, None)
+
+    def take_over(self, company: int) -> None:
+        """Hand a company's records to the service."""
+        self._restore(company, self._copies.pop(company, {}))
