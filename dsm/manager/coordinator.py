@@ -172,8 +172,10 @@ class Coordinator:
             body.kind, body.name, body.value, tuple(self._members.nodes), body.bounded
         )
         # Announce the object every time, because the acknowledgement proves that its home has it.
+        leaders = {each.number: each.leader for each in self._store.roster().companies}
+        node = leaders.get(described.home, described.home)
         self._announcer.announce(
-            MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[described.home]
+            MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[node]
         )
 
     def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:

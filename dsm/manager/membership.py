@@ -60,6 +60,8 @@ class Membership:
         inbox.families[Family.METADATA] = self._receive
         inbox.lost = self.link_lost
         self.node = 0
+        #: The node that decides about members and names.  It changes only if the metadata is in etcd.
+        self.coordinator = 0
         self.epoch = 1
         self.cluster = secrets.token_bytes(16)
         #: The ``host:port`` at which this node listens for other nodes; empty if it is not listening.
@@ -140,7 +142,9 @@ class Membership:
         handler(link, request, body)
 
     def _check_sender(self, link: Link, kind: int, sender: Sender) -> None:
-        if (sender is Sender.MEMBER and link.node < 0) or (sender is Sender.COORDINATOR and link.node != 0):
+        if (sender is Sender.MEMBER and link.node < 0) or (
+            sender is Sender.COORDINATOR and link.node != self.coordinator
+        ):
             raise WireError(f"{link.name} sent metadata of kind {kind}, but is not {sender.value}")
 
     def _carry_out_remote(self, link: Link, kind: int, body: object, request: int) -> None:
@@ -206,7 +210,7 @@ class Membership:
 
     def _report_unreachable(self, link: Link, reason: str) -> None:
         """Report an unreachable member to the coordinator, or shut down if the coordinator is unreachable."""
-        if link.node == 0:
+        if link.node == self.coordinator:
             self.shut_down("" if link.leaving else f"the coordinator is lost: {reason}")
         elif link.node in self.nodes:
             if not link.leaving:
@@ -214,7 +218,7 @@ class Membership:
             self._report(link.node)
 
     def _report(self, node: int) -> None:
-        coordinator = self.links.get(0)
+        coordinator = self.links.get(self.coordinator)
         if coordinator is not None:
             self.send(coordinator, MetaKind.LOST, number=node)
 

@@ -54,7 +54,7 @@ class CoordinatorClient:
         if self.local is not None:
             self.local(self._members.node, ask, then)
             return
-        link = self._members.links.get(0)
+        link = self._members.links.get(self._members.coordinator)
         if link is None:  # lost in this round of the loop
             then(Failed(Status.NODE_LOST, "the coordinator is lost, so this node shuts down"))
             return

@@ -130,6 +130,10 @@ class EmbeddedStore:
         self._database.execute("UPDATE cluster SET epoch = epoch + 1")
         self._roster = roster
 
+    def _served(self, members: tuple[int, ...]) -> set[int]:
+        """Return the homes that are not lost: the live nodes, and the companies that they lead."""
+        return {*members, *(each.number for each in self._roster.companies if each.leader in members)}
+
     # -- regions -----------------------------------------------------------------------------------------
 
     def create_region(
@@ -246,12 +250,11 @@ class EmbeddedStore:
                 "Allocate less, or create a heap with a larger max_bytes."
             )
         if most:
-            # Regions whose home has died do not count.
-            used = self._database.execute(
-                "SELECT coalesce(sum(size), 0) FROM regions WHERE heap = ? "
-                "AND (home IS NULL OR home IN (SELECT node FROM members))",
-                (heap.number,),
-            ).fetchone()[0]
+            homes = {None, *self._served(tuple(each.node for each in self.members()))}
+            rows = self._database.execute(
+                "SELECT home, sum(size) FROM regions WHERE heap = ? GROUP BY home", (heap.number,)
+            )
+            used = sum(total for home, total in rows if home in homes)  # lost regions do not count
             if used + size > most:
                 raise FullError(
                     f"cannot add {size} bytes to heap {name!r}: it already uses {used} bytes, and max_bytes "
@@ -284,7 +287,7 @@ class EmbeddedStore:
                 )
                 return SyncObject(_inserted(cursor), kind, name, home, value, bounded)
         existing = _object_of(row)
-        if existing.home not in members:
+        if existing.home not in self._served(members):
             raise _lost(kind, name, existing.home)
         if kind == "condition" and existing.value != value:
             raise UsageError(
@@ -302,13 +305,12 @@ class EmbeddedStore:
             ).fetchone()
             if row is None:
                 raise UsageError(f'condition "{name}" cannot have object {value} as its lock; pass a lock')
-            if row[0] not in members:
+            if row[0] not in self._served(members):
                 raise _lost("lock", row[1], row[0])
             return int(row[0])
-        # The coordinator is the home of objects that all workers need, because it is the only node that lives
-        # as long as the cluster.
-        is_common = name.startswith(JOB_BARRIER) or name == FENCE
-        return members[0 if is_common else zlib.crc32(f"{kind}:{name}".encode()) % len(members)]
+        if name.startswith(JOB_BARRIER) or name == FENCE:  # all workers need these, so use the oldest home
+            return min(self._served(members))
+        return members[zlib.crc32(f"{kind}:{name}".encode()) % len(members)]
 
     def _lock(self, number: int) -> str:
         row = self._database.execute("SELECT name FROM sync WHERE number = ?", (number,)).fetchone()
