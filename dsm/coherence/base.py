@@ -45,6 +45,8 @@ class EngineBase(abc.ABC):
         self.ages = 0
         #: Nodes that were declared dead.
         self.dead: set[int] = set()
+        #: Returns the node that serves a company.  The driver sets it to `Replicator.leader`.
+        self.leader: Callable[[int], int] = lambda company: company
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
         #: Messages from one role of this node to another.

@@ -243,6 +243,12 @@ class Engine(EngineBase):
             found.writer.diffed(request, changed, parts)
             self._drain()
 
+    def run(self, step: Callable[[], None], now: int) -> None:
+        """Run a step of replication, such as the callback of a `WhenSafe`."""
+        self.now = now
+        step()
+        self._drain()
+
     def recheck_soon(self) -> None:
         """Schedule an early retry of delayed revocations, because a thread has just received its page."""
         for number in self.held_back:

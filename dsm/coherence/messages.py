@@ -6,6 +6,7 @@ with real sockets and workers, or the simulator.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum, IntFlag
 from typing import TypeAlias
 
@@ -252,6 +253,13 @@ class Acquired(msgspec.Struct, frozen=True, gc=False):
     ticket: int
 
 
+class WhenSafe(msgspec.Struct, frozen=True):
+    """Call `Engine.run(then)` once the company's backups have all changes that earlier effects recorded."""
+
+    company: int
+    then: Callable[[], None]
+
+
 Effect = (
     Send
     | SendPages
@@ -268,4 +276,5 @@ Effect = (
     | Forward
     | Released
     | Acquired
+    | WhenSafe
 )

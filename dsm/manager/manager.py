@@ -150,7 +150,7 @@ class Manager:
         node, links, call_later = self.members.node, self.members.links, self.loop.call_later
         patience = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
         self.replicator = connect_replicator(self.members, self._inbox, self._client, call_later)
-        self.pages = PageDriver(node, self.board, links, self._inbox, patience)
+        self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)
         ordering = Ordering(self.pages.engine.fence, release)

@@ -36,7 +36,9 @@ from dsm.coherence.messages import (
     SendPages,
     SetExpiry,
     Wake,
+    WhenSafe,
 )
+from dsm.companies.replicator import Replicator
 from dsm.errors import LimitError, Status, WireError
 from dsm.log import logger
 from dsm.manager import resources, validation
@@ -78,10 +80,22 @@ class PageDriver:
         Delivers the coherence messages of all links.
     patience
         See `Engine`.
+    replicator
+        Knows the leaders, and when recorded changes are safe.
     """
 
-    def __init__(self, node: int, board: Board, links: dict[int, Link], inbox: Inbox, patience: int) -> None:
+    def __init__(
+        self,
+        node: int,
+        board: Board,
+        links: dict[int, Link],
+        inbox: Inbox,
+        patience: int,
+        replicator: Replicator,
+    ) -> None:
         self.engine = Engine(node, patience)
+        self.engine.leader = replicator.leader
+        self.replicator = replicator
         self.access = WorkerAccess(board, self._lowered)
         self.frames: dict[int, Frames] = {}
         #: Epoch of the cluster, which goes into every header.
@@ -113,6 +127,7 @@ class PageDriver:
             SetExpiry: self._set_expiry,
             Wake: self._wake,
             Discard: self._discard,
+            WhenSafe: self._when_safe,
         }
         #: Called with each complete DIFF message, its payload and the frames of its region.
         self.on_diff: Callable[[Message, memoryview, Frames], None]
@@ -425,6 +440,14 @@ class PageDriver:
     def _discard(self, effect: Discard) -> None:
         if self.frames[effect.region].discard(effect.count):
             self._reclaim.add(effect.region)
+
+    def _when_safe(self, effect: WhenSafe) -> None:
+        self.replicator.when_safe(effect.company, lambda: self.run(effect.then))
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Run a step of replication in the engine, and carry out its effects."""
+        self.engine.run(step, time.monotonic_ns())
+        self.perform()
 
     # -- memory ------------------------------------------------------------------------------------------
 

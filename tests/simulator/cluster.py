@@ -15,6 +15,7 @@ from dsm.coherence.states import State
 from dsm.coherence.table import LOST
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
+from dsm.wire.companies import Roster
 from simulator.failures import Faults, Losses, SimulatedMembership
 from simulator.network import SimulatedNetwork
 from simulator.node import SimulatedNode
@@ -39,6 +40,8 @@ class Shape:
     regions: list[RegionInfo] = field(default_factory=list)
     #: Operations that a thread runs in one round.
     steps: int = 40
+    #: Backups of each company.
+    replicas: int = 0
 
     @classmethod
     def draw(cls, random: Random) -> Shape:
@@ -125,11 +128,21 @@ class SimulatedCluster:
             self._add_node(number)
         for region in self.shape.regions:
             self.add_region(region)
+        if self.shape.replicas:
+            self.membership.roster = Roster(self.shape.replicas)
+            self.announce_members()
+
+    def announce_members(self) -> None:
+        """Begin an epoch, and run until all backups are complete."""
+        self.nodes[0].post((self.membership.replan, None))
+        while self.world.step():
+            pass
 
     def _add_node(self, number: int) -> None:
         engine = Engine(number, self.faults.patience)
         node = self.parts.node(self.world, self.network, number, engine)
         node.losses = self.losses
+        node.membership = self.membership
         node.patience = self.faults.patience
         node.age_interval = self.faults.age_interval
         self.losses.engines[number] = engine
@@ -208,6 +221,8 @@ class SimulatedCluster:
             for region in self.shape.regions:
                 if region.region not in self.dropped:
                     self._map(region, node)
+            if self.shape.replicas:
+                self.announce_members()
         if random.random() < 0.5:
             region = self.draw_region(random, len(self.shape.regions) + 1)
             self.shape.regions.append(region)

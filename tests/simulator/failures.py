@@ -18,6 +18,8 @@ from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.messages import Effect, Kind, Message, Send, SendPages, Wake
 from dsm.coherence.table import LOST
 from dsm.coherence.transactions import DirectoryTransaction
+from dsm.companies.planning import plan
+from dsm.wire.companies import NO_LEADER, Roster
 from simulator.network import SimulatedNetwork
 from simulator.trace import What
 from simulator.truth import Truth
@@ -144,6 +146,21 @@ class NodeDeclaredDead(NamedTuple):
     node: int
 
 
+class EpochBegan(NamedTuple):
+    """With replicas: node 0's announcement, which every node forwards."""
+
+    epoch: int
+    nodes: tuple[int, ...]
+    roster: Roster
+
+
+class BackupsComplete(NamedTuple):
+    """A leader's report to node 0."""
+
+    company: int
+    term: int
+
+
 class SimulatedMembership:
     """Node 0, which never crashes, declares other nodes dead.
 
@@ -162,6 +179,7 @@ class SimulatedMembership:
         self.notice = 1_000_000
         #: Nanoseconds of silence after which one of two nodes is declared dead.
         self.silence = 1_000_000
+        self.roster = Roster()
         network.crash_watchers.append(self.crashed)
 
     @property
@@ -172,6 +190,19 @@ class SimulatedMembership:
     def survivors(self) -> list[Any]:
         """Return the nodes that live and were not declared dead."""
         return [node for node in self.nodes if not node.dead and node.number not in self.declared]
+
+    @property
+    def lost_companies(self) -> list[int]:
+        """The companies whose leader and complete backups were all declared dead."""
+        return [each.number for each in self.roster.companies if each.leader == NO_LEADER]
+
+    def replan(self, filled: BackupsComplete | None = None) -> None:
+        """With replicas: begin a new epoch.  This is an event of node 0."""
+        if filled and all((each.number, each.term) != filled for each in self.roster.companies):
+            return
+        hosts = {node.number: "host" for node in self.nodes if node.number not in self.declared}
+        self.roster = plan(self.roster, hosts, filled.company if filled else None)
+        self.nodes[0].adopt(EpochBegan(self.nodes[0].epoch + 1, tuple(hosts), self.roster))
 
     def crashed(self, number: int) -> None:
         """Let the other nodes see their connections close, and node 0 notice the crash."""
@@ -222,10 +253,13 @@ class SimulatedMembership:
         self.losses.tally["zombies" if zombie else "crashes declared"] += 1
         self.declared.append(number)
         self.losses.node_gone(number)
-        for node in self.survivors():
-            if node.number:
-                self.network.send(0, node.number, NodeDeclaredDead(number))
-        self.nodes[0].lost(number)
+        if self.roster.replicas:
+            self.replan()
+        else:
+            for node in self.survivors():
+                if node.number:
+                    self.network.send(0, node.number, NodeDeclaredDead(number))
+            self.nodes[0].lost(number)
         if zombie:
             late = self.network.link(0, number).cut or world.random.random() < 0.3
             delay = world.random.randrange(4 * self.silence) if late else world.flight() + world.pause()

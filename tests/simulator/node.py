@@ -25,10 +25,13 @@ from dsm.coherence.messages import (
     Send,
     SendPages,
     Wake,
+    WhenSafe,
 )
+from dsm.companies.replicator import Replicator
 from dsm.errors import Status
 from dsm.types import RegionInfo
-from simulator.failures import Losses, NodeDeclaredDead
+from dsm.wire.companies import ChainMessage
+from simulator.failures import BackupsComplete, EpochBegan, Losses, NodeDeclaredDead, SimulatedMembership
 from simulator.network import SimulatedNetwork, Transfer
 from simulator.program import PIN, PREFETCH, ProgramCall
 from simulator.thread import Thread
@@ -98,6 +101,7 @@ class SimulatedNode:
 
     #: Judges which pages may be lost; the same for all nodes, set by the cluster.
     losses: Losses
+    membership: SimulatedMembership
 
     def __init__(self, world: World, network: SimulatedNetwork, number: int, engine: Engine) -> None:
         self.world = world
@@ -129,6 +133,20 @@ class SimulatedNode:
         self.dead = False
         #: How many effects the node performs before it crashes; 0 if it does not crash.
         self.effects_left = 0
+        self.replicator = Replicator(number, self.tell, self._report_filled)
+        engine.leader = self.replicator.leader
+        #: With replicas: as in `dsm.manager.membership.Membership`.
+        self.epoch = 0
+        self.members: tuple[int, ...] = ()
+        self.reached: dict[int, int] = {}
+        self.on_reached: list[Callable[[int], None]] = []
+        #: Type of a message that is not for the engine -> ``handler(sender, message)``.
+        self.receivers: dict[type, Callable[[int, Any], None]] = {
+            NodeDeclaredDead: lambda _, message: self.lost(message.node),
+            EpochBegan: self._announced,
+            BackupsComplete: lambda _, message: self.membership.replan(message),
+            ChainMessage: self.replicator.receive,
+        }
         #: Effects that happen immediately.
         self.actions: dict[type, Callable[[Any], None]] = {
             Send: self.do_send,
@@ -137,6 +155,7 @@ class SimulatedNode:
             Raise: self.do_raise,
             Wake: self.do_wake,
             Discard: self.do_discard,
+            WhenSafe: self.do_when_safe,
         }
         #: Effects that take time: what happens first, and what happens after a while.
         self.halves: dict[type, tuple[Callable[[Any], None], Callable[[Any], None]]] = {
@@ -511,12 +530,12 @@ class SimulatedNode:
         """Receive the last byte of a message with pages."""
         self.post((self.end, transfer))
 
-    def _message(self, what: tuple[int, Message | NodeDeclaredDead]) -> None:
+    def _message(self, what: tuple[int, Any]) -> None:
         sender, message = what
         if sender in self.closed:
             return
-        if isinstance(message, NodeDeclaredDead):
-            self.lost(message.node)
+        if type(message) in self.receivers:
+            self.receivers[type(message)](sender, message)
             return
         self.world.note(What.MESSAGE, self.number, sender, message.kind, message.page, message)
         if message.kind == _FETCH or message.kind == _INVALIDATE:
@@ -573,6 +592,49 @@ class SimulatedNode:
                 if page in home.to_discard:
                     home.to_discard.remove(page)
                     home.destroy(page)
+
+    # -- companies ---------------------------------------------------------------------------------------
+
+    def tell(self, number: int, message: object) -> None:
+        """Send a message to one of a node's `receivers`."""
+        if number not in self.closed:
+            self.network.send(self.number, number, message)
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Run a step of replication in the engine."""
+        self.engine.run(step, self.world.now)
+        self.collect()
+
+    def do_when_safe(self, effect: WhenSafe) -> None:
+        """Wait for the backups of a company."""
+        self.replicator.when_safe(effect.company, lambda: self.run(effect.then))
+
+    def _report_filled(self, company: int, term: int) -> None:
+        self.tell(0, BackupsComplete(company, term))
+
+    def _announced(self, sender: int, began: EpochBegan) -> None:
+        if began.epoch > self.epoch:
+            self.adopt(began)
+        self.reached[sender] = began.epoch
+        for reached in self.on_reached:
+            reached(sender)
+
+    def adopt(self, began: EpochBegan) -> None:
+        """Begin an epoch, in the same order as a manager."""
+        dead = sorted(set(self.members) - set(began.nodes))
+        self.epoch, self.members = began.epoch, began.nodes
+        for number in dead:
+            self.close(number)
+        for number in began.nodes:
+            if number != self.number:
+                self.tell(number, began)
+        self.take_epoch(began)
+        for number in dead:
+            self.lost(number)
+
+    def take_epoch(self, began: EpochBegan) -> None:
+        """Pass a new roster to the node's services."""
+        self.replicator.update(began.roster)
 
     # -- dead nodes --------------------------------------------------------------------------------------
 
