@@ -6,6 +6,7 @@
 ``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_REPLICAS``                     default number of backups of each page
+``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
@@ -20,7 +21,14 @@ import os
 from collections.abc import Mapping
 
 from dsm.errors import UsageError
-from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REPLICAS, PAGE_TIMEOUT_S
+from dsm.limits import (
+    ADDRESS_ALIGNMENT,
+    ADDRESS_HIGH,
+    ADDRESS_LOW,
+    FAILURE_TIMEOUT_S,
+    MAX_REPLICAS,
+    PAGE_TIMEOUT_S,
+)
 from dsm.units import bytes_of
 
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
@@ -53,15 +61,33 @@ def page_timeout(environ: Mapping[str, str]) -> float:
     UsageError
         DSM_PAGE_TIMEOUT is not a number of seconds.
     """
-    text = environ.get("DSM_PAGE_TIMEOUT")
+    return _seconds(environ, "DSM_PAGE_TIMEOUT", PAGE_TIMEOUT_S)
+
+
+def failure_timeout(environ: Mapping[str, str]) -> float:
+    """Return after how many seconds of silence the backups of a node take over; 0 means no limit.
+
+    Raises
+    ------
+    UsageError
+        DSM_FAILURE_TIMEOUT is not a number of seconds, or is too short.
+    """
+    seconds = _seconds(environ, "DSM_FAILURE_TIMEOUT", FAILURE_TIMEOUT_S)
+    if 0 < seconds < 0.5:
+        raise UsageError(f"DSM_FAILURE_TIMEOUT is {seconds:g}; it must be at least 0.5, or 0 for no limit")
+    return seconds
+
+
+def _seconds(environ: Mapping[str, str], name: str, default: float) -> float:
+    text = environ.get(name)
     if not text:
-        return PAGE_TIMEOUT_S
+        return default
     try:
         seconds = float(text)
     except ValueError:
         seconds = math.nan
     if not seconds >= 0:
-        raise UsageError(f"DSM_PAGE_TIMEOUT is {text!r}; it must be a number of seconds, or 0 for no limit")
+        raise UsageError(f"{name} is {text!r}; it must be a number of seconds, or 0 for no limit")
     return 0.0 if seconds == math.inf else seconds
 
 

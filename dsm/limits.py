@@ -203,6 +203,8 @@ assert HOLD_NS < UNAPPLIED_MAX_NS < HOLD_WAIT_MAX_NS
 
 # -- companies -----------------------------------------------------------------------------------------------
 
+#: With replicas, backups take over from a node that has been silent for this long (DSM_FAILURE_TIMEOUT).
+FAILURE_TIMEOUT_S = 1.4
 #: Maximum number of backups that an array or a cluster can ask for.
 MAX_REPLICAS = 7
 #: Maximum size of one change that a leader sends to its backups.  A whole transaction must fit.

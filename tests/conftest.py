@@ -59,6 +59,7 @@ def _clean_session():
     mark = uuid.uuid4().hex
     os.environ[processes.SESSION_MARK] = mark
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads would spin in every new process
+    os.environ["DSM_FAILURE_TIMEOUT"] = "0"  # on a busy machine, healthy nodes can be silent for seconds
     # Child processes import the package under test, whatever their working directory is.
     root = str(Path(__file__).parents[1])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))

@@ -44,7 +44,7 @@ def _struct_in(kind: Any) -> type[msgspec.Struct] | None:
 
 def _fields(struct: type[msgspec.Struct]) -> list[str]:
     """Return the fields that become columns.  Only `dsm status` shows the depot."""
-    return [name for name in struct.__struct_fields__ if name != "depot"]
+    return [name for name in struct.__struct_fields__ if name not in ("depot", "roster")]
 
 
 def _columns(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str]]:

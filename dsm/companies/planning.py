@@ -7,7 +7,7 @@ Filling a backup is expensive, so a backup is replaced only if that improves one
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from msgspec.structs import replace
 
@@ -42,6 +42,12 @@ def plan(roster: Roster, hosts: Mapping[int, str], filled: int | None = None) ->
     return Roster(roster.replicas, tuple(planned), tuple(node for node in roster.draining if node in hosts))
 
 
+def survives(roster: Roster, nodes: Set[int]) -> bool:
+    """Return whether `nodes` have a complete copy of every company that is not already lost."""
+    led = (each for each in roster.companies if each.leader != NO_LEADER)
+    return all(each.leader in nodes or not nodes.isdisjoint(each.backups) for each in led)
+
+
 def _survivors(company: Company, hosts: Mapping[int, str], is_filled: bool) -> Company:
     """Remove dead members.  The first complete backup succeeds a dead leader (ordering rule 28)."""
     complete = company.chain if is_filled else (company.leader, *company.backups)
@@ -55,6 +61,7 @@ class _Choice:
 
     def __init__(self, roster: Roster, hosts: Mapping[int, str], companies: list[Company]) -> None:
         self._hosts = hosts
+        self._replicas = roster.replicas
         self._staying = sorted(set(hosts) - set(roster.draining))
         led = [company for company in companies if company.leader != NO_LEADER]
         self.wanted = {company.number: self._kept(company) for company in led}
@@ -68,7 +75,10 @@ class _Choice:
             pass
 
     def _eligible(self, company: Company) -> list[int]:
-        return [node for node in self._staying if node != company.leader and node not in company.barred]
+        """Return the possible backups.  A barred node is one only if the company would be too small."""
+        others = [node for node in self._staying if node != company.leader]
+        allowed = [node for node in others if node not in company.barred]
+        return allowed if len(allowed) >= self._replicas else others
 
     def _kept(self, company: Company) -> list[int]:
         eligible = self._eligible(company)

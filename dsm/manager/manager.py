@@ -16,7 +16,7 @@ from functools import partial
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
-from dsm.config import address_range, default_replicas, lease_bytes, page_timeout
+from dsm.config import address_range, default_replicas, failure_timeout, lease_bytes, page_timeout
 from dsm.errors import Status
 from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.log import LimitedLog
@@ -26,6 +26,7 @@ from dsm.manager.companies import connect_replicator
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
+from dsm.manager.heartbeats import Heartbeats
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
@@ -93,6 +94,9 @@ class Manager:
         self._depot_key = depot_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
+        self._heartbeats = Heartbeats(
+            self.members, self.loop.call_later, failure_timeout(os.environ), lambda node: node == 0
+        )
         #: Called when the last worker has left or died.
         self.on_empty: Callable[[], None] = lambda: None
         #: The process for which this node was started, until it attaches or exits.
@@ -165,6 +169,7 @@ class Manager:
             trace(self.pages, self._inbox)
 
     def _connect_parts(self) -> None:
+        self.replicator.on_enabled.append(self._heartbeats.tick)
         self.loop.on_posted = self.pages.posted
         self.loop.on_round = self.pages.tick
         self._acceptor.to_stream = partial(ObjectStream, self.loop, self.pages)

@@ -174,6 +174,7 @@ class StatusRequests:
             cpu_s=cpu_s,
             ranks=self._ranks,
             members=tuple(members.nodes),
+            roster=members.roster,
             workers=part.limited(part.workers()),
             regions=part.limited(part.regions()),
             pins=part.limited(part.pins()),

@@ -241,25 +241,40 @@ class Cluster:
             )
         self.managers: list[ManagerProcess] = []
         self.workers: list[Worker] = []
-        secret = secrets.token_hex(32)
-        settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
-        size = nodes * workers
-        hosts = [[] if network is None else network.command(node) for node in range(nodes)]
+        self._secret = secrets.token_hex(32)
+        self._settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
+        self._size = nodes * workers
+        self._cpus = cpus
+        self._network = network
         try:
-            for node in range(nodes):
-                address = "127.0.0.1" if network is None else network.address(node)
-                options = ["--listen", f"{address}:0", "--ranks", str(size)]
-                if node:
-                    options += ["--join", self.managers[0].listen]
-                self.managers.append(ManagerProcess(secret, options, cpus, hosts[node], settings))
-            for rank in range(size):
+            for _ in range(nodes):
+                self.add_node()
+            for rank in range(self._size):
                 node = rank // workers
-                self.workers.append(Worker(self.managers[node].socket, rank, size, cpus, hosts[node]))
+                self.workers.append(
+                    Worker(self.managers[node].socket, rank, self._size, cpus, self._host(node))
+                )
             for worker in self.workers:
                 worker.wait_attached()
         except BaseException:
             self.close()
             raise
+
+    def add_node(self) -> ManagerProcess:
+        """Start another node, without workers, and return its manager once it has joined."""
+        node = len(self.managers)
+        address = "127.0.0.1" if self._network is None else self._network.address(node)
+        options = ["--listen", f"{address}:0", "--ranks", str(self._size)]
+        if node:
+            running = (each for each in self.managers if each.process.poll() is None)
+            options += ["--join", next(running, self.managers[0]).listen]
+        self.managers.append(
+            ManagerProcess(self._secret, options, self._cpus, self._host(node), self._settings)
+        )
+        return self.managers[-1]
+
+    def _host(self, node: int) -> list[str]:
+        return [] if self._network is None else self._network.command(node)
 
     def all(
         self, function: Callable[..., Any], *arguments: Any, timeout: float = DEFAULT_TIMEOUT_S

@@ -58,6 +58,8 @@ class MetaKind(IntEnum):
     LOST = 12
     #: Coordinator to members: `Ranks`, acknowledged.
     RANKS = 13
+    #: Node to node, with replicas: I am running.
+    HEARTBEAT = 19
     #: Node to node: request the receiver's status for `dsm status`.  Answered by STATUS.
     ASK_STATUS = 20
     #: The answer: `NodeStatus`.
@@ -235,6 +237,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.LEAVE: None,
     MetaKind.LOST: None,
     MetaKind.RANKS: Ranks,
+    MetaKind.HEARTBEAT: None,
     MetaKind.ASK_STATUS: None,
     MetaKind.STATUS: NodeStatus,
     MetaKind.ASK_PAGES: PageTableQuestion,

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
+from dsm.wire.companies import Roster
+
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
 MAX_ENTRIES = 1000
 #: State letters in ``/proc`` that explain why a process is doing nothing.
@@ -273,6 +275,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     left_out: int = 0
     #: Only from the coordinator.
     depot: DepotStatus | None = None
+    roster: Roster = Roster()
 
 
 class SilentNode(msgspec.Struct, frozen=True):
