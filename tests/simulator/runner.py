@@ -17,8 +17,9 @@ from dsm.coherence.states import BOUNDED_ONLY, RELEASE_ONLY, TRANSITIONS, State
 from dsm.errors import InternalError
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
+from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.mutants import Mutants, bounded, pages, release, sequential
+from simulator.mutants import Mutants, bounded, companies, pages, release, sequential
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
@@ -33,7 +34,7 @@ REPORT_LINES = 60
 class Model(NamedTuple):
     """How one consistency model is simulated."""
 
-    cluster: type[SimulatedCluster | PagesCluster]
+    cluster: type[SimulatedCluster | PagesCluster | CompaniesCluster]
     parts: Parts
     mutants: Mutants
     #: A seed runs further rounds until it has had this many events.
@@ -52,6 +53,7 @@ MODELS = {
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
+    "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Which seeds have failures.
@@ -143,7 +145,7 @@ def run_seed(
                 print(world.story())
                 raise
     trace = world.story(keep) if failure or full else ""
-    hit = dict(cluster.tally if isinstance(cluster, PagesCluster) else cluster.losses.tally)
+    hit = dict(cluster.losses.tally if isinstance(cluster, SimulatedCluster) else cluster.tally)
     return Outcome(seed, world.events, world.digest, failure, cluster.coverage, hit, trace, model, mutant)
 
 
