@@ -196,7 +196,11 @@ class Frames:
         self._map.madvise(mmap.MADV_DONTNEED, low, high - low)
 
     def _punch(self, low: int, high: int) -> None:
-        mode = _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE
-        if _libc.fallocate(self.frames_fd, mode, low, high - low):
-            error = ctypes.get_errno()
-            raise OSError(error, f"cannot free frames: {os.strerror(error)}")
+        punch(self.frames_fd, low, high)
+
+
+def punch(fd: int, low: int, high: int) -> None:
+    """Free a range of bytes of a memory file."""
+    if _libc.fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high - low):
+        error = ctypes.get_errno()
+        raise OSError(error, f"cannot free frames: {os.strerror(error)}")

@@ -43,6 +43,7 @@ from dsm.errors import LimitError, Status, WireError
 from dsm.log import logger
 from dsm.manager import resources, validation
 from dsm.manager.access import WorkerAccess
+from dsm.manager.backuppages import BackupPages
 from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.payloads import Payloads
@@ -98,6 +99,7 @@ class PageDriver:
         self.replicator = replicator
         self.access = WorkerAccess(board, self._lowered)
         self.frames: dict[int, Frames] = {}
+        self.backups = BackupPages(self.frames)
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
@@ -177,6 +179,7 @@ class PageDriver:
         self.engine.drop_region(number)
         self.perform()
         self.on_dropped(number)
+        self.backups.drop_region(number)
 
         def free() -> None:
             logger.info("region %d was destroyed", number)
@@ -345,9 +348,10 @@ class PageDriver:
             engine.tick(now)
             self.perform()
             deadline = engine.deadline
-        if self._reclaim or self._closing:
+        if self._reclaim or self._closing or self.backups.deleted:
+            self.backups.free_part()
             self._free_memory()
-            if any(frames.freeing for frames in self._closing):
+            if self.backups.deleted or any(frames.freeing for frames in self._closing):
                 soon = now + _FREE_PAUSE_NS
                 return soon if deadline is None else min(deadline, soon)
         return deadline
