@@ -10,6 +10,7 @@ import argparse
 import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from typing import Any
 
 import numpy as np
@@ -99,7 +100,7 @@ def _run_pages(options: argparse.Namespace) -> int:
 
 
 def _answer_pages(options: argparse.Namespace) -> None:
-    with PageTables(_choose_cluster(options.at)) as tables:
+    with PageTables(_choose_cluster(options.at)) as tables, closing(Database([PAGES])) as database:
         region = _find_region(tables, options.name)
         nodes = _parse_nodes(options.node, region)
         low, high = _parse_pages(options.pages, region)
@@ -112,20 +113,19 @@ def _answer_pages(options: argparse.Namespace) -> None:
                 f"dsm fetches at most {MAX_TABLE_ROWS}. Use --pages LOW:HIGH or --node, or --limit without "
                 "--where and --order"
             )
-        database = Database([PAGES])
         for page in range(low, last, _CHUNK_PAGES):
             # Ask even the nodes whose rows are not printed, because a page's home knows its owner.
             part = tables.fetch(region, page, min(_CHUNK_PAGES, last - page))
             database.pages.add(region, part[np.isin(part["node"], nodes)])
-    answering = [node for node in nodes if node not in tables.silent]
-    where = f"WHERE (\n{options.where}\n)" if options.where else ""
-    order = f"ORDER BY\n{options.order}\n, page, node" if options.order else "ORDER BY page, node"
-    _, [(total,)], _ = database.ask(f"SELECT count(*) FROM pages {where}", 1, options.timeout)
-    if not options.where:
-        total = (high - low) * len(answering)
-    columns = "*" if options.json else _PRINTED
-    question = f"SELECT {columns} FROM pages {where} {order}"
-    names, found, _ = database.ask(question, options.limit, options.timeout)
+        answering = [node for node in nodes if node not in tables.silent]
+        where = f"WHERE (\n{options.where}\n)" if options.where else ""
+        order = f"ORDER BY\n{options.order}\n, page, node" if options.order else "ORDER BY page, node"
+        _, [(total,)], _ = database.ask(f"SELECT count(*) FROM pages {where}", 1, options.timeout)
+        if not options.where:
+            total = (high - low) * len(answering)
+        columns = "*" if options.json else _PRINTED
+        question = f"SELECT {columns} FROM pages {where} {order}"
+        names, found, _ = database.ask(question, options.limit, options.timeout)
     silent = [node for number, node in sorted(tables.silent.items()) if number in nodes]
     if options.json:
         about = {"region": region.region, "name": region.name, "pages": region.pages, "total": total}
@@ -209,14 +209,14 @@ def _run_sql(options: argparse.Namespace) -> int:
 
 def _answer_sql(options: argparse.Namespace) -> None:
     cluster = _choose_cluster(options.at)
-    database = Database(TABLES, object_kinds(cluster))
-    silent = {node.node: node for node in cluster.silent}
-    needed = database.tables_of(options.question)
-    for name, values in rows(cluster):
-        database.fill(name, values)
-    if PAGES.name in needed:
-        silent |= _fill_pages(database, cluster, options.region)
-    names, found, more = database.ask(options.question, options.limit, options.timeout)
+    with closing(Database(TABLES, object_kinds(cluster))) as database:
+        silent = {node.node: node for node in cluster.silent}
+        needed = database.tables_of(options.question)
+        for name, values in rows(cluster):
+            database.fill(name, values)
+        if PAGES.name in needed:
+            silent |= _fill_pages(database, cluster, options.region)
+        names, found, more = database.ask(options.question, options.limit, options.timeout)
     if options.json:
         print(rows_as_json(names, found, more=more, silent=sorted(silent)))
     else:

@@ -425,6 +425,7 @@ def test_the_tables_of_a_question_are_known_without_answering_it():
     assert "pages" not in database.tables_of(ENDLESS)
     with pytest.raises(QueryError, match="no such table"):
         database.tables_of("select * from nowhere")
+    database.close()
 
 
 def test_the_handler_of_ctrl_c_is_restored():
@@ -433,6 +434,7 @@ def test_the_handler_of_ctrl_c_is_restored():
     with pytest.raises(QueryError):
         database.ask("select nothing", 0, 1)
     assert signal.getsignal(signal.SIGINT) is before
+    database.close()
 
 
 def test_values_as_text_and_json():

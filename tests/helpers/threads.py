@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 import sys
 import threading
@@ -99,9 +100,11 @@ class InterruptAtStep:
         return self._trace_line
 
     def __enter__(self):
+        gc.disable()  # finalizers of unrelated garbage would count as steps
         sys.settrace(self._trace)
         sys.setprofile(self._profile)
 
     def __exit__(self, *_):
         sys.setprofile(None)
         sys.settrace(None)
+        gc.enable()
