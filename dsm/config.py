@@ -64,6 +64,11 @@ def page_timeout(environ: Mapping[str, str]) -> float:
     return _seconds(environ, "DSM_PAGE_TIMEOUT", PAGE_TIMEOUT_S)
 
 
+def host_failure_grace(environ: Mapping[str, str]) -> float:
+    """Return for how many seconds a worker's death may still turn out to be the loss of its node."""
+    return (failure_timeout(environ) or FAILURE_TIMEOUT_S) + 1
+
+
 def failure_timeout(environ: Mapping[str, str]) -> float:
     """Return after how many seconds of silence the backups of a node take over; 0 means no limit.
 

@@ -59,3 +59,11 @@ class ObjectTimes:
         """Return the vector time that an acquire of `object` receives; it is empty if there is none yet."""
         time = self._times.get(object, ())
         return join(time, self._for_all) if self._for_all else time
+
+    def save(self) -> tuple[dict[int, Time], Time]:
+        """Return the arguments for `restore`."""
+        return self._times, self._for_all
+
+    def restore(self, times: dict[int, Time], for_all: Time) -> None:
+        """Replace all times with saved ones."""
+        self._times, self._for_all = times, for_all

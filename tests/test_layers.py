@@ -73,7 +73,11 @@ SIDEWAYS = {
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
     "dsm.companies": ("dsm.wire.companies",),
-    "dsm.sync": ("dsm.wire.calls",),
+    "dsm.sync": (
+        "dsm.companies.replicator",
+        "dsm.wire.companies",
+        "dsm.wire.calls",
+    ),
     "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages", "dsm.wire.objects", "dsm.wire.status"),
     # A benchmark measures clusters, and starts them as the users' own tests do.
     "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),

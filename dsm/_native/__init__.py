@@ -156,6 +156,10 @@ class Board:
             lib.dsm_board_free(self._board)
             self._board = ffi.NULL
 
+    def set_replicated(self) -> None:
+        """Tell all workers that the cluster has replicas."""
+        lib.dsm_board_set_replicated(self._board)
+
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
         """Attach a worker, given the file of its board and the eventfd that wakes its service thread."""
         check(lib.dsm_board_add(self._board, worker, worker_fd, nudge_fd), f"attach worker {worker}")
@@ -363,6 +367,11 @@ def worker_stop() -> None:
 def worker_lost() -> bool:
     """Return whether the manager has died."""
     return bool(lib.dsm_worker_lost())
+
+
+def worker_replicated() -> bool:
+    """Return whether the cluster has replicas."""
+    return bool(lib.dsm_worker_replicated())
 
 
 def worker_forked() -> bool:

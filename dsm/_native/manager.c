@@ -86,6 +86,8 @@ void dsm_board_free(struct dsm_board *board) {
   free(board);
 }
 
+void dsm_board_set_replicated(struct dsm_board *board) { store_ordered(&board->node->replicated, 1); }
+
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;
   struct member *member = &board->members[worker];

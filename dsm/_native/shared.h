@@ -110,6 +110,7 @@ struct dsm_command {
 
 struct dsm_node_board {
   uint32_t magic;
+  _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
 };

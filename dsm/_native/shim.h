@@ -18,6 +18,8 @@ uint64_t dsm_worker_board_bytes(void);
 /* The caller may close `node_fd` afterwards and keeps `bell_fd` open.  NULL with errno on failure. */
 struct dsm_board *dsm_board_new(int node_fd, int bell_fd);
 void dsm_board_free(struct dsm_board *board);
+/* Tell all workers that the cluster has replicas. */
+void dsm_board_set_replicated(struct dsm_board *board);
 /* The caller chooses the worker's number, below DSM_WORKERS. */
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd);
 int dsm_board_remove(struct dsm_board *board, uint32_t worker);
@@ -180,6 +182,8 @@ int dsm_worker_start(const struct dsm_worker_options *options);
 int dsm_worker_stop(void);
 /* 1 if the manager has died.  Every wait then ends with the status `lost`. */
 int dsm_worker_lost(void);
+/* 1 if the cluster has replicas. */
+int dsm_worker_replicated(void);
 /* 1 in a forked child until it starts a worker. */
 int dsm_worker_forked(void);
 /* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no

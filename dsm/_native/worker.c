@@ -185,6 +185,10 @@ int dsm_worker_stop(void) {
 
 /* ---- status ---- */
 
+int dsm_worker_replicated(void) {
+  return load_ordered(&dsm_worker.started) && load_ordered(&dsm_worker.node->replicated);
+}
+
 int dsm_worker_lost(void) {
   if (load_ordered(&dsm_worker.started)) dsm_check_manager();
   return load_ordered(&dsm_worker.lost);

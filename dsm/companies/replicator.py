@@ -71,6 +71,8 @@ class Replicator:
         self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}
         #: Company of which this node is a new backup -> whether the fill of this term has begun.
         self._filling: dict[int, bool] = {}
+        #: True while this node's own company must not fill backups.
+        self._is_fill_held = False
 
     def register(self, topic: Topic, service: Replicated) -> None:
         """Add a service, before the first `update`."""
@@ -113,8 +115,20 @@ class Replicator:
         while waiting and waiting[0][0] <= chain.safe:
             waiting.popleft()[1]()
 
+    def hold_fill(self) -> None:
+        """From `on_enabled`: postpone filling the backups of this node's own company until `resume_fill`."""
+        self._is_fill_held = True
+
+    def resume_fill(self) -> None:
+        """End `hold_fill`.  Do not call this during `update`."""
+        self._is_fill_held = False
+        if self._companies[self.node].filling:
+            self._begin_fill(self._companies[self.node])
+
     def _begin_fill(self, company: Company) -> None:
         number = company.number
+        if self._is_fill_held and number == self.node:
+            return
         self._chains[number].append(ChainKind.BEGIN_FILL, payload=_fill_mark(company))
         parts = ((topic, part) for topic, each in self._services.items() for part in each.snapshot(number))
         self._fill(company, parts)

@@ -151,6 +151,11 @@ class Lending:
             if self._locks.owner(number) is None:
                 self.recall(number)
 
+    def return_all(self) -> None:
+        """Return every lock, because no lock stays lent in a cluster with replicas."""
+        for number in self._locks:
+            self.recall(number)
+
     def drop(self, number: int) -> None:
         """Forget a lent lock whose home has died.  Do nothing if this node does not have the lock."""
         self._locks.remove(number)

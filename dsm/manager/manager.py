@@ -16,7 +16,14 @@ from functools import partial
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
-from dsm.config import address_range, default_replicas, failure_timeout, lease_bytes, page_timeout
+from dsm.config import (
+    address_range,
+    default_replicas,
+    failure_timeout,
+    host_failure_grace,
+    lease_bytes,
+    page_timeout,
+)
 from dsm.errors import Status
 from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.log import LimitedLog
@@ -158,7 +165,17 @@ class Manager:
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)
         ordering = Ordering(self.pages.engine.fence, release)
-        self.sync = Sync(node, links, self.pages.wake, call_later, ordering, patience)
+        self.sync = Sync(
+            node,
+            links,
+            self.pages.wake,
+            call_later,
+            ordering,
+            patience,
+            self.replicator,
+            host_failure_grace(os.environ),
+        )
+        self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(self.sessions, self.board, self.members, self.pages)
         regions = RegionRequests(self.sessions, self._client, self.pages)
         PageTableRequests(self.sessions, self.members, call_later, self.pages)

@@ -25,6 +25,8 @@ from dsm.manager.release import ReleaseDriver
 from dsm.vector_time import ObjectTimes, Time, covers, join
 
 _COUNT = struct.Struct("<H")
+#: Room for the numbers that precede the payload in a cluster with replicas.
+_PREFIX_BYTES = 32
 
 
 class Ordering:
@@ -122,9 +124,8 @@ class Ordering:
         """Return the payload of a call to another node: the time of this node, with write notices."""
         return self._pack(node, self._fence.time)
 
-    def reply_payload(self, node: int, number: int) -> bytes:
+    def reply_payload(self, node: int, time: Time) -> bytes:
         """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
-        time = self.times.of(number)
         return b"" if covers(self._acquired.get(node, ()), time) else self._pack(node, time)
 
     def read_call(self, node: int, payload: memoryview) -> Time:
@@ -160,7 +161,7 @@ class Ordering:
         known = join(self._acquired.get(node, ()), self._noticed.get(node, ()))
         notices = intervals.encode(self._fence.log.since(known, time))
         head = _COUNT.pack(len(time)) + struct.pack(f"<{len(time)}I", *time)
-        if len(head) + len(notices) > MAX_NOTICE_BYTES:
+        if _PREFIX_BYTES + len(head) + len(notices) > MAX_NOTICE_BYTES:
             return head  # a receiver without the notices invalidates all its copies
         self._noticed[node] = join(self._noticed.get(node, ()), time)
         return head + notices

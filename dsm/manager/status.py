@@ -376,7 +376,7 @@ class _Part:
     def objects(self) -> Iterable[ObjectStatus]:
         """Yield the synchronization objects whose home is this node."""
         node = self._engine.node
-        for it in self._sync.home.describe():
+        for it in self._sync.describe():
             yield self._object(it, node)
 
     def lent(self) -> Iterable[ObjectStatus]:

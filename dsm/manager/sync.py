@@ -2,11 +2,12 @@
 and from other nodes.
 
 The home of an object serves its calls (`dsm.sync.home`): directly if the home is this node, otherwise with
-one message and one reply.  Three modules do the rest:
+one message and one reply.  Four modules do the rest:
 
 * `dsm.manager.calls` tracks the calls that are waiting for a reply;
 * `dsm.manager.ordering` performs the memory release before a call, and the memory acquire after its reply;
-* `dsm.manager.lending` serves calls for locks that are lent to this node.
+* `dsm.manager.lending` serves calls for locks that are lent to this node;
+* `dsm.manager.syncreplicas` carries all calls and replies once the cluster has replicas.
 """
 
 from __future__ import annotations
@@ -17,21 +18,24 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from dsm._native import OP_NO_REPLY
-from dsm.errors import InternalError, Status, UsageError, WireError
+from dsm.companies.replicator import Replicator
+from dsm.errors import InternalError, Status, WireError
 from dsm.limits import MAX_WORKERS_PER_NODE
 from dsm.manager.calls import NO_TICKET, PendingCalls, SlotCall, Stage
 from dsm.manager.lending import Lending
 from dsm.manager.link import Link
-from dsm.manager.metadata.options import check_sync
 from dsm.manager.ordering import Ordering
+from dsm.manager.syncreplicas import NUMBERED, SyncReplicas, check_object
 from dsm.sync.home import SyncHome
-from dsm.sync.state import Reply
+from dsm.sync.machine import HomeCall
+from dsm.sync.state import Description, Reply
 from dsm.types import SyncObject
 from dsm.vector_time import Time
 from dsm.wire.calls import (
     ACQUIRING,
     NO_RANK,
     RELEASING,
+    UNLOCKING,
     Cause,
     Op,
     SyncKind,
@@ -71,6 +75,10 @@ class Sync:
     patience
         Number of `expire_calls` invocations after which a call that is not waiting for other threads fails; 0
         for never.
+    replicator
+        This node's part in the companies; by default, it never gets replicas.
+    grace_s
+        With replicas, how long barriers wait for a departed worker's node to die too.
     """
 
     def __init__(
@@ -81,6 +89,8 @@ class Sync:
         call_later: Callable[[float, Callable[[], None]], None],
         ordering: Ordering,
         patience: int = 0,
+        replicator: Replicator | None = None,
+        grace_s: float = 0,
     ) -> None:
         self.node = node
         self.patience = patience
@@ -97,12 +107,30 @@ class Sync:
         #: Number of one-way calls that are still waiting for a memory release, by the object that they
         #: release.
         self._unsent_releases: Counter[int] = Counter()
+        replicator = replicator or Replicator(node, lambda *_: None, lambda *_: None)
+        replicator.on_enabled.append(self._start_replication)
+        self._is_replicated = False
+        self.replicas = SyncReplicas(
+            replicator,
+            ordering,
+            self._send,
+            lambda reply, object_time: self._reply(reply.ticket, reply.status, reply.result, object_time),
+            partial(call_later, grace_s),
+        )
         self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
             **dict.fromkeys((*_OPS, _RETURN), self._receive_call),
             _REPLY: self._receive_reply,
             _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
         }
+
+    def _start_replication(self) -> None:
+        self._is_replicated = True
+        calls = (*_OPS, _RETURN, _REMOVE_WORKER, SyncKind.CREATE)
+        self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
+        self._handlers |= dict.fromkeys((SyncKind.FLUSH, SyncKind.FLUSHED), self.replicas.receive_flush)
+        self.replicas.start(self.home)
+        self.lending.return_all()
 
     # -- objects -------------------------------------------------------------------------------------------
 
@@ -112,20 +140,24 @@ class Sync:
 
     def create_announced(self, info: SyncObject) -> None:
         """Become the home of an object that the coordinator announced; raise `WireError` if it is invalid."""
-        if info.home != self.node or not 0 < info.object < 1 << 32:
-            raise WireError(
-                f"invalid announcement: the home of object {info.object} is node {info.home}, not node "
-                f"{self.node}"
-            )
+        if self._is_replicated:
+            return  # `add_object` creates it, even if this node dies first
+        check_object(info, self.node)
         try:
-            check_sync(info.kind, info.name, info.value, info.bounded)
             self.home.create(info)
-        except (UsageError, InternalError) as error:
+        except InternalError as error:
             raise WireError(f"the coordinator announced an invalid object: {error}") from None
 
     def add_object(self, info: SyncObject) -> None:
         """Remember an object that a worker of this node has opened."""
+        if self._is_replicated and info.object not in self.objects:
+            create = HomeCall(self.node, SyncKind.CREATE, info.object, 0, NO_TICKET, 0, 0, created=info)
+            self.replicas.send(info.home, create)
         self.objects[info.object] = info
+
+    def describe(self) -> list[Description]:
+        """Describe the objects that this node serves."""
+        return list(self.replicas.homes.describe()) if self._is_replicated else self.home.describe()
 
     # -- calls of this node's threads ----------------------------------------------------------------------
 
@@ -143,7 +175,8 @@ class Sync:
         """Send a call to the home.  If the operation needs a memory release, perform that first."""
 
         def send() -> None:
-            if self.calls.waiting.get(ticket) is call:  # it has not been cancelled in the meantime
+            # The call may have ended in the meantime.  A thread cannot repeat an unlock that has timed out.
+            if self.calls.waiting.get(ticket) is call or call.op in UNLOCKING:
                 call.stage = Stage.SENT
                 self._request(call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed)
 
@@ -219,7 +252,13 @@ class Sync:
         if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
             return
         home = self.objects[number].home
-        if home == self.node:
+        if self._is_replicated:
+            call = HomeCall(
+                self.node, op, number, worker, ticket, a, b, () if relaxed else self.ordering.time
+            )
+            if not self.replicas.send(home, call):
+                self._finish_lost(ticket, home)
+        elif home == self.node:
             self._serve(op, number, home, ticket, worker, a, b, () if relaxed else self.ordering.time)
         elif home in self._links:
             payload = b"" if relaxed else self.ordering.call_payload(home)
@@ -250,7 +289,7 @@ class Sync:
                     self.lending.receive(reply.object, reply.ticket)
                 self._reply(reply.ticket, reply.status, reply.result, object_time)
             elif reply.ticket != NO_TICKET:
-                payload = self.ordering.reply_payload(reply.node, reply.object)
+                payload = self.ordering.reply_payload(reply.node, self.ordering.times.of(reply.object))
                 lent, number = (_LENT, reply.object) if reply.lent else (0, 0)
                 self._send(
                     reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload
@@ -302,28 +341,43 @@ class Sync:
         self.ordering.release(worker, lambda: self._announce_removal(worker, rank & NO_RANK, died))
 
     def _announce_removal(self, worker: int, rank: int, died: bool) -> None:
-        self.ordering.times.join_all(self.ordering.time)
         self.lending.remove_worker(worker, cause_word(Cause.DIED if died else Cause.LEFT, self.node, rank))
+        homes = {info.home for info in self.objects.values()}
+        if self._is_replicated:
+            for home in homes:
+                call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
+                self.replicas.send(home, call)
+            return
+        self.ordering.times.join_all(self.ordering.time)
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
-        for home in {info.home for info in self.objects.values()} - {self.node}:
+        for home in homes - {self.node}:
             self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, self.ordering.call_payload(home))
         self.lending.return_free()
 
     def remove_node(self, node: int) -> None:
-        """Remove a dead node's threads, and end all calls on objects whose home was that node."""
+        """Remove a dead node's threads, and end all calls on objects that were lost with it."""
         self.ordering.remove_node(node)
+        lost = {node}
+        if self._is_replicated:
+            homes = {info.home for info in self.objects.values()}
+            lost = {home for home in homes if not self.replicas.survives(home)}
         for number, info in self.objects.items():
-            if info.home == node:
+            if info.home in lost:
                 self.lending.drop(number)
-        self._deliver(self.home.remove_node(node, time.monotonic_ns()))
+        if self._is_replicated:
+            self.replicas.remove_node(node)
+        else:
+            self._deliver(self.home.remove_node(node, time.monotonic_ns()))
         for ticket, call in [*self.calls.waiting.items(), *self.calls.withdrawn.items()]:
-            if self.objects[call.number].home == node:
-                self._finish_lost(ticket, node)
+            if (home := self.objects[call.number].home) in lost:
+                self._finish_lost(ticket, home)
 
     def set_missing_ranks(self, missing: Mapping[int, int]) -> None:
         """Record which ranks of the job have no process, and the node on which each one ran."""
-        self._deliver(self.home.set_missing_ranks(missing))
+        self.replicas.set_missing_ranks(missing)
+        if not self._is_replicated:
+            self._deliver(self.home.set_missing_ranks(missing))
 
     # -- messages between nodes ----------------------------------------------------------------------------
 
@@ -340,8 +394,15 @@ class Sync:
         time_there = self.ordering.read_call(node, payload)
         self._serve(kind, number, node, ticket, worker, a, b, time_there)
 
+    def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _check_worker(fields[9])
+        self.replicas.receive_call(node, fields, payload)
+
     def _receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
-        _, _, _, _, _, _, _, _, number, status, ticket, lent, result = fields
+        _, _, _, _, flags, _, _, _, number, status, ticket, lent, result = fields
+        if flags & NUMBERED:
+            self.replicas.receive_reply(node, fields, payload)
+            return
         call = self.calls.waiting.get(ticket)
         if call is not None and self.objects[call.number].home != node:
             raise WireError(f"node {node} replied to a call that was sent to another node")
@@ -354,6 +415,8 @@ class Sync:
                 )
             self.lending.receive(number, ticket)
         self._reply(ticket, status, result, object_time)
+        if self._is_replicated:  # the home may have lent a lock just before replication started
+            self.lending.return_all()
 
     def _receive_remove_worker(self, node: int, fields: Fields, payload: memoryview) -> None:
         _, _, _, _, _, _, _, _, _, worker, _, rank, died = fields
@@ -373,12 +436,21 @@ class Sync:
         return info is not None and info.home == node
 
     def _send(
-        self, node: int, kind: int, number: int, count: int, ticket: int, a: int, b: int, payload: bytes
+        self,
+        node: int,
+        kind: int,
+        number: int,
+        count: int,
+        ticket: int,
+        a: int,
+        b: int,
+        payload: bytes,
+        flags: int = 0,
     ) -> None:
         link = self._links.get(node)
         if link is not None:
             about = node if kind == _REPLY else self.node
-            header = pack(_SYNC, kind, 0, about, self.epoch, len(payload), number, count, ticket, a, b)
+            header = pack(_SYNC, kind, flags, about, self.epoch, len(payload), number, count, ticket, a, b)
             link.send(header, payload or None)
 
 

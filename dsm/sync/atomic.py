@@ -5,6 +5,8 @@ They are linearizable because their home executes one operation at a time.  No o
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from dsm.sync.queue import Waiter
 from dsm.sync.state import Description, Reply, SyncState
 from dsm.types import SyncObject
@@ -13,6 +15,8 @@ from dsm.wire.calls import WORD_MASK, Op, to_signed
 
 class AtomicState(SyncState):
     """One atomic integer; `SyncObject.value` is its initial value."""
+
+    SAVED: ClassVar = {"_word": int}
 
     def __init__(self, info: SyncObject) -> None:
         super().__init__(

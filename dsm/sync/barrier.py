@@ -20,19 +20,25 @@ remaining parties do not wait forever.  It recovers when a replacement arrives o
 which parties to expect.  While a rank has no process, every thread that is waiting or arrives gets BROKEN,
 even after a reset.  The barrier is reset when the last missing rank has a process again.  For such barriers,
 this rule replaces the one about members that die between rounds.
+
+*Replicas.* With replicas, a barrier whose parties are all ranks continues without the ranks of dead nodes.
+All parties of a round get the same list of absent ranks.  A departed worker breaks such a barrier only once
+its node has outlived it, because the whole host may be failing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import ClassVar
 
 from dsm.errors import InternalError, Status
 from dsm.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.sync.state import Description, Reply, SyncState
 from dsm.types import SyncObject
-from dsm.wire.calls import Cause, Op, cause_word
+from dsm.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, cause_word
 
 _BROKEN = int(Status.BROKEN)
+_THREADS, _RANKS = int(Parties.THREADS), int(Parties.RANKS)
 
 
 class BarrierState(SyncState):
@@ -46,6 +52,17 @@ class BarrierState(SyncState):
         Ranks of the job that have no process, and the node on which each one ran.
     """
 
+    SAVED: ClassVar = {
+        "_members": set[tuple[int, int]],
+        "_is_broken": bool,
+        "_cause": int,
+        "_informed": set[tuple[int, Owner]],
+        "_is_of_ranks": bool,
+        "_has_other_parties": bool,
+        "doubts": dict[tuple[int, int], int],
+        "_absences": list[tuple[int, ...]],
+    }
+
     def __init__(self, info: SyncObject, missing: Mapping[int, int]) -> None:
         if info.value < 1:
             raise InternalError(f"barrier {info.name!r} cannot have {info.value} parties")
@@ -53,7 +70,12 @@ class BarrierState(SyncState):
         self._waiting: WaitQueue[Waiter] = WaitQueue()
         super().__init__(
             info,
-            {Op.BARRIER_WAIT: self._wait, Op.BARRIER_RESET: self._reset, Op.BARRIER_ABORT: self._abort},
+            {
+                Op.BARRIER_WAIT: self._wait,
+                Op.BARRIER_RESET: self._reset,
+                Op.BARRIER_ABORT: self._abort,
+                Op.BARRIER_ABSENT: self._absent,
+            },
             self._waiting,
         )
         self._parties = info.value
@@ -66,17 +88,34 @@ class BarrierState(SyncState):
         self._informed: set[tuple[int, Owner]] = set()
         self._is_of_ranks = False
         self._missing = missing
+        #: Ranks that died with their nodes; None without replicas.
+        self._lost: tuple[int, ...] | None = None
+        #: True once a party has arrived that does not stand for a rank.
+        self._has_other_parties = False
+        #: Departed (node, worker) -> why the barrier will break if the node outlives the worker.
+        self.doubts: dict[tuple[int, int], int] = {}
+        #: The lists of ranks without which rounds have completed.
+        self._absences: list[tuple[int, ...]] = [()]
+
+    @property
+    def _counts_living(self) -> bool:
+        return self._lost is not None and (self._is_of_ranks or not self._has_other_parties)
+
+    @property
+    def _excused(self) -> tuple[int, ...]:
+        return self._lost if self._lost and self._counts_living else ()
 
     # -- operations --------------------------------------------------------------------------------------
 
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Once all parties have arrived, reply OK with the caller's arrival index; on a break, reply BROKEN.
 
-        If `b` is 1, the parties are the ranks of the job.
+        `b` is a value of `Parties`.
         """
         self._members.add((caller.node, caller.owner[0]))
         replies: list[Reply] = []
-        if b == 1 and not self._is_of_ranks:
+        self._has_other_parties |= b == _THREADS
+        if b == _RANKS and not self._is_of_ranks:
             self._is_of_ranks = True
             replies = self._end_if_rank_missing()
         if self._is_broken:
@@ -86,9 +125,24 @@ class BarrierState(SyncState):
         if self._is_of_ranks and self._missing:
             return [*replies, self.reply(caller, _BROKEN, self._current_cause())]
         self._waiting.add(caller)
-        if len(self._waiting) < self._parties:
-            return replies
-        return [self.reply(waiter, 0, index) for index, waiter in enumerate(self._waiting.clear())]
+        return self._complete_round()
+
+    def _complete_round(self) -> list[Reply]:
+        """Release the waiting threads if all parties have arrived."""
+        absent = self._excused
+        if len(self._waiting) + len(absent) < self._parties:
+            return []
+        if absent not in self._absences:
+            self._absences.append(absent)
+        self.doubts.clear()
+        first = self._absences.index(absent) << ABSENCES_SHIFT
+        return [self.reply(waiter, 0, result) for result, waiter in enumerate(self._waiting.clear(), first)]
+
+    def _absent(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+        """Reply with one bit for each of the ranks `b` to ``b + 63`` that is on list `a`."""
+        if a >= len(self._absences):
+            return [self.reply(caller, int(Status.USAGE))]
+        return [self.reply(caller, 0, sum(1 << rank - b for rank in self._absences[a] if 0 <= rank - b < 64))]
 
     def _reset(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         replies = self._break(cause_word(Cause.RESET, caller.node, caller.owner[0]))
@@ -115,11 +169,26 @@ class BarrierState(SyncState):
             (node, owner) for node, owner in self._informed if not departure.includes(node, owner[0])
         }
         lost_waiter = bool(self._waiting.remove_departed(departure))
+        if departure.worker is None:
+            self.doubts = {key: cause for key, cause in self.doubts.items() if key[0] != departure.node}
         if lost_member and not members:
             self._restore()
         elif lost_waiter or (lost_member and departure.died and not self._is_of_ranks):
-            return self._break(departure.cause)
+            if not self._counts_living:
+                return self._break(departure.cause)
+            if departure.worker is not None:
+                self.doubts[departure.node, departure.worker] = departure.cause
         return []
+
+    def outlived(self, node: int, worker: int) -> list[Reply]:
+        """Break the barrier if it still needs a worker that has departed from this living node."""
+        return self._break(self.doubts.pop((node, worker))) if (node, worker) in self.doubts else []
+
+    def set_lost_ranks(self, lost: tuple[int, ...]) -> list[Reply]:
+        """With replicas, stop waiting for the ranks of dead nodes.  Their threads must have departed."""
+        self._lost = tuple(rank for rank in lost if rank < self._parties)
+        self._restore_if_all_know()
+        return self._complete_round() if self._waiting else []
 
     def set_missing_ranks(self, missing: Mapping[int, int]) -> list[Reply]:
         """Record which ranks have no process; reset a job-wide barrier once no rank is missing."""
@@ -152,15 +221,19 @@ class BarrierState(SyncState):
     def _inform(self, thread: Waiter) -> None:
         """Record that a thread knows about the break.  Restore the barrier once all parties know."""
         self._informed.add((thread.node, thread.owner))
-        if len(self._informed) >= self._parties:
+        self._restore_if_all_know()
+
+    def _restore_if_all_know(self) -> None:
+        if len(self._informed) + len(self._excused) >= self._parties:
             self._restore()
 
     def _restore(self) -> None:
         self._is_broken = False
         self._informed.clear()
+        self.doubts.clear()
 
     def describe(self) -> Description:
         """Describe the barrier; its value is the number of parties."""
         missing = tuple(sorted(self._missing)) if self._is_of_ranks else ()
         damaged = self._is_broken or bool(missing)
-        return self._describe(value=self._parties, damaged=damaged, missing=missing)
+        return self._describe(value=self._parties - len(self._excused), damaged=damaged, missing=missing)

@@ -6,6 +6,8 @@ afterwards.
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from dsm.sync.queue import Waiter, WaitQueue
 from dsm.sync.state import Description, Reply, SyncState
 from dsm.types import SyncObject
@@ -14,6 +16,8 @@ from dsm.wire.calls import Op
 
 class EventState(SyncState):
     """One event."""
+
+    SAVED: ClassVar = {"_is_set": bool}
 
     def __init__(self, info: SyncObject) -> None:
         #: Empty while the flag is set.

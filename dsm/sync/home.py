@@ -31,6 +31,9 @@ _TOO_LATE = int(Status.TOO_LATE)
 _UNKNOWN_NAME = int(Status.UNKNOWN_NAME)
 _USAGE = int(Status.USAGE)
 
+#: The objects in the order of their creation, the missing ranks and the lost ranks.
+SavedHome = tuple[list[tuple[SyncObject, bytes]], dict[int, int], tuple[int, ...]]
+
 
 class SyncHome:
     """Every synchronization object whose home is this node.
@@ -51,13 +54,16 @@ class SyncHome:
         self._highest = 0
         #: Ranks of the job that have no process, and the node on which each one ran.
         self._missing: Mapping[int, int] = {}
+        #: Ranks that died with their nodes; None without replicas.
+        self._lost: tuple[int, ...] | None = None
+        self._barriers: dict[int, BarrierState] = {}
         self._kinds: dict[str, Callable[[SyncObject], SyncState]] = {
-            "lock": lambda info: LockState(info, may_lend),
+            "lock": lambda info: LockState(info, lambda node: self._lost is None and may_lend(node)),
             "condition": self._new_condition,
             "rwlock": RWLockState,
             "semaphore": SemaphoreState,
             "event": EventState,
-            "barrier": lambda info: BarrierState(info, self._missing),
+            "barrier": self._new_barrier,
             "atomic": AtomicState,
         }
 
@@ -81,6 +87,12 @@ class SyncHome:
         self._states[number] = self._kinds[info.kind](info)
         self._highest = max(self._highest, number)
 
+    def _new_barrier(self, info: SyncObject) -> SyncState:
+        barrier = self._barriers[info.object] = BarrierState(info, self._missing)
+        if self._lost is not None:
+            barrier.set_lost_ranks(self._lost)
+        return barrier
+
     def _new_condition(self, info: SyncObject) -> SyncState:
         lock = self._states.get(info.value)
         if not isinstance(lock, LockState):
@@ -92,6 +104,7 @@ class SyncHome:
     def drop(self, number: int) -> list[Reply]:
         """Forget an object.  Calls that are waiting for it, and any later calls, end with CLOSED."""
         state = self._states.pop(number, None)
+        self._barriers.pop(number, None)
         return [] if state is None else state.close()
 
     def request(
@@ -168,8 +181,44 @@ class SyncHome:
         Job-wide barriers are broken while a rank is missing.
         """
         self._missing = dict(missing)
-        return [reply for state in self._states.values() for reply in state.set_missing_ranks(self._missing)]
+        return [reply for each in self._barriers.values() for reply in each.set_missing_ranks(self._missing)]
 
     def describe(self) -> list[Description]:
         """Describe every object, in the order of their numbers."""
         return [state.describe() for _, state in sorted(self._states.items())]
+
+    # -- replicas ----------------------------------------------------------------------------------------
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether any object has its home here."""
+        return bool(self._states)
+
+    def start_replication(self) -> None:
+        """Stop lending locks, and let barriers count the living ranks."""
+        self.set_lost_ranks(())
+
+    def set_lost_ranks(self, lost: tuple[int, ...]) -> list[Reply]:
+        """Record all ranks that died with their nodes, after `remove_node`."""
+        self._lost = lost
+        return [reply for each in self._barriers.values() for reply in each.set_lost_ranks(lost)]
+
+    def doubts(self) -> set[tuple[int, int]]:
+        """Return the departed workers (node, worker) for which barriers await `outlived` or `remove_node`."""
+        return {worker for each in self._barriers.values() for worker in each.doubts}
+
+    def outlived(self, node: int, worker: int) -> list[Reply]:
+        """Break the barriers that need a worker that has departed from a living node."""
+        return [reply for each in self._barriers.values() for reply in each.outlived(node, worker)]
+
+    def save(self) -> SavedHome:
+        """Return the state of all objects."""
+        states = [(state.info, state.save()) for state in self._states.values()]
+        return states, dict(self._missing), self._lost or ()
+
+    def restore(self, saved: SavedHome) -> None:
+        """Make an empty home equal to a saved one."""
+        states, self._missing, self._lost = saved
+        for info, state in states:
+            self.create(info)
+            self._states[info.object].restore(state)

@@ -23,6 +23,7 @@ owner, because writes made under the lock may be lost.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import ClassVar
 
 from dsm.errors import InternalError, Status
 from dsm.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
@@ -56,6 +57,18 @@ class LockState(SyncState):
     may_lend
         Whether the lock may be lent to a node.
     """
+
+    SAVED: ClassVar = {
+        "_node": int | None,
+        "_owner": Owner | None,
+        "_since": int,
+        "_died": bool,
+        "_cause": int,
+        "_lent_to": int,
+        "_last_node": int,
+        "_is_recalled": bool,
+    }
+    WAITER = Waiter | _ConditionWaiter
 
     def __init__(self, info: SyncObject, may_lend: Callable[[int], bool]) -> None:
         #: Empty while the lock is free.
@@ -246,6 +259,9 @@ class ConditionState(SyncState):
     The lock handles operations, cancellations and departures, because calls to a condition are addressed to
     its lock.
     """
+
+    SAVED: ClassVar = {"_arrivals": int}
+    WAITER = _ConditionWaiter
 
     def __init__(self, info: SyncObject, lock: LockState) -> None:
         self.waiting: WaitQueue[_ConditionWaiter] = WaitQueue()

@@ -56,7 +56,7 @@ class Departure(msgspec.Struct, frozen=True, gc=False):
         return node == self.node and self.worker in (None, worker)
 
 
-class Waiter(msgspec.Struct, frozen=True, gc=False):
+class Waiter(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True):
     """A thread that is waiting for the reply to a call."""
 
     node: int
@@ -161,6 +161,16 @@ class WaitQueue(Generic[W]):
             else:
                 del self._lines[key]
         return removed
+
+    def save(self) -> tuple[int, list[W]]:
+        """Return the arguments for `restore`."""
+        return self._handovers, list(self) if self._lines else []
+
+    def restore(self, handovers: int, waiters: list[W]) -> None:
+        """Make an empty queue equal to a saved one."""
+        self._handovers = handovers
+        for waiter in waiters:
+            self.add(waiter)
 
     # -- turns of nodes (fair queues) --------------------------------------------------------------------
 

@@ -14,6 +14,8 @@ threads get OK, unless that thread also dies or releases the lock as *inconsiste
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from dsm.errors import Status
 from dsm.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
 from dsm.sync.state import Description, Reply, SyncState
@@ -27,6 +29,15 @@ _USAGE = int(Status.USAGE)
 
 class RWLockState(SyncState):
     """One readers-writer lock."""
+
+    SAVED: ClassVar = {
+        "_writer": Waiter | None,
+        "_readers": dict[tuple[int, Owner], int],
+        "_is_write_phase": bool,
+        "_last_node": int,
+        "_died": bool,
+        "_cause": int,
+    }
 
     def __init__(self, info: SyncObject) -> None:
         #: No thread is waiting while the lock is free.

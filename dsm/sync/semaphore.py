@@ -12,6 +12,8 @@ worker can return it.  The units of a worker that dies or leaves become free.
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import msgspec
 
 from dsm.errors import Status
@@ -39,6 +41,9 @@ class _Share(msgspec.Struct, gc=False):
 
 class SemaphoreState(SyncState):
     """One semaphore; `SyncObject.value` is its initial number of units."""
+
+    SAVED: ClassVar = {"_free": int, "_shares": dict[tuple[int, int], _Share]}
+    WAITER = _UnitsWaiter
 
     def __init__(self, info: SyncObject) -> None:
         self._waiting: WaitQueue[_UnitsWaiter] = WaitQueue()

@@ -13,10 +13,13 @@ an exception.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import cache
 from itertools import chain
-from typing import Any, TypeAlias
+from types import GenericAlias
+from typing import Any, ClassVar, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from dsm.errors import Status
 from dsm.sync.queue import Departure, Party, Waiter, WaitQueue, parties
@@ -65,6 +68,15 @@ class Description(msgspec.Struct, frozen=True):
     #: The node that a lock is lent to, which knows the holder; -1 if the lock is not lent.
     lent: int = -1
 
+    def shifted(self, ns: int) -> Description:
+        """Return the description by a clock that is `ns` ahead."""
+
+        def shift(party: Party) -> Party:
+            return replace(party, since_ns=party.since_ns + ns)
+
+        waiting, holders = tuple(map(shift, self.waiting)), tuple(map(shift, self.holders))
+        return replace(self, holder=self.holder and shift(self.holder), waiting=waiting, holders=holders)
+
 
 #: Handles one operation: ``handler(caller, a, b)`` with the operands of the call.
 Handler: TypeAlias = Callable[[Waiter, int, int], list[Reply]]
@@ -82,6 +94,10 @@ class SyncState:
     queues
         Queues of waiting threads, in the order in which the status lists them.
     """
+
+    #: The attributes that can change, with their types, and the type of the waiters.  See `save`.
+    SAVED: ClassVar[Mapping[str, Any]] = {}
+    WAITER: ClassVar[Any] = Waiter
 
     def __init__(self, info: SyncObject, operations: Mapping[int, Handler], *queues: WaitQueue[Any]) -> None:
         self.info = info
@@ -112,9 +128,24 @@ class SyncState:
             queue.remove_departed(departure)
         return []
 
-    def set_missing_ranks(self, missing: Mapping[int, int]) -> list[Reply]:
-        """Record which ranks have no process, and the node on which each one ran.  Only barriers use this."""
-        return []
+    def save(self) -> bytes:
+        """Return everything that has changed since the object was created."""
+        queues = [queue.save() for queue in self._queues]
+        return msgspec.msgpack.encode([queues, *[getattr(self, name) for name in self.SAVED]])
+
+    def restore(self, saved: bytes) -> None:
+        """Make a new object equal to a saved one."""
+        queues, *values = self._decoder().decode(saved)
+        for queue, contents in zip(self._queues, queues, strict=True):
+            queue.restore(*contents)
+        for name, value in zip(self.SAVED, values, strict=True):
+            setattr(self, name, value)
+
+    @classmethod
+    @cache
+    def _decoder(cls) -> msgspec.msgpack.Decoder[Any]:
+        queue = GenericAlias(tuple, (int, GenericAlias(list, cls.WAITER)))
+        return msgspec.msgpack.Decoder(GenericAlias(tuple, (GenericAlias(list, queue), *cls.SAVED.values())))
 
     def close(self) -> list[Reply]:
         """End every waiting call with CLOSED."""

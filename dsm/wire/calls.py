@@ -14,7 +14,8 @@ LOCK_ACQUIRE                  lock                    a = token of the thread   
 LOCK_RELEASE                  lock                    a = token; b = 1: inconsistent   0
 RW_READ, RW_WRITE             rwlock                  a = token of the thread          0
 RW_RELEASE                    rwlock                  a = token; b = 1: inconsistent   0
-BARRIER_WAIT                  barrier                 a = token; b = 1: of all ranks   index of arrival
+BARRIER_WAIT                  barrier                 a = token; b = `Parties`         index of arrival, list
+BARRIER_ABSENT                barrier                 a = list; b = first rank         a bit for 64 ranks
 BARRIER_RESET, BARRIER_ABORT  barrier                 —                                0
 SEMAPHORE_ACQUIRE, _RELEASE   semaphore               a = token; b = units             0
 EVENT_SET, EVENT_CLEAR        event                   —                                0
@@ -100,6 +101,7 @@ class Op(IntEnum):
     RW_RELEASE = 44
     SEMAPHORE_ACQUIRE = 45
     SEMAPHORE_RELEASE = 46
+    BARRIER_ABSENT = 47
     CANCEL = 48
     EVENT_SET = 49
     EVENT_CLEAR = 50
@@ -134,6 +136,23 @@ WAITING = frozenset(
 )  # fmt: skip
 #: After these operations, the thread holds a lock.
 LOCKING = frozenset({Op.LOCK_ACQUIRE, Op.RW_READ, Op.RW_WRITE, Op.CONDITION_WAIT})
+#: These operations are one-way calls, unless the cluster has replicas.
+UNLOCKING = frozenset({Op.LOCK_RELEASE, Op.RW_RELEASE})
+
+
+class Parties(IntEnum):
+    """Operand b of BARRIER_WAIT: what the parties of the barrier are."""
+
+    THREADS = 0
+    #: The ranks of a launcher's job.
+    RANKS = 1
+    #: The caller is a rank, and the barrier has as many parties as the job has ranks.  This matters only with
+    #: replicas, and only if no party passes THREADS.
+    PRESUMED_RANKS = 2
+
+
+#: From this bit on, the result of BARRIER_WAIT numbers the round's list of absent ranks.  List 0 is empty.
+ABSENCES_SHIFT = 32
 
 #: Results that accompany PAGE_TIMEOUT.  RELEASE_TIMEOUT: the node's memory release did not finish, so the
 #: call was never sent to the home.  ACQUIRE_TIMEOUT: the home has replied, but the node's memory acquire did
@@ -184,6 +203,11 @@ class SyncKind(IntEnum):
     RECALL = 3
     #: Borrowing node to home: count = the holder's worker, page = its token, value = `returned_word`.
     RETURN = 4
+    #: With replicas, node to home before its first call: create the `SyncObject` in the payload if it is new.
+    CREATE = 5
+    #: Home to every node when replication starts, and the answer.  No unnumbered message follows them.
+    FLUSH = 6
+    FLUSHED = 7
 
 
 class Returned(IntFlag):

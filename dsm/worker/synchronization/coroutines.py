@@ -126,7 +126,7 @@ async def wait_for_notification(
         ended.set()
 
 
-async def complete(work: Callable[[], None]) -> None:
+async def complete(work: Callable[[], object]) -> None:
     """Make a brief call in a helper thread, even if this task is cancelled."""
     waits, pending = _waits(), [work]
 

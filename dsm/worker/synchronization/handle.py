@@ -58,6 +58,10 @@ class ObjectTable:
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
         self._known: dict[tuple[str, str], SyncObject] = {}
+        #: The ranks that took part in this process's last barrier of all ranks; None if none was absent.
+        self.last_survivors: tuple[int, ...] | None = None
+        #: The same for earlier rounds, by barrier and number of its list of absent ranks.
+        self.survivors: dict[tuple[SyncObject, int], tuple[int, ...]] = {}
 
     def clear(self) -> None:
         """Forget all objects, because a forked child has to open them again."""

@@ -24,6 +24,7 @@ from dsm.errors import (
     NotOwnerError,
     OwnerDiedError,
     PageLostError,
+    PageTimeoutError,
     Status,
     UsageError,
     WaitTimeoutError,
@@ -221,12 +222,14 @@ class RobustLock(SyncHandle):
         """Release the lock.
 
         If this thread got `OwnerDiedError` and has not called `consistent`, the next owner gets the same
-        error.
+        error.  With replicas, this returns once the backups have the release and all earlier writes.
 
         Raises
         ------
         NotOwnerError
             If this thread does not hold the lock.
+        NodeLostError, PageLostError, PageTimeoutError
+            With replicas, if the backups did not confirm the release.  This thread no longer holds the lock.
         """
         while found := self._held.find(self._number):
             if self._release(found[0]):  # otherwise, another thread released it first
@@ -239,14 +242,32 @@ class RobustLock(SyncHandle):
         inconsistent = int(hold is LockHold.INCONSISTENT)
         if hold is None or self._held.remove(self._number, token) is None:
             return False
+        confirmed: list[int] = []
         try:
-            calls.post(self._release_op, self._number, token, inconsistent, what=f"releasing {self._what}")
-        except ClosedError:
+            request, what = (self._release_op, self._number, token, inconsistent), f"releasing {self._what}"
+            if _native.worker_replicated():
+                calls.ask(
+                    *request, what=what, brief=True, undo=confirmed.append, meaning=self._explain_release
+                )
+            else:
+                calls.post(*request, what=what)
+        except NotOwnerError:  # an interrupted attempt has released it
+            pass
+        except (PageTimeoutError, *_LOCK_LOST):
             raise
         except BaseException:  # interrupted: if the release was sent, the home ignores a duplicate
-            self._held.restore(self._number, token, hold)
+            if not confirmed:
+                self._held.restore(self._number, token, hold)
             raise
         return True
+
+    def _explain_release(self, status: int, result: int) -> str | None:
+        if status != Status.PAGE_TIMEOUT:
+            return self._explain(status, result)
+        return (
+            "the backups did not confirm it in time (see `dsm status`). The release continues in the "
+            "background, so do not repeat it"
+        )
 
     def _not_owner(self, verb: str, advice: str) -> NotOwnerError:
         thread = threading.current_thread().name
@@ -256,6 +277,15 @@ class RobustLock(SyncHandle):
         """Release the lock after a ``with`` block, without masking `error` with a `NotOwnerError`."""
         if error is None or self._held.find(self._number) is not None:
             self.release()
+
+    async def _exit_async(self, error: BaseException | None) -> None:
+        """Like `_exit`, without blocking the event loop while the backups confirm the release."""
+        from dsm.worker.synchronization import coroutines
+
+        if _native.worker_replicated() and (found := self._held.find(self._number)):
+            await coroutines.complete(functools.partial(self._release, found[0]))
+        else:
+            self._exit(error)
 
 
 class Lock(RobustLock):
@@ -334,7 +364,7 @@ class Lock(RobustLock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._exit(error)
+        await self._exit_async(error)
 
     def __repr__(self) -> str:
         return f"<dsm.Lock {self.name!r}>"
@@ -468,7 +498,7 @@ class RWLockSection:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._lock._exit(error)
+        await self._lock._exit_async(error)
 
 
 class Condition(SyncHandle):
@@ -725,7 +755,7 @@ class Condition(SyncHandle):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._lock._exit(error)
+        await self._lock._exit_async(error)
 
     def __repr__(self) -> str:
         return f"<dsm.Condition {self.name!r} of {self._lock!r}>"

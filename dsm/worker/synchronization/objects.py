@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import multiprocessing
+import threading
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, SupportsIndex
@@ -10,7 +12,7 @@ from typing import Any, SupportsIndex
 from dsm import arguments
 from dsm.errors import UsageError, WaitTimeoutError
 from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
-from dsm.wire.calls import WORD_MASK, Op, to_signed
+from dsm.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
 from dsm.worker import calls
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
@@ -313,13 +315,16 @@ class Barrier(SyncHandle):
     ----------
     cluster, info
         The cluster's id and the barrier's description.
-    of_ranks
-        True if the parties are the job's ranks.  Such a barrier is broken while any rank has no process.
+    parties
+        What the calling thread stands for.
+    objects
+        Records which ranks took part in the last round.
     """
 
-    def __init__(self, cluster: str, info: SyncObject, of_ranks: bool) -> None:
+    def __init__(self, cluster: str, info: SyncObject, parties: Parties, objects: ObjectTable) -> None:
         super().__init__(cluster, info)
-        self._of_ranks = of_ranks
+        self._parties = parties
+        self._objects = objects
 
     @classmethod
     def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
@@ -328,7 +333,7 @@ class Barrier(SyncHandle):
         If `name` is None, open the job's barrier.  If `parties` is None, use the size of the job.
         """
         launched, size = attachment.attached.launched, attachment.job_size
-        of_ranks = launched and parties is None
+        is_default = parties is None
         if parties is None:
             parties = _lone_worker(attachment) if size is None else size
         count = arguments.check_count(parties, "parties", 1, MAX_PARTIES)
@@ -341,8 +346,13 @@ class Barrier(SyncHandle):
                 f"cannot use barrier {info.name!r}: it has {info.value} parties, not {count}. Pass the same "
                 "number in every worker, or choose another name"
             )
-        is_job_barrier = launched and info.name == JOB_BARRIER and count == size
-        return cls(attachment.cluster, info, of_ranks or is_job_barrier)
+        kind = Parties.THREADS
+        if count == size:
+            if launched and (is_default or info.name == JOB_BARRIER):
+                kind = Parties.RANKS
+            elif is_default or _stands_for_rank(attachment):
+                kind = Parties.PRESUMED_RANKS
+        return cls(attachment.cluster, info, kind, objects)
 
     def wait(self, timeout: float | None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
@@ -359,10 +369,23 @@ class Barrier(SyncHandle):
 
     def _wait(self, token: int, timeout: float | None, stop: calls.Cancellation | None = None) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
-        return calls.ask(
-            Op.BARRIER_WAIT, self._number, token, int(self._of_ranks), what=what, timeout=timeout,
+        result = calls.ask(
+            Op.BARRIER_WAIT, self._number, token, self._parties, what=what, timeout=timeout,
             meaning=self._explain, stop=stop,
         )  # fmt: skip
+        absences, index = divmod(result, 1 << ABSENCES_SHIFT)
+        if self._parties:
+            key = self._info, absences
+            if absences and key not in self._objects.survivors:
+                self._objects.survivors[key] = self._fetch_survivors(absences, what)
+            self._objects.last_survivors = self._objects.survivors[key] if absences else None
+        return index
+
+    def _fetch_survivors(self, absences: int, what: str) -> tuple[int, ...]:
+        ask = functools.partial(calls.ask, what=what, brief=True, meaning=self._explain)
+        ranks = range(self._info.value)
+        absent = sum(ask(Op.BARRIER_ABSENT, self._number, absences, first) << first for first in ranks[::64])
+        return tuple(rank for rank in ranks if not absent >> rank & 1)
 
     def reset(self) -> None:
         """Make the barrier usable again; threads that are currently waiting get `BrokenBarrierError`."""
@@ -370,6 +393,12 @@ class Barrier(SyncHandle):
         calls.ask(
             Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
         )
+
+
+def _stands_for_rank(attachment: Attachment) -> bool:
+    """Return whether the caller is the main thread of its rank's own process."""
+    is_child = attachment.place.guest or multiprocessing.parent_process() is not None
+    return not is_child and threading.current_thread() is threading.main_thread()
 
 
 def _lone_worker(attachment: Attachment) -> int:
