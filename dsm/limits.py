@@ -159,6 +159,8 @@ MAX_DEPOT_FRAME_BYTES = MAX_TRANSACTION_BYTES + 64 * MAX_TRANSACTION_PAGES
 MAX_DEPOT_CONNECTIONS = 16384
 DEPOT_TICK_S = 0.01
 DEPOT_TIMEOUT_S = 30.0
+#: With etcd: how many requests of one connection can be on their way to the depot's leader.
+DEPOT_FORWARDED_REQUESTS = 16
 
 #: Data objects: the size of the metadata, and of the description of the fields.
 MAX_OBJECT_META_BYTES = 64 * 1024 - 1

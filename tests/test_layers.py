@@ -78,7 +78,16 @@ SIDEWAYS = {
         "dsm.wire.companies",
         "dsm.wire.calls",
     ),
-    "dsm.depot": ("dsm.wire.depot", "dsm.wire.pages", "dsm.wire.objects", "dsm.wire.status"),
+    "dsm.depot": (
+        "dsm.wire.depot",
+        "dsm.wire.pages",
+        "dsm.wire.objects",
+        "dsm.wire.status",
+        "dsm.wire.companies",
+        "dsm.companies.journal",
+        "dsm.companies.ledger",
+        "dsm.companies.replicator",
+    ),
     # A benchmark measures clusters, and starts them as the users' own tests do.
     "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),
     # A signal has the name by which `dsm run` calls it.

@@ -11,6 +11,8 @@ coordinator, and `dsm.depotclient` is the API on top of it.  docs/internals/depo
 `objects`        the service for data objects: references, names and type tags
 `pools`          the pools that objects are allocated from
 `relay`          jobs for the processes that can reach an object's memory
+`front`          with etcd: forwards a node's requests to the depot's current leader
+`host`           with etcd: replicates the depot, and resumes it after a takeover
 `cache`          a client's cache, and the steps of its reads and commits
 ===============  ====================================================================
 """

@@ -7,11 +7,11 @@ Meanwhile the page is *frozen*: clients can still read the old version, but must
 
 from __future__ import annotations
 
-import itertools
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
+from dsm.companies.journal import RecordKind
 from dsm.depot.switchboard import DepotCall, DepotService, Switchboard
 from dsm.limits import COPY_EXPIRY_S
 from dsm.wire.pages import INVALIDATE, Invalidated, PageKey
@@ -43,11 +43,22 @@ class PageCopies(DepotService):
         self.pages: dict[PageKey, dict[int, GrantedCopy]] = {}
         #: In order of expiry.
         self._by_serial: OrderedDict[int, GrantedCopy] = OrderedDict()
-        self._serials = itertools.count()
         #: How many changes are waiting for each page or whole table.
         self._frozen: Counter[PageKey | int] = Counter()
         switchboard.services.append(self)
         switchboard.handlers[Invalidated] = self._acknowledged
+        self._journal = switchboard.journal
+        self._journal.kinds["copy"] = RecordKind(
+            tuple[PageKey, int, int, float],
+            lambda: zip(self._by_serial),
+            lambda serial: (it := self._by_serial.get(serial)) and (it.key, it.session, it.stamp, it.expiry),
+            self._restore,
+        )
+
+    def _restore(self, serial: int, saved: tuple[PageKey, int, int, float]) -> None:
+        key, session, stamp, expiry = saved
+        copy = GrantedCopy(key, session, serial, stamp, expiry)
+        self.pages.setdefault(key, {})[session] = self._by_serial[serial] = copy
 
     def grant(self, key: PageKey, session: int, stamp: int) -> float:
         """Let a session cache a page; return the copy's lifetime in seconds from sending the request."""
@@ -56,7 +67,10 @@ class PageCopies(DepotService):
         copies = self.pages.setdefault(key, {})
         if session in copies:
             stamp = max(stamp, self._by_serial.pop(copies[session].serial).stamp)
-        copy = GrantedCopy(key, session, next(self._serials), stamp, self._switchboard.now + COPY_EXPIRY_S)
+            self._journal.mark("copy", copies[session].serial)
+        serial = next(self._switchboard.serials)
+        self._journal.mark("copy", serial)
+        copy = GrantedCopy(key, session, serial, stamp, self._switchboard.now + COPY_EXPIRY_S)
         copies[session] = self._by_serial[copy.serial] = copy
         return _CLIENT_EXPIRY_S
 
@@ -94,6 +108,7 @@ class PageCopies(DepotService):
             self._remove(copy)
 
     def _remove(self, copy: GrantedCopy) -> None:
+        self._journal.mark("copy", copy.serial)
         del self._by_serial[copy.serial], self.pages[copy.key][copy.session]
         if not self.pages[copy.key]:
             del self.pages[copy.key]

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from dsm.companies.journal import RecordKind
 from dsm.depot.switchboard import DepotCall, DepotService, Switchboard
 from dsm.errors import ConflictError, DSMError, WaitTimeoutError, WireError
 from dsm.wire.pages import PageKey
@@ -78,6 +79,38 @@ class PageLocks(DepotService):
         #: Claims that can take their next step, beginning with the one that is taking it.
         self._ready: deque[PageClaim] = deque()
         switchboard.services.append(self)
+        switchboard.journal.kinds["lock"] = RecordKind(
+            tuple[int, PageKey, bool, float],
+            lambda: (call.key for call in self.claims),
+            self._saved,
+            self._restore,
+        )
+
+    def _saved(self, *call: int) -> tuple[int, PageKey, bool, float] | None:
+        """Return the record of a granted lock.  The other claims belong to postponed requests."""
+        claim = self.claims.get(DepotCall(*call))
+        if claim is None or claim.expiry == math.inf:
+            return None
+        return claim.thread, claim.keys[0], claim.shared, claim.expiry
+
+    def _restore(
+        self, session: int, connection: int, number: int, saved: tuple[int, PageKey, bool, float]
+    ) -> None:
+        thread, key, shared, expiry = saved
+        call = DepotCall(session, connection, number)
+        claim = self.claims[call] = PageClaim(call, thread, [key], shared, lambda _: None, 1, expiry=expiry)
+        self.pages.setdefault(key, LockedPage()).holders.append(claim)
+        if connection not in self._switchboard.session_of:  # its client left in the middle of the commit
+            self.release(claim)
+
+    def hold_for(self, claim: PageClaim, duration: float) -> None:
+        """Let a granted lock expire `duration` seconds from now."""
+        claim.expiry = self._switchboard.now + duration
+        self._changed(claim)
+
+    def _changed(self, claim: PageClaim) -> None:
+        if self._switchboard.journal.active:
+            self._switchboard.journal.mark("lock", *claim.call.key)
 
     def acquire(self, claim: PageClaim, timeout: float | None) -> None:
         """Lock the pages of a claim and call `claim.granted`, or answer its request with an error."""
@@ -94,6 +127,7 @@ class PageLocks(DepotService):
     def release(self, claim: PageClaim) -> None:
         """End a claim, and hand its pages to the next waiters."""
         del self.claims[claim.call]
+        self._changed(claim)
         keys = claim.keys[: claim.held]
         for key in keys:
             _remove(self.pages[key].holders, claim)

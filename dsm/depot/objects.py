@@ -18,8 +18,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from dsm.companies.journal import RecordKind
 from dsm.depot.pools import PoolHeaps, PoolService
-from dsm.depot.relay import JobRelay
+from dsm.depot.relay import JobRelay, RelayedJob
 from dsm.depot.switchboard import LATER, DepotCall, DepotService, Switchboard
 from dsm.errors import (
     ClosedError,
@@ -44,9 +45,8 @@ class StoredObject:
     owner: int | None
     holds: int = 0
     jobs: int = 0
-    #: How many of the jobs are writes, and the session that runs them.
-    writes: int = 0
-    writer: int = 0
+    #: The jobs that are writes, by serial number.
+    writes: dict[int, RelayedJob] = field(default_factory=dict)
     names: set[str] = field(default_factory=set)
 
     @property
@@ -75,7 +75,6 @@ class ObjectService(DepotService):
         self._switchboard = switchboard
         self._key = key
         self.pools = PoolService(switchboard, heaps)
-        self.relay = JobRelay(switchboard)
         self.objects: dict[int, StoredObject] = {}
         self.names: dict[str, StoredObject] = {}
         #: The tags that are registered or in use.
@@ -86,6 +85,9 @@ class ObjectService(DepotService):
         #: All waiters by name, in order of arrival.  Those of `NeedObject` also have a deadline.
         self._waiters: defaultdict[str, dict[NameWaiter, None]] = defaultdict(dict)
         self._deadlines: dict[NameWaiter, float] = {}
+        self._mark = switchboard.journal.mark
+        self._describe_records()
+        self.relay = JobRelay(switchboard, self._job_succeeded, self._count_job)
         switchboard.services.append(self)
         switchboard.handlers |= {
             wire.CreateObject: self._create,
@@ -103,6 +105,45 @@ class ObjectService(DepotService):
             wire.CheckPool: self._check_pool,
             wire.OfferAgent: self._add_agent,
         }
+
+    # -- records for the backups -------------------------------------------------------------------------
+
+    def _describe_records(self) -> None:
+        journal = self._switchboard.journal
+        journal.keep("tag", ObjectTypeInfo, self._tags)
+        journal.kinds["object"] = RecordKind(
+            tuple[wire.ObjectRecord, int | None],
+            lambda: zip(self.objects),
+            lambda number: (it := self.objects.get(number)) and (it.record, it.owner),
+            lambda _, saved: self._insert(*saved),
+        )
+        journal.kinds["name"] = RecordKind(
+            int,
+            lambda: zip(self.names),
+            lambda name: (it := self.names.get(name)) and it.record.number,
+            lambda name, number: self._name(name, self.objects[number]),
+        )
+        journal.kinds["token"] = RecordKind(
+            int | tuple[NameWaiter, float | None],
+            lambda: ((session, token) for session, tokens in self._tokens.items() for token in tokens),
+            self._saved_token,
+            self._restore_token,
+        )
+
+    def _saved_token(self, session: int, token: int) -> object:
+        held = self._tokens.get(session, {}).get(token)
+        if isinstance(held, NameWaiter):
+            return held, self._deadlines.get(held)
+        return held and held.record.number
+
+    def _restore_token(self, session: int, token: int, saved: int | tuple[NameWaiter, float | None]) -> None:
+        if not isinstance(saved, int):
+            self._enqueue(*saved)
+        elif saved in self.objects:
+            self._tokens[session][token] = self.objects[saved]
+            self.objects[saved].holds += 1
+        else:  # the object was wrapped, and its process has ended
+            self._mark("token", session, token)
 
     # -- objects and references --------------------------------------------------------------------------
 
@@ -132,22 +173,19 @@ class ObjectService(DepotService):
             self._check_worker(call, request.proof)
         if record.block is not None or request.heap is None:
             return self._add(call.session, record)
-
-        def allocated(value: Any, awaited: bool) -> wire.ObjectRecord | None:
-            try:
-                block = msgspec.convert(value, wire.ObjectBlock)
-            except msgspec.ValidationError:
-                raise WireError(
-                    "the lease server that allocated the object sent a malformed result"
-                ) from None
-            if awaited:
-                return self._add(call.session, replace(record, block=block))
-            self.pools.free(block)
-            return None
-
         self.pools.find(request.heap, allocating=True)
         job = "allocate", request.heap, record.padded_size
-        return self.relay.start(call, self.relay.agent(), request.timeout, job, len(record.schema), allocated)
+        return self.relay.start(call, self.relay.agent(call), request, job, len(record.schema))
+
+    def _allocated(self, call: DepotCall | None, record: wire.ObjectRecord, value: Any) -> object:
+        try:
+            block = msgspec.convert(value, wire.ObjectBlock)
+        except msgspec.ValidationError:
+            raise WireError("the lease server that allocated the object sent a malformed result") from None
+        if call is not None:
+            return self._add(call.session, replace(record, block=block))
+        self.pools.free(block)
+        return None
 
     def _add(self, session: int, record: wire.ObjectRecord) -> wire.ObjectRecord:
         block = record.block
@@ -165,11 +203,16 @@ class ObjectService(DepotService):
         record = replace(
             record, pool=pool, node=block.node if block else self._switchboard.sessions[session].node
         )
-        stored = self.objects[record.number] = StoredObject(record, None if block else session)
-        if not block:
-            self._wrapped[session].add(record.number)
+        stored = self._insert(record, None if block else session)
+        self._mark("object", record.number)
         self._count(tag, 1, record.size)
         return self._take(session, record.number, stored)
+
+    def _insert(self, record: wire.ObjectRecord, owner: int | None) -> StoredObject:
+        stored = self.objects[record.number] = StoredObject(record, owner)
+        if owner is not None:
+            self._wrapped[owner].add(record.number)
+        return stored
 
     def _hold(self, call: DepotCall, request: wire.HoldObject) -> wire.ObjectRecord:
         self._check_token(call.session, request.token)
@@ -178,11 +221,13 @@ class ObjectService(DepotService):
     def _take(self, session: int, token: int, stored: StoredObject) -> wire.ObjectRecord:
         self._tokens[session][token] = stored
         stored.holds += 1
+        self._mark("token", session, token)
         return stored.record
 
     def _release(self, session: int, tokens: list[int]) -> None:
         for token in tokens:
             held = self._tokens[session].pop(token, None)
+            self._mark("token", session, token)
             if isinstance(held, NameWaiter):
                 self._forget(held)
             elif held is not None:
@@ -196,8 +241,10 @@ class ObjectService(DepotService):
     def _free(self, stored: StoredObject) -> None:
         record = stored.record
         del self.objects[record.number]
+        self._mark("object", record.number)
         for name in stored.names:
             del self.names[name]
+            self._mark("name", name)
         self._count(self._tags[record.tag], -1, -record.size)
         if record.block is not None:
             self.pools.remove(record.block)
@@ -217,20 +264,29 @@ class ObjectService(DepotService):
             )
         self._drop(name)
         _check_room(len(self.names), MAX_OBJECTS, "published names")
+        self._name(name, stored)
+        self._mark("name", name)
+        self._wake(name)
+
+    def _name(self, name: str, stored: StoredObject) -> None:
         self.names[name] = stored
         stored.names.add(name)
-        self._wake(name)
+
+    def _enqueue(self, waiter: NameWaiter, deadline: float | None) -> None:
+        self._tokens[waiter.call.session][waiter.token] = waiter
+        self._waiters[waiter.name][waiter] = None
+        if deadline is not None:
+            self._deadlines[waiter] = deadline
+        self._mark("token", waiter.call.session, waiter.token)
 
     def _wait(self, call: DepotCall, request: wire.NeedObject | wire.WantObject) -> object:
         self._check_token(call.session, request.token)
-        waiter = self._tokens[call.session][request.token] = NameWaiter(call, request.token, request.name)
-        self._waiters[request.name][waiter] = None
+        deadline = None
         if isinstance(request, wire.WantObject):
             self._switchboard.answer(call, None)
         else:
-            self._deadlines[waiter] = (
-                math.inf if request.timeout is None else self._switchboard.now + request.timeout
-            )
+            deadline = math.inf if request.timeout is None else self._switchboard.now + request.timeout
+        self._enqueue(NameWaiter(call, request.token, request.name), deadline)
         if request.name in self.names:
             self._wake(request.name)
         return LATER
@@ -245,6 +301,7 @@ class ObjectService(DepotService):
 
     def _forget(self, waiter: NameWaiter) -> None:
         self._tokens[waiter.call.session].pop(waiter.token, None)
+        self._mark("token", waiter.call.session, waiter.token)
         self._deadlines.pop(waiter, None)
         del self._waiters[waiter.name][waiter]
         if not self._waiters[waiter.name]:
@@ -254,6 +311,7 @@ class ObjectService(DepotService):
         stored = self.names.pop(name, None)
         if stored is not None:
             stored.names.remove(name)
+            self._mark("name", name)
             self._collect(stored)
         return stored is not None
 
@@ -271,6 +329,7 @@ class ObjectService(DepotService):
     def _count(self, info: ObjectTypeInfo, objects: int, nbytes: int) -> None:
         info = replace(info, objects=info.objects + objects, nbytes=info.nbytes + nbytes)
         self._tags[info.tag] = info
+        self._mark("tag", info.tag)
         if not info.objects and not info.registered:
             del self._tags[info.tag]
 
@@ -295,10 +354,11 @@ class ObjectService(DepotService):
     def _add_agent(self, call: DepotCall, request: wire.OfferAgent) -> None:
         self._check_worker(call, request.proof)
         self.relay.agents.add(call.session)
+        self._mark("agent", call.session)
 
     def _check_pool(self, call: DepotCall, request: wire.CheckPool) -> object:
         self.pools.find(request.heap)
-        return self.relay.start(call, self.relay.agent(), request.timeout, ("check", request.heap))
+        return self.relay.start(call, self.relay.agent(call), request, ("check", request.heap))
 
     def _access(self, call: DepotCall, request: wire.AccessObject) -> object:
         stored, action, length = self._find(request.number), request.action, request.length
@@ -310,28 +370,39 @@ class ObjectService(DepotService):
         }
         if (length, len(request.data)) != sizes[action] or request.offset + length > stored.record.size:
             raise WireError("malformed depot request: the access has the wrong size or is out of bounds")
-
-        def checked(value: Any, _: bool) -> bytes:
-            if not isinstance(value, bytes) or len(value) != (0 if action == "put" else length):
-                raise WireError("the process that serves the object sent a malformed result")
-            return value
-
-        def ended() -> None:
-            stored.jobs -= 1
-            stored.writes -= action != "get"
-            self._collect(stored)
-
-        if stored.writes:  # another agent could overtake a write whose caller has timed out
-            session = stored.writer
-        else:
-            session = self.relay.agent(stored.record.node) if stored.owner is None else stored.owner
         job = "access", replace(stored.record, schema=b""), action, request.offset, length, request.data
-        self.relay.start(call, session, request.timeout, job, length, checked, ended)
-        stored.jobs += 1
-        if action != "get":
-            stored.writes += 1
-            stored.writer = session
-        return LATER
+        return self.relay.start(call, self._server(call, stored), replace(request, data=b""), job, length)
+
+    def _server(self, call: DepotCall, stored: StoredObject) -> int:
+        """Choose the session for an access.  It must not overtake a write whose caller has timed out."""
+        for write in stored.writes.values():
+            if (
+                write.call is None
+                or write.call.session == call.session
+                or call.connection not in self._switchboard.gateways
+            ):
+                return write.session
+        return self.relay.agent(call, stored.record.node) if stored.owner is None else stored.owner
+
+    def _count_job(self, job: RelayedJob, change: int) -> None:
+        if isinstance(request := job.request, wire.AccessObject):
+            stored = self.objects[request.number]
+            stored.jobs += change
+            if change < 0:
+                stored.writes.pop(job.serial, None)
+                self._collect(stored)
+            elif request.action != "get":
+                stored.writes[job.serial] = job
+
+    def _job_succeeded(self, job: RelayedJob, value: Any) -> object:
+        request = job.request
+        if isinstance(request, wire.CreateObject):
+            return self._allocated(job.call, request.record, value)
+        if isinstance(request, wire.AccessObject) and (
+            not isinstance(value, bytes) or len(value) != (0 if request.action == "put" else request.length)
+        ):
+            raise WireError("the process that serves the object sent a malformed result")
+        return value
 
     # -- time and departures -----------------------------------------------------------------------------
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 import msgspec
 
-from dsm.depot.switchboard import DepotCall, Switchboard
-from dsm.errors import ClosedError, LimitError, UsageError
+from dsm.companies.journal import RecordKind
+from dsm.depot.switchboard import LATER, DepotCall, Switchboard
+from dsm.errors import ClosedError, DSMError, LimitError, UsageError
 from dsm.limits import MAX_OBJECT_POOLS
 from dsm.properties import heap_options
 from dsm.types import HeapOptions
@@ -19,7 +21,7 @@ from dsm.wire.status import ObjectPoolInfo
 class PoolHeaps(Protocol):
     """The cluster's heaps.  No method waits."""
 
-    def create_heap(self, options: HeapOptions) -> int: ...
+    def create_heap(self, options: HeapOptions, then: Callable[[int | DSMError], None]) -> None: ...
     def destroy_heap(self, heap: int) -> None: ...
     def free_block(self, block: wire.ObjectBlock) -> None: ...
     def managed_bytes(self, name: str) -> int: ...
@@ -34,7 +36,16 @@ class PoolService:
         self.totals: dict[int, ObjectPoolInfo] = {}
         self._options: dict[int, HeapOptions] = {}
         self._open: dict[str, int] = {}
-        self._serials = itertools.count(1)
+        #: Name -> the requests that wait for the heap of a new pool.
+        self._opening: dict[str, list[tuple[DepotCall, wire.OpenPool]]] = {}
+        self._switchboard = switchboard
+        self._changed = partial(switchboard.journal.mark, "pool")
+        switchboard.journal.kinds["pool"] = RecordKind(
+            tuple[ObjectPoolInfo, HeapOptions],
+            lambda: zip(self.totals),
+            lambda heap: (pool := self.totals.get(heap)) and (pool, self._options[heap]),
+            lambda heap, saved: self._insert(heap, *saved),
+        )
         switchboard.handlers |= {
             wire.OpenPool: self._open_pool,
             wire.ClosePool: self._close,
@@ -53,19 +64,43 @@ class PoolService:
         pool = self.find(heap)
         return msgspec.structs.replace(pool, managed=self._heaps.managed_bytes(self._options[heap].name))
 
-    def _open_pool(self, call: DepotCall, request: wire.OpenPool) -> int:
+    def _insert(self, heap: int, pool: ObjectPoolInfo, options: HeapOptions) -> None:
+        self.totals[heap], self._options[heap] = pool, options
+        if not pool.closed:
+            self._open[pool.name] = heap
+        self._changed(heap)
+
+    def _open_pool(self, call: DepotCall, request: wire.OpenPool) -> object:
+        name = request.name
+        if name in self._open:
+            return self._matching(request)
+        self._switchboard.postpone(call, request)
+        if name in self._opening:
+            self._opening[name].append((call, request))
+            return LATER
+        if len(self.totals) + len(self._opening) >= MAX_OBJECT_POOLS:
+            raise LimitError(f"cannot start a pool: the limit is {MAX_OBJECT_POOLS} pools. Close one first")
         values = {str(key): value for key, value in request.options.items()}
-        if request.name not in self._open:
-            if len(self.totals) >= MAX_OBJECT_POOLS:
-                raise LimitError(
-                    f"cannot start a pool: the limit is {MAX_OBJECT_POOLS} pools. Close one first"
-                )
-            options, _ = heap_options(f"{wire.HEAP_PREFIX}{next(self._serials)}", values, {})
-            heap = self._open[request.name] = self._heaps.create_heap(options)
-            self.totals[heap] = ObjectPoolInfo(request.name, options.kind, options.manager)
-            self._options[heap] = options
+        options, _ = heap_options(f"{wire.HEAP_PREFIX}{next(self._switchboard.serials) + 1}", values, {})
+        self._opening[name] = [(call, request)]
+        self._heaps.create_heap(options, partial(self._created, name, options))
+        return LATER
+
+    def _created(self, name: str, options: HeapOptions, heap: int | DSMError) -> None:
+        if isinstance(heap, int):
+            self._insert(heap, ObjectPoolInfo(name, options.kind, options.manager), options)
+        for call, request in self._opening.pop(name):
+            try:
+                if isinstance(heap, DSMError):
+                    raise heap
+                self._switchboard.answer(call, self._matching(request))
+            except DSMError as error:
+                self._switchboard.fail(call, error)
+        self._switchboard.on_late_answer()
+
+    def _matching(self, request: wire.OpenPool) -> int:
         heap = self._open[request.name]
-        for key, value in values.items():
+        for key, value in request.options.items():
             if key in request.given and (found := getattr(self._options[heap], key)) != value:
                 raise UsageError(
                     f"cannot open pool {request.name!r}: it exists with {key}={found!r}, not {value!r}. Use "
@@ -79,6 +114,7 @@ class PoolService:
             return 0
         if not pool.closed:
             pool.closed = True
+            self._changed(request.heap)
             del self._open[pool.name]
             self._destroy_if_done(request.heap)
         return pool.objects
@@ -86,6 +122,7 @@ class PoolService:
     def add(self, block: wire.ObjectBlock) -> str:
         """Add the block of a new object to its pool's totals; return the pool's name."""
         pool = self.find(block.heap, allocating=True)
+        self._changed(block.heap)
         pool.objects += 1
         pool.allocated += block.nbytes
         pool.peak = max(pool.peak, pool.allocated)
@@ -94,6 +131,7 @@ class PoolService:
     def remove(self, block: wire.ObjectBlock) -> None:
         """Free a block, and subtract it from its pool's totals."""
         pool = self.totals[block.heap]
+        self._changed(block.heap)
         pool.objects -= 1
         pool.allocated -= block.nbytes
         self._destroy_if_done(block.heap)

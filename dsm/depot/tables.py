@@ -13,9 +13,10 @@ one before it.  That makes reads linearizable and transactions strictly serializ
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dsm.companies.journal import RecordKind
 from dsm.depot.copies import PageCopies
 from dsm.depot.locks import PageClaim, PageLocks
 from dsm.depot.switchboard import LATER, DepotCall, Switchboard
@@ -93,6 +94,23 @@ class TableService:
             wire.RenewLock: self._renew,
             wire.CommitPages: self._commit,
         }
+        self._journal = switchboard.journal
+        self._journal.kinds["table"] = RecordKind(
+            StoredTable,
+            lambda: zip(self.tables),
+            lambda number: (table := self.tables.get(number)) and replace(table, pages={}),
+            self._restore,
+        )
+        self._journal.kinds["page"] = RecordKind(
+            tuple[bytes, int],
+            lambda: ((number, index) for number, table in self.tables.items() for index in table.pages),
+            lambda number, index: (table := self.tables.get(number)) and table.pages.get(index),
+            lambda number, index, page: self.tables[number].pages.update({index: page}),
+        )
+
+    def _restore(self, number: int, table: StoredTable) -> None:
+        self.tables[number], self._named[table.name] = table, number
+        self._reserved += table.count * (table.page_length + PAGE_OVERHEAD_BYTES)
 
     # -- tables ------------------------------------------------------------------------------------------
 
@@ -105,6 +123,7 @@ class TableService:
             self._set_count(table, request.count)
             self._named[name] = next(self._numbers)
             self.tables[self._named[name]] = table
+            self._journal.mark("table", self._named[name])
         table = self.tables[self._named[name]]
         if request.count not in (None, table.count) or request.page_length not in (None, table.page_length):
             raise UsageError(
@@ -122,7 +141,7 @@ class TableService:
         """Resize a table.  Its full size is reserved now, so that a commit never runs out of room."""
         cost = table.page_length + PAGE_OVERHEAD_BYTES
         reserved = self._reserved + (count - table.count) * cost
-        if reserved > self._max_bytes:
+        if reserved > max(self._max_bytes, self._reserved):  # a new leader may have a lower limit
             raise (TooLargeError if count * cost > self._max_bytes else FullError)(
                 f"cannot reserve {count} pages for table {table.name!r}: all tables together would need "
                 f"{show_bytes(reserved)}, and the limit is {show_bytes(self._max_bytes)}. Use fewer pages, "
@@ -141,15 +160,20 @@ class TableService:
             except DSMError as error:
                 self._switchboard.fail(call, error)
                 return
+            self._journal.mark("table", number)
             if request.count is None:
                 del self.tables[self._named.pop(table.name)]
+                for index in table.pages if self._journal.active else ():
+                    self._journal.mark("page", number, index)
             elif count < before:
                 # The table may grow again, and then a version must not stand for different contents.
                 for index, (_, version) in table.pages.items():
                     if count <= index < before:
                         table.pages[index] = b"", version + 1
+                        self._journal.mark("page", number, index)
             self._switchboard.answer(call, None)
 
+        self._switchboard.postpone(call, request)
         removed = [key for key in self.copies.pages if key[0] == number and key[1] >= count]
         self.copies.invalidate(removed, [number], resize)
         return LATER
@@ -175,6 +199,7 @@ class TableService:
     def _fetch(self, key: PageKey, known: int | None) -> tuple[bytes | None, int]:
         data, version = self._page(key)
         table = self.tables[key[0]]
+        self._journal.mark("table", key[0])
         table.reads += 1
         table.transfers += version != known
         return None if version == known else data, version
@@ -186,13 +211,14 @@ class TableService:
 
     def _lock(self, call: DepotCall, request: wire.LockPage) -> object:
         def granted(claim: PageClaim) -> None:
-            claim.expiry = self._switchboard.now + request.duration
+            self.locks.hold_for(claim, request.duration)
             try:
                 self._switchboard.answer(call, (call.number, *self._fetch(request.key, request.known)))
             except DSMError as error:  # the page was removed during the wait
                 self.locks.refuse(claim, error)
 
         self._page(request.key)
+        self._switchboard.postpone(call, request)
         self.locks.acquire(
             PageClaim(call, request.thread, [request.key], request.shared, granted), request.timeout
         )
@@ -205,7 +231,7 @@ class TableService:
         return claim
 
     def _renew(self, call: DepotCall, request: wire.RenewLock) -> None:
-        self._held(call, request.lock).expiry = self._switchboard.now + request.duration
+        self.locks.hold_for(self._held(call, request.lock), request.duration)
 
     # -- committing --------------------------------------------------------------------------------------
 
@@ -221,6 +247,7 @@ class TableService:
             claim.committing = True
             self.copies.invalidate(claim.keys, claim.keys, lambda: self._finish(call, request, claim))
 
+        self._switchboard.postpone(call, request)
         keys = sorted(request.writes)
         if request.lock is None:
             self._validate(request)  # do not wait if the commit has already lost
@@ -248,6 +275,7 @@ class TableService:
             version = self._page(key)[1]
             if version != expected:
                 self.tables[key[0]].conflicts += 1
+                self._journal.mark("table", key[0])
                 raise ConflictError(
                     f"cannot commit: {self._describe(key)} has version {version}, not {expected}. Nothing "
                     "was written. Read the page and try again"
@@ -261,5 +289,8 @@ class TableService:
             version = table.pages.get(index, _UNWRITTEN)[1] + 1
             table.pages[index] = data, version
             table.writes += 1
+            if self._journal.active:
+                self._journal.mark("table", number)
+                self._journal.mark("page", number, index)
             versions.append(version)
         return versions

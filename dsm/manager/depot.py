@@ -6,6 +6,8 @@ Every client talks to the coordinator directly, so a request takes one round tri
 * A worker of another node connects to the coordinator's port, with a key that it gets from its manager.
 * A lease server on the first node passes its client's socket through a socket pair.  The pair stays open, and
   the client is disconnected when the lease server closes it.
+
+With etcd, `dsm.manager.movabledepot` runs on every node instead.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from collections import deque
 from collections.abc import Callable
 
 from dsm import config
+from dsm.depot.front import DepotFront
 from dsm.depot.objects import ObjectService
 from dsm.depot.pools import PoolHeaps
 from dsm.depot.switchboard import Switchboard
@@ -33,7 +36,7 @@ from dsm.manager.resources import shortage
 from dsm.manager.session import WorkerSession
 from dsm.sockets import hang_up, tune
 from dsm.wire import control
-from dsm.wire.depot import DepotReader, frame
+from dsm.wire.depot import DepotReader, ServedBy, frame
 
 _RECEIVE_BYTES = 1 << 20
 
@@ -70,6 +73,11 @@ class DepotDriver:
         self.switchboard = Switchboard()
         self.tables = TableService(self.switchboard, config.table_bytes(os.environ), secrets.randbits(48))
         self.objects = ObjectService(self.switchboard, heaps, key)
+        self.switchboard.on_late_answer = lambda: loop.call_later(0, self._flush)
+        #: Takes the clients' requests, and has the frames for them.
+        self._entrance: Switchboard | DepotFront = self.switchboard
+        #: Returns this node's number if the cluster has replicas; see `ServedBy`.
+        self.gateway: Callable[[], int | None] = lambda: None
         self._sockets: dict[int, DepotSocket] = {}
         self._numbers = itertools.count()
         self._buffer = memoryview(bytearray(_RECEIVE_BYTES))
@@ -112,6 +120,8 @@ class DepotDriver:
                 self._flush()
             elif descriptors:
                 client = self.adopt(socket.socket(fileno=descriptors[0]), close_pair)
+                if (node := self.gateway()) is not None:
+                    client.reader.pending += frame(0, ServedBy(node))
             else:
                 close_pair()
 
@@ -134,7 +144,7 @@ class DepotDriver:
 
     def _turn(self, client: DepotSocket) -> None:
         """Send pending output, read new input, and handle up to `FAIR_SHARE` requests."""
-        reader, switchboard = client.reader, self.switchboard
+        reader = client.reader
         try:
             if client.unsent:
                 with contextlib.suppress(BlockingIOError):
@@ -147,11 +157,13 @@ class DepotDriver:
             for _ in range(FAIR_SHARE):
                 if len(client.unsent) > MAX_DEPOT_FRAME_BYTES or client.number not in self._sockets:
                     break
+                if reader.pending and self._must_wait(client):
+                    break
                 request = reader.take() if reader.pending else None
                 if request is None:
                     client.behind = False
                     break
-                switchboard.receive(client.number, *request, time.monotonic())
+                self._entrance.receive(client.number, *request, time.monotonic())
                 self._flush()
         except (OSError, WireError) as error:
             if isinstance(error, WireError):
@@ -159,6 +171,13 @@ class DepotDriver:
             self._close(client)
             self._flush()
         self._watch(client)
+        self._start_ticking()
+
+    def _must_wait(self, client: DepotSocket) -> bool:
+        """Return whether the depot has no room for another request of this client."""
+        return False
+
+    def _start_ticking(self) -> None:
         if not self._ticking:
             self._ticking = True
             self._loop.call_later(DEPOT_TICK_S, self._tick)
@@ -175,12 +194,14 @@ class DepotDriver:
     def _watch(self, client: DepotSocket) -> None:
         """Update the watched events.  A client with requests left resumes once its socket is writable."""
         events = OUT if client.behind else IN | OUT if client.unsent else IN
+        if client.behind and not client.unsent and self._must_wait(client):
+            events = 0
         if events != client.events and client.number in self._sockets:
             client.events = events
             self._loop.modify(client.sock.fileno(), events)
 
     def _flush(self) -> None:
-        for connection, number, body in self.switchboard.outbox:  # `_close` may append more
+        for connection, number, body in self._entrance.outbox:  # `_close` may append more
             client = self._sockets.get(connection)
             if client is None:
                 continue
@@ -190,7 +211,7 @@ class DepotDriver:
                 client.backlog.append((number, body))
             else:
                 self._send(client, frame(number, body))
-        self.switchboard.outbox.clear()
+        self._entrance.outbox.clear()
 
     def _send(self, client: DepotSocket, data: bytes) -> None:
         try:
@@ -201,8 +222,11 @@ class DepotDriver:
             client.unsent += memoryview(data)[sent:]
             self._watch(client)
 
+    def _pass_time(self) -> bool:
+        return self.switchboard.tick(time.monotonic())
+
     def _tick(self) -> None:
-        self._ticking = self.switchboard.tick(time.monotonic())
+        self._ticking = self._pass_time()
         self._flush()
         if self._ticking:
             self._loop.call_later(DEPOT_TICK_S, self._tick)
@@ -214,7 +238,7 @@ class DepotDriver:
             self._loop.unwatch(client.sock.fileno())
             hang_up(client.sock)
             client.on_close()
-            self.switchboard.disconnected(client.number, time.monotonic())
+            self._entrance.disconnected(client.number, time.monotonic())
 
     def node_lost(self, node: int) -> None:
         """Disconnect the workers of a dead node."""

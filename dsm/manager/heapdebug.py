@@ -9,7 +9,7 @@ again.  The manager cannot check the block itself, because its pages may be on a
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from dsm.errors import DSMError, HeapCorruptionError, UsageError
 from dsm.wire.heaps import MAX_PLACE, DebugBlock
@@ -41,6 +41,30 @@ class DebugBlocks:
         self._bytes = 0
         #: Allocated blocks whose guards are incomplete, because a worker is writing or removing them.
         self._open: set[int] = set()
+        #: Called with the address of each block that changes.
+        self.on_change: Callable[[int], None] = lambda address: None
+
+    def addresses(self) -> list[int]:
+        """Return the addresses of all blocks."""
+        return [*self._live, *self._freed, *self._retiring]
+
+    def describe(self, address: int) -> tuple[DebugBlock, bool] | None:
+        """Return a block, and whether a worker is changing or checking its guards."""
+        block = self._live.get(address) or self._freed.get(address) or self._retiring.get(address)
+        return None if block is None else (block, address in self._open or address in self._retiring)
+
+    def restore(self, address: int, described: tuple[DebugBlock, bool]) -> None:
+        """Add a block that another pool has described."""
+        block, is_busy = described
+        if not block.freed:
+            self._live[address] = block
+            if is_busy:
+                self._open.add(address)
+        elif is_busy:
+            self._retiring[address] = block
+        else:
+            self._freed[address] = block
+            self._bytes += block.nbytes
 
     def __len__(self) -> int:
         return len(self._live) + len(self._freed) + len(self._retiring)
@@ -49,10 +73,12 @@ class DebugBlocks:
         """Add an allocated block.  `listed` includes it once `guarded` has been called for it."""
         self._open.add(address)
         self._live[address] = DebugBlock(address, nbytes, align, _place(place))
+        self.on_change(address)
 
     def guarded(self, address: int) -> None:
         """Record that a worker has written the guards of a block."""
         self._open.discard(address)
+        self.on_change(address)
 
     def find(self, address: int, place: str) -> DebugBlock:
         """Return the block at an address, which the program is about to free at `place`.
@@ -67,6 +93,7 @@ class DebugBlocks:
         block = self._live.get(address)
         if block is not None:
             self._open.add(address)
+            self.on_change(address)
             return block
         raise self._no_block(address, place)
 
@@ -104,12 +131,16 @@ class DebugBlocks:
         forgotten = []
         while len(self._retiring) > MAX_RETIRING:
             forgotten.append(self._retiring.popitem(last=False)[1])
+        for each in (*leaving, *forgotten):
+            self.on_change(each.address)
         return leaving, forgotten
 
     def retire(self, addresses: Iterable[int]) -> list[DebugBlock]:
         """Remove blocks that a worker has checked; return those whose memory can be used again."""
-        retired = (self._retiring.pop(address, None) for address in addresses)
-        return [block for block in retired if block is not None]
+        retired = [block for address in addresses if (block := self._retiring.pop(address, None))]
+        for block in retired:
+            self.on_change(block.address)
+        return retired
 
     def quarantined(self) -> list[DebugBlock]:
         """Return the freed blocks whose memory cannot be used again yet."""

@@ -129,7 +129,7 @@ class HeapExtents:
                 self._ask(control.DestroyRegion(reply.region.region), lambda _: None)
             return
         if isinstance(reply, meta.KnownRegion):
-            self._prepare_memory(reply.region, partial(self._extent_added, reply.region))
+            self._prepare_memory(reply.region, partial(self.add, reply.region))
             return
         assert isinstance(reply, control.Failed)
         needed, then = self._waiting[0]
@@ -150,7 +150,8 @@ class HeapExtents:
             self._ask_extent(max(self._waiting[0][0], self._options.min_system_alloc))
         then(error_for(reply.status, reply.message))
 
-    def _extent_added(self, region: RegionInfo, locked: int) -> None:
+    def add(self, region: RegionInfo, locked: int) -> None:
+        """Start using a region, of which `locked` bytes are locked in memory."""
         if self.closed:
             return
         self.locked[region.region] = locked

@@ -10,7 +10,10 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
+from dsm.companies.journal import RecordKind, StateJournal
+from dsm.companies.ledger import Key, Record
 from dsm.errors import ClosedError, DSMError, InternalError, LimitError, UsageError
 from dsm.log import logger
 from dsm.manager.heapcache import WorkerCacheFile
@@ -36,14 +39,14 @@ class NodePool:
     heap
         Number and options of the heap.
     node
-        This node's number.
+        The node that created the pool.
     extents
         The regions of the pool.
     """
 
     def __init__(self, heap: HeapRecord, node: int, extents: HeapExtents) -> None:
         self.heap = heap
-        self._node = node
+        self.node = node
         self._pool = extents.pool
         self._extents = extents
         #: Direct block -> how many of its bytes are locked in memory, and how many are padding up to the end
@@ -56,11 +59,67 @@ class NodePool:
         self.refused = self.lost = 0
         #: The blocks of a heap in debug mode.
         self._blocks = DebugBlocks(heap.options.name)
+        #: True if the pool's node has died.  Such a pool only shrinks.
+        self.inherited = False
+        self._earlier_peak = 0
+        self.journal = StateJournal()
 
     @property
     def closed(self) -> bool:
         """Whether the heap was destroyed."""
         return self._extents.closed
+
+    # -- records for the backups -------------------------------------------------------------------------
+
+    def start_journal(self) -> None:
+        """Start tracking changes, because the cluster has replicas."""
+        journal, pool, blocks = self.journal, self._pool, self._blocks
+        journal.active = True
+        journal.kinds = {
+            "heap": RecordKind(HeapRecord, lambda: [()], lambda: self.heap, lambda _: None),
+            "counters": RecordKind(list[int], lambda: [()], self._saved_counters, self._restore_counters),
+            "block": RecordKind(
+                int | tuple[int, bytes], lambda: zip(pool.starts()), pool.describe, self._restore
+            ),
+            "debug": RecordKind(
+                tuple[heaps.DebugBlock, bool],
+                lambda: zip(blocks.addresses()),
+                blocks.describe,
+                blocks.restore,
+            ),
+        }
+        journal.keep("unrequested", int, self.unrequested)
+        journal.mark("heap")
+        pool.on_change, blocks.on_change = partial(journal.mark, "block"), partial(journal.mark, "debug")
+
+    def changes(self) -> list[Record]:
+        """Return the records that have changed since the last call."""
+        self.journal.mark("counters")  # workers change them without telling the manager
+        return self.journal.changes()
+
+    def _totals(self) -> list[int]:
+        cached = (cache.counted() for cache in self.caches.values())
+        return list(map(sum, zip(self._counted, *cached, strict=True)))
+
+    def _saved_counters(self) -> list[int]:
+        peak = max(self._earlier_peak, self._pool.usage().peak)
+        return [peak, self.refused, self.lost, *map(_clamped, self._totals())]
+
+    def _restore_counters(self, saved: list[int]) -> None:
+        self._earlier_peak, self.refused, self.lost, *self._counted = saved
+
+    def _restore(self, start: int, described: int | tuple[int, bytes]) -> None:
+        if self._pool.extent_of(start) is not None:  # otherwise the heap is being destroyed
+            self._pool.restore(start, described)
+
+    def inherit(self, records: dict[Key, bytes]) -> None:
+        """Rebuild a dead node's pool.  Its workers' cached blocks may be in use, so they stay allocated."""
+        self.inherited = True
+        self.journal.restore(records)
+        self._shrink()
+
+    def _shrink(self) -> None:
+        self._extents.shrink(0 if self.inherited else 1)
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -185,7 +244,7 @@ class NodePool:
             reason = self._pool.explain(address)
             logger.warning("heap %r: invalid free of %#x: %s", self.heap.options.name, address, reason)
         self.refused += len(refused)
-        self._extents.shrink(1)
+        self._shrink()
         return refused
 
     def allocate(
@@ -232,7 +291,7 @@ class NodePool:
                 )
             size = self._pool.free(address)
             self.count_free(max(0, min(nbytes, size)))
-            self._extents.shrink(1)
+            self._shrink()
             return heaps.HeapFreed()
         if not place:  # the allocation was interrupted
             block = self._blocks.undone(address)
@@ -254,7 +313,7 @@ class NodePool:
         """Free blocks that have left quarantine and whose guards a worker has checked."""
         for block in self._blocks.retire(addresses):
             self._release(block)
-        self._extents.shrink(1)
+        self._shrink()
 
     def guarded(self, address: int) -> None:
         """Record that a worker has written the guards of a block."""
@@ -300,10 +359,8 @@ class NodePool:
         """Return the statistics of this pool.  Blocks in caches count as cached, not as used."""
         figures = self._pool.usage()
         cached = cached_bytes = 0
-        counted = list(self._counted)
+        counted = self._totals()
         for cache in self.caches.values():
-            for index, value in enumerate(cache.counted()):
-                counted[index] += value
             for address in cache.held():
                 try:
                     cached_bytes += self._pool.usable_size(address)
@@ -315,8 +372,12 @@ class NodePool:
         cached_bytes += sum(
             self._pool.usable_size(block.address - front_bytes(block.align)) for block in quarantined
         )
+        requested = counted[2] - counted[3]
+        if self.inherited:  # the last allocations from the workers' caches were never reported
+            requested = max(0, min(requested, figures.used - cached_bytes))
+            counted[0] = max(counted[0], counted[1] + figures.live - cached)
         return heaps.PoolCount(
-            node=self._node,
+            node=self.node,
             extents=figures.extents,
             managed=figures.managed,
             used=figures.used - cached_bytes,
@@ -325,9 +386,9 @@ class NodePool:
             free=figures.free,
             largest_free=figures.largest_free,
             in_use=figures.live - cached,
-            peak=figures.peak,
+            peak=max(self._earlier_peak, figures.peak),
             locked=sum(self._extents.locked.values()) + sum(self.locked_blocks.values()),
-            requested=_clamped(counted[2] - counted[3] - sum(self.unrequested.values())),
+            requested=_clamped(requested - sum(self.unrequested.values())),
             allocations=_clamped(counted[0]),
             frees=_clamped(counted[1]),
             refused=self.refused,
@@ -339,23 +400,23 @@ class NodePool:
         try:
             self._pool.check()
         except InternalError as error:
-            return f"node {self._node}: {error}"
+            return f"node {self.node}: {error}"
         owners: dict[int, int] = {}
         for worker, cache in self.caches.items():
             for address in cache.held():
                 if address in owners and self._is_in_both(address, owners[address], worker):
                     return (
-                        f"node {self._node}: the block at {address:#x} is in the caches of workers "
+                        f"node {self.node}: the block at {address:#x} is in the caches of workers "
                         f"{owners[address]} and {worker}: it was freed twice"
                     )
                 owners[address] = worker
                 try:
                     self._pool.usable_size(address)
                 except UsageError as error:
-                    return f"node {self._node}: invalid block in the cache of worker {worker}: {error}"
+                    return f"node {self.node}: invalid block in the cache of worker {worker}: {error}"
         out = self._pool.usage().live
         if self.heap.options.debug and len(self._blocks) != out:
-            return f"node {self._node}: {out} blocks are allocated, but {len(self._blocks)} are recorded"
+            return f"node {self.node}: {out} blocks are allocated, but {len(self._blocks)} are recorded"
         return ""
 
     def _is_in_both(self, address: int, first: int, second: int) -> bool:

@@ -6,24 +6,29 @@ This module keeps the node's pools (`dsm.manager.heappool`), one for each heap t
 Workers request memory from the pool of their own node.  A request about another node's block is forwarded to
 that node's manager.  When a worker frees small blocks that belong to another node, they accumulate in the
 worker's cache, and this manager returns them to their pools in batches.
+
+With replicas, this node also serves the pools of dead nodes (`heapbackups`), and every answer waits until the
+backups have the change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import partial, reduce
 from typing import Any
 
 from dsm import proc
-from dsm.errors import DSMError, InternalError, LimitError, Status, error_for, status_of
+from dsm.errors import DSMError, InternalError, LimitError, Status, WireError, error_for, status_of
 from dsm.log import logger
 from dsm.manager.heapbacking import Backing
+from dsm.manager.heapbackups import HeapBackups
 from dsm.manager.heapextents import HeapExtents
 from dsm.manager.heappool import NodePool, closed
+from dsm.manager.heaprouting import PoolRouter
 from dsm.manager.membership import Membership
 from dsm.manager.pages import PageDriver
 from dsm.manager.resources import shortage
-from dsm.manager.rpc import CoordinatorClient, Fanout
+from dsm.manager.rpc import CoordinatorClient
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.types import HeapOptions, HeapRecord, RegionInfo
 from dsm.units import show_bytes
@@ -32,14 +37,14 @@ from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
 from dsm.wire.objects import ObjectBlock
 
-#: Called with a node's reply, or with None if the node is lost or did not reply in time.
-OnReply = Callable[[heaps.NodeReply | None], None]
 #: Answers a request about a pool of this node: ``handler(pool, body, then)``.
 PoolHandler = Callable[[NodePool, Any, Callable[[heaps.NodeReply], None]], None]
 
 #: Clean up a table of direct blocks whenever it has grown by this many entries.
 CLEAN_UP_EACH = 1024
 
+#: Requests that concern all of a node's pools for a heap, including those that it has inherited.
+_FOR_ALL_POOLS = heaps.HeapTrim, heaps.HeapFigures, heaps.HeapCheck
 #: Replies by request type if this node has no pool for the heap.  All other requests are refused.
 _REPLIES_WITHOUT_POOL: dict[type, heaps.NodeReply] = {
     heaps.HeapTrim: heaps.HeapDone(),
@@ -74,12 +79,13 @@ class HeapRequests:
         pages: PageDriver,
     ) -> None:
         self._members = members
+        self._call_later = call_later
         self._coordinator = coordinator
         self._frames = pages.frames
-        self._pools: dict[int, NodePool] = {}
-        self._requests: Fanout[heaps.PoolReply] = Fanout(
-            members, call_later, MetaKind.ASK_HEAP, MetaKind.HEAP, self._answer_node
-        )
+        self._replicator = pages.replicator
+        self._backups = HeapBackups(self._replicator, self._make_pool)
+        self._pools = self._backups.companies[members.node].pools
+        self._router = PoolRouter(members, call_later, self._replicator, self._answer_node)
         self._backing = Backing(pages.frames, pages.claim, call_later)
         sessions.on(heaps.OpenHeap, self._open)
         sessions.on(heaps.FindHeap, self._open)
@@ -112,7 +118,9 @@ class HeapRequests:
             heaps.HeapFindBlock: lambda pool, body, then: then(pool.find(body.address, body.place)),
             heaps.HeapTrim: lambda pool, body, then: pool.trim(lambda: then(heaps.HeapDone())),
             heaps.HeapFigures: lambda pool, body, then: then(self._count_pool(pool)),
-            heaps.HeapCheck: lambda pool, body, then: then(heaps.HeapChecked(pool.check())),
+            heaps.HeapCheck: lambda pool, body, then: then(
+                heaps.HeapChecked(pool.check(), (), (pool.node,) if pool.inherited else ())
+            ),
             heaps.HeapBlocks: lambda pool, body, then: then(pool.list_blocks(body.after)),
             heaps.HeapFlush: lambda pool, body, then: self._return_foreign(
                 pool, list(pool.caches), lambda refused: then(heaps.HeapDone())
@@ -153,7 +161,7 @@ class HeapRequests:
         heap = found.heap
         pool = self._pools.get(heap.number)
         if pool is None:
-            pool = self._pools[heap.number] = self._make_pool(heap)
+            pool = self._pools[heap.number] = self._make_pool(heap, self._node)
         if heap.number not in cached:  # a signal handler may have interrupted the worker's first attempt
             self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
         try:
@@ -171,12 +179,13 @@ class HeapRequests:
                     pool.remove_worker(session.worker)
                 session.fail(number, status_of(error), str(error))
 
+        self._backups.when_safe(self._node, heap.number, lambda: None)
         if heap.options.kind == "eager" and heap.options.manager == "pooled":
             pool.prepare(ready)
         else:
             ready(None)
 
-    def _make_pool(self, heap: HeapRecord) -> NodePool:
+    def _make_pool(self, heap: HeapRecord, company: int) -> NodePool:
         eager = heap.options.kind == "eager"
 
         def added(region: RegionInfo, then: Callable[[int], None]) -> None:
@@ -193,15 +202,29 @@ class HeapRequests:
                     f'has {show_bytes(available)} of memory available. Allocate less, or use kind="lazy"'
                 )
 
+        def ask(question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
+            send = partial(self._coordinator.ask, -1, question, then)
+            if pool.journal.active:  # first finish the request, so that its reply is in the same batch
+                self._call_later(0, partial(self._backups.when_safe, company, heap.number, send))
+            else:
+                send()
+
         extents = HeapExtents(
             heap.options,
-            self._node,
-            lambda question, then: self._coordinator.ask(-1, question, then),
+            company,
+            ask,
             added,
             check_room,
-            lambda then: self._ask_all(heaps.HeapTrim(heap.number), lambda replies, silent: then()),
+            lambda then: self._router.ask_all(heaps.HeapTrim(heap.number), lambda replies, silent: then()),
         )
-        return NodePool(heap, self._node, extents)
+        pool = NodePool(heap, company, extents)
+        if self._replicator.roster.replicas:
+            pool.start_journal()
+        for frames in self._frames.values() if company != self._node else ():
+            options = frames.region.options
+            if (options.use, options.heap, options.home) == ("extent", heap.options.name, company):
+                extents.add(frames.region, 0)
+        return pool
 
     def _destroy(self, session: WorkerSession, number: int, body: heaps.DestroyHeap) -> None:
         def destroyed(reply: meta.Reply) -> None:
@@ -215,24 +238,28 @@ class HeapRequests:
 
     def drop(self, number: int) -> None:
         """Drop the pool of a heap that was destroyed."""
-        pool = self._pools.pop(number, None)
-        if pool is not None:
-            pool.close()
+        self._backups.drop(number)
 
     # -- memory for a worker -----------------------------------------------------------------------------
+
+    def _answer_safely(self, session: WorkerSession, number: int, heap: int, body: heaps.WorkerReply) -> None:
+        self._backups.when_safe(self._node, heap, partial(session.answer, number, body))
 
     def _take(self, session: WorkerSession, number: int, body: heaps.HeapTake) -> None:
         self._pool(body.heap).take(
             session.worker,
             body.size_class,
             body.count,
-            partial(session.answer, number),
+            partial(self._answer_safely, session, number, body.heap),
             _fail(session, number),
         )
 
     def _allocate(self, session: WorkerSession, number: int, body: heaps.HeapAllocate) -> None:
         self._pool(body.heap).allocate(
-            session.worker, body, partial(session.answer, number), _fail(session, number)
+            session.worker,
+            body,
+            partial(self._answer_safely, session, number, body.heap),
+            _fail(session, number),
         )
 
     def _return(self, session: WorkerSession, number: int, body: heaps.HeapReturn) -> None:
@@ -242,7 +269,9 @@ class HeapRequests:
         )
 
         def finish(refused: tuple[int, ...]) -> None:
-            session.answer(number, heaps.HeapReturned(returned.refused + refused, returned.gone))
+            self._answer_safely(
+                session, number, body.heap, heaps.HeapReturned(returned.refused + refused, returned.gone)
+            )
 
         self._return_foreign(pool, [worker], finish)
 
@@ -250,6 +279,7 @@ class HeapRequests:
         """Return a worker's cached blocks to their pools after the worker has left or died."""
         for pool in list(self._pools.values()):
             self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
+            self._backups.when_safe(self._node, pool.heap.number, lambda: None)
 
     # -- blocks of other nodes ---------------------------------------------------------------------------
 
@@ -288,23 +318,19 @@ class HeapRequests:
 
         for node, blocks in away.items():
             body = heaps.HeapFreeMany(pool.heap.number, tuple(blocks))
-            self._ask_node(node, body, partial(returned, len(blocks)))
+            self._router.ask(node, body, partial(returned, len(blocks)))
 
     # -- requests about the blocks of one pool -----------------------------------------------------------
 
     def _forward(self, session: WorkerSession, number: int, body: Any) -> None:
         """Pass a request on to the pool that owns the block, here or on another node."""
-        pool = self._pool(body.heap)
-        if body.node == self._node:
-            self._answer(pool, body, partial(self._relay, session, number, body))
+        pool, relay = self._pool(body.heap), partial(self._relay, session, number, body)
+        if body.node == self._node and not pool.journal.active:
+            self._answer(pool, body, relay)
         elif isinstance(body, heaps.HeapBlocks) and not body.patient:
-            self._requests.ask(
-                [body.node],
-                heaps.PoolRequest(body),
-                lambda replies, silent: self._relay(session, number, body, _body(replies.get(body.node))),
-            )
+            self._router.ask_briefly(body.node, body, relay)
         else:
-            self._ask_node(body.node, body, partial(self._relay, session, number, body))
+            self._router.ask(body.node, body, relay)
 
     def _relay(self, session: WorkerSession, number: int, body: Any, reply: heaps.NodeReply | None) -> None:
         """Pass a pool's reply on to a worker.  `reply` is None if no reply arrived."""
@@ -328,19 +354,15 @@ class HeapRequests:
         else:
             session.fail(number, Status.PAGE_LOST, f"the block is lost, because node {body.node} is lost")
 
-    def _ask_node(self, node: int, body: heaps.NodeRequest, then: OnReply) -> None:
-        """Send a request to another node; call `then(None)` if the node is lost."""
-        self._requests.ask_one(node, heaps.PoolRequest(body), lambda reply: then(_body(reply)))
-
     def node_lost(self, node: int) -> None:
         """Stop waiting for a node that is lost."""
-        self._requests.node_lost(node)
+        self._router.node_lost(node)
 
     # -- requests to all nodes ---------------------------------------------------------------------------
 
     def _trim(self, session: WorkerSession, number: int, body: heaps.HeapTrim) -> None:
         self._pool(body.heap)
-        self._ask_all(body, lambda replies, silent: session.answer(number, control.Done()))
+        self._router.ask_all(body, lambda replies, silent: session.answer(number, control.Done()))
 
     def _count(self, session: WorkerSession, number: int, body: heaps.HeapFigures) -> None:
         pool = self._pool(body.heap)
@@ -349,28 +371,13 @@ class HeapRequests:
             session.answer(number, self._sum(pool, replies, silent))
 
         # First return all freed blocks to their pools, so that they count as free.
-        self._ask_all(heaps.HeapFlush(body.heap), lambda replies, silent: self._ask_all(body, counted))
+        self._router.ask_all(
+            heaps.HeapFlush(body.heap), lambda replies, silent: self._router.ask_all(body, counted)
+        )
 
     def _check(self, session: WorkerSession, number: int, body: heaps.HeapCheck) -> None:
         self._pool(body.heap)
-        self._ask_all(body, lambda replies, silent: session.answer(number, _checked(replies, silent)))
-
-    def _ask_all(
-        self,
-        body: heaps.HeapTrim | heaps.HeapFigures | heaps.HeapCheck | heaps.HeapFlush,
-        then: Callable[[dict[int, heaps.NodeReply], tuple[int, ...]], None],
-    ) -> None:
-        """Send a request to every node, including this one, and call `then(replies, silent)`.
-
-        The silent nodes are those that were lost or did not reply in time.
-        """
-        self._requests.ask(
-            self._members.nodes,
-            heaps.PoolRequest(body),
-            lambda replies, silent: then(
-                {node: reply.body for node, reply in replies.items()}, tuple(each.node for each in silent)
-            ),
-        )
+        self._router.ask_all(body, lambda replies, silent: session.answer(number, _checked(replies, silent)))
 
     def _sum(
         self, pool: NodePool, replies: dict[int, heaps.NodeReply], silent: tuple[int, ...]
@@ -381,21 +388,47 @@ class HeapRequests:
         mine = "block", pool.heap.options.name
         regions = [frames.region for frames in self._frames.values()]
         sizes = [region.size for region in regions if (region.options.use, region.options.heap) == mine]
-        pools = tuple(count for reply in counted for count in reply.pools)
+        pools = tuple(sorted((count for reply in counted for count in reply.pools), key=lambda it: it.node))
         return heaps.HeapCounted(pools, len(sizes), sum(sizes), tuple(sorted(failed.union(silent))))
 
     # -- this node's pools -------------------------------------------------------------------------------
 
     def _answer_node(self, request: heaps.PoolRequest, reply: Callable[[heaps.PoolReply], None]) -> None:
         """Answer a request from any node about a pool of this node."""
-        body = request.body
-        pool = self._pools.get(body.heap)
-        if pool is not None:
-            self._answer(pool, body, lambda answer: reply(heaps.PoolReply(answer)))
-        elif type(body) in _REPLIES_WITHOUT_POOL:
-            reply(heaps.PoolReply(_REPLIES_WITHOUT_POOL[type(body)]))
+        body, stamp = request.body, request.stamp
+        if isinstance(body, _FOR_ALL_POOLS) and (pools := self._backups.pools_of(body.heap)):
+            self._answer_together(pools, body, reply)
+            return
+        company = self._node if request.company is None else request.company
+        led = self._backups.companies.get(company)
+        if led is None:
+            raise WireError(f"node {self._node} was asked about company {company}, which it does not lead")
+
+        def finish(answer: heaps.NodeReply) -> None:
+            if stamp:
+                led.remember(stamp, answer)
+            self._backups.when_safe(company, body.heap, partial(reply, heaps.PoolReply(answer)))
+
+        if stamp and (earlier := led.earlier_reply(stamp)):
+            finish(earlier)
+        elif body.heap in led.pools:
+            self._answer(led.pools[body.heap], body, finish)
         else:
-            reply(heaps.PoolReply(heaps.HeapRefused(Status.CLOSED, str(closed(body.heap)))))
+            refusal = heaps.HeapRefused(Status.CLOSED, str(closed(body.heap)))
+            finish(_REPLIES_WITHOUT_POOL.get(type(body), refusal))
+
+    def _answer_together(
+        self, pools: list[NodePool], body: heaps.NodeRequest, reply: Callable[[heaps.PoolReply], None]
+    ) -> None:
+        answers: list[heaps.NodeReply] = []
+
+        def answered(answer: heaps.NodeReply) -> None:
+            answers.append(answer)
+            if len(answers) == len(pools):
+                reply(heaps.PoolReply(reduce(_merged, answers)))
+
+        for pool in pools:
+            self._answer(pool, body, answered)
 
     def _answer(
         self, pool: NodePool, body: heaps.NodeRequest, then: Callable[[heaps.NodeReply], None]
@@ -407,36 +440,48 @@ class HeapRequests:
                 logger.error("request about heap %d: %s", body.heap, error, exc_info=True)
             then(heaps.HeapRefused(status_of(error), str(error)))
 
+    def pool_counts(self) -> list[tuple[HeapRecord, heaps.PoolCount]]:
+        """Return the statistics of every pool that this node serves."""
+        companies = self._backups.companies.values()
+        return [(pool.heap, pool.count()) for led in companies for pool in led.pools.values()]
+
     def _count_pool(self, pool: NodePool) -> heaps.HeapCounted:
-        self._clean_up(pool.locked_blocks)
-        self._clean_up(pool.unrequested)
+        self._clean_up(pool)
         return heaps.HeapCounted((pool.count(),))
 
-    # -- the depot's `PoolHeaps`, on the first node ------------------------------------------------------
+    # -- the depot's `PoolHeaps` -------------------------------------------------------------------------
 
-    def create_heap(self, options: HeapOptions) -> int:
-        """Create a heap, and return its number."""
-        replies: list[Any] = []
-        self._coordinator.ask(-1, heaps.OpenHeap(options, ("consistency", "debug")), replies.append)
-        (reply,) = replies  # the coordinator is in this process
-        if isinstance(reply, control.Failed):
-            raise error_for(reply.status, reply.message)
-        return int(reply.heap.number)
+    def create_heap(self, options: HeapOptions, then: Callable[[int | DSMError], None]) -> None:
+        """Create a heap, and call `then` with its number or with the error."""
 
-    def destroy_heap(self, heap: int) -> None:
+        def created(reply: Any) -> None:
+            failed = isinstance(reply, control.Failed)
+            then(error_for(reply.status, reply.message) if failed else reply.heap.number)
+
+        self._coordinator.ask(-1, heaps.OpenHeap(options, ("consistency", "debug")), created)
+
+    def destroy_heap(self, heap: int, done: Callable[[], None] = lambda: None) -> None:
         """Start destroying a heap."""
-        self._coordinator.ask(-1, heaps.DestroyHeap(heap), lambda reply: None)
+        self._coordinator.ask(-1, heaps.DestroyHeap(heap), lambda reply: done())
 
-    def free_block(self, block: ObjectBlock) -> None:
-        """Free a block on whichever node owns it, without waiting for the result."""
+    def free_block(
+        self, block: ObjectBlock, done: Callable[[], None] = lambda: None,
+        stamp: heaps.RequestStamp | None = None,
+    ) -> None:  # fmt: skip
+        """Start freeing a block on whichever node has its pool."""
+        left = 1 + block.direct
+
+        def answered(_reply: object) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                done()
+
         body: heaps.NodeRequest = heaps.HeapFree(block.heap, block.node, block.address, block.nbytes)
         if block.direct:
-            self._coordinator.ask(-1, control.DestroyRegion(block.region), lambda reply: None)
+            self._coordinator.ask(-1, control.DestroyRegion(block.region), answered)
             body = heaps.HeapDirectFreed(block.heap)
-        if block.node == self._node:
-            self._answer_node(heaps.PoolRequest(body), lambda reply: None)
-        else:
-            self._ask_node(block.node, body, lambda reply: None)
+        self._router.ask(block.node, body, answered, stamp)
 
     def managed_bytes(self, name: str) -> int:
         """Return the total size of a heap's regions across all nodes."""
@@ -453,23 +498,26 @@ class HeapRequests:
 
         def backed(locked: int) -> None:
             pool.locked_blocks[region.region] = locked
-            self._clean_up_if_grown(pool.locked_blocks)
+            self._clean_up_if_grown(pool, pool.locked_blocks)
             then()
 
         self._backing.begin(region.region, backed)
 
     def _note_unrequested(self, pool: NodePool, body: heaps.HeapUnrequested) -> None:
         pool.unrequested[body.region] = max(0, min(body.nbytes, 1 << 62))
-        self._clean_up_if_grown(pool.unrequested)
+        pool.journal.mark("unrequested", body.region)
+        self._clean_up_if_grown(pool, pool.unrequested)
 
-    def _clean_up_if_grown(self, table: dict[int, int]) -> None:
+    def _clean_up_if_grown(self, pool: NodePool, table: dict[int, int]) -> None:
         if len(table) % CLEAN_UP_EACH == 0:
-            self._clean_up(table)
+            self._clean_up(pool)
 
-    def _clean_up(self, table: dict[int, int]) -> None:
+    def _clean_up(self, pool: NodePool) -> None:
         """Remove the entries of freed direct blocks, because this node is not notified of each free."""
-        for number in [number for number in table if number not in self._frames]:
-            del table[number]
+        for table in (pool.locked_blocks, pool.unrequested):
+            for number in [number for number in table if number not in self._frames]:
+                del table[number]
+                pool.journal.mark("unrequested", number)
 
 
 def _finishing(handler: Callable[[NodePool, Any], None]) -> PoolHandler:
@@ -492,15 +540,25 @@ def _fail(session: WorkerSession, number: int) -> Callable[[DSMError | None], No
     return fail
 
 
-def _body(reply: heaps.PoolReply | None) -> heaps.NodeReply | None:
-    return None if reply is None else reply.body
+def _merged(first: heaps.NodeReply, second: heaps.NodeReply) -> heaps.NodeReply:
+    """Combine the replies of two pools."""
+    if isinstance(first, heaps.HeapCounted) and isinstance(second, heaps.HeapCounted):
+        return heaps.HeapCounted(first.pools + second.pools)
+    if isinstance(first, heaps.HeapChecked) and isinstance(second, heaps.HeapChecked):
+        return heaps.HeapChecked(
+            first.wrong or second.wrong, first.silent, first.inherited + second.inherited
+        )
+    return second if isinstance(second, heaps.HeapRefused) else first
 
 
 def _checked(replies: dict[int, heaps.NodeReply], silent: tuple[int, ...]) -> heaps.HeapChecked:
-    wrong = []
+    checked: Any = heaps.HeapChecked("", silent)
     for node, reply in sorted(replies.items()):
-        if isinstance(reply, heaps.HeapChecked) and reply.wrong:
-            wrong.append(reply.wrong)
-        elif isinstance(reply, heaps.HeapRefused):
-            wrong.append(f"node {node} could not verify its pool: {reply.message}")
-    return heaps.HeapChecked(wrong[0] if wrong else "", silent)
+        if isinstance(reply, heaps.HeapRefused):
+            checked = _merged(
+                checked, heaps.HeapChecked(f"node {node} could not verify its pool: {reply.message}")
+            )
+        else:
+            checked = _merged(checked, reply)
+    assert isinstance(checked, heaps.HeapChecked)
+    return checked

@@ -185,6 +185,11 @@ class Link:
         if self._queue:
             self.loop.modify(self.sock.fileno(), IN | OUT)
 
+    @property
+    def unread(self) -> int:
+        """The bytes that wait for room in the socket."""
+        return self._unread
+
     def _enqueue(self, part: memoryview) -> None:
         """Queue a part that does not fit into the socket."""
         self._queue.append(part)

@@ -39,6 +39,7 @@ from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.movabledepot import MovableDepot
 from dsm.manager.objectstreams import ObjectStream
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
@@ -120,13 +121,12 @@ class Manager:
             self._ranks = welcome.ranks
         log.identify(f"node {self.members.node}")
         self._create_parts()
+        self._create_depot(join, can_move=os.environ.get("DSM_METADATA", "").startswith("etcd"))
         self._connect_parts()
         self.sessions.on(control.LocateNode, partial(self._locate, join))
         if welcome is None:
             self._coordinate()
         else:
-            route = control.DepotRoute(join or "", self._depot_key)
-            self.sessions.on(control.OpenDepot, lambda session, number, _: session.answer(number, route))
             for dead in set(range(self.members.node)) - set(self.members.nodes):
                 self.pages.node_lost(dead)
             for region in welcome.regions:
@@ -185,6 +185,25 @@ class Manager:
         if log.logger.isEnabledFor(logging.DEBUG):
             trace(self.pages, self._inbox)
 
+    def _create_depot(self, join: str | None, can_move: bool) -> None:
+        """Run the depot, or tell workers where it is.  It `can_move` if the cluster can outlive node 0."""
+
+        def gateway() -> int | None:
+            return self.members.node if can_move or self.members.roster.replicas else None
+
+        def redirect(session: WorkerSession, number: int, _body: control.OpenDepot) -> None:
+            session.answer(number, control.DepotRoute(join or "", self._depot_key, gateway()))
+
+        parts = self.loop, self._limited, self._heaps, self._depot_key
+        if can_move:
+            self.depot = MovableDepot(*parts, self.members, self._inbox, self.replicator)
+        elif not join:
+            self.depot = DepotDriver(*parts)
+            self._acceptor.to_depot = self.depot.adopt
+        if self.depot is not None:
+            self.depot.gateway = gateway
+        self.sessions.on(control.OpenDepot, self.depot.open_pair if self.depot else redirect)
+
     def _connect_parts(self) -> None:
         self.replicator.on_enabled.append(self._heartbeats.tick)
         self.loop.on_posted = self.pages.posted
@@ -234,9 +253,6 @@ class Manager:
             replicas,
         )
         self._client.local = self.coordinator.ask
-        self.depot = DepotDriver(self.loop, self._limited, self._heaps, self._depot_key)
-        self._acceptor.to_depot = self.depot.adopt
-        self.sessions.on(control.OpenDepot, self.depot.open_pair)
         self.coordinator.companies.require(replicas, lambda: None)
 
     def run(self) -> None:

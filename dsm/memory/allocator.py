@@ -165,6 +165,10 @@ class Allocator:
         """Number of blocks."""
         return len(self._used)
 
+    def __contains__(self, address: int) -> bool:
+        """Whether a block starts at an address."""
+        return address in self._used
+
     # -- extents -----------------------------------------------------------------------------------------
 
     def add_extent(self, address: int, nbytes: int) -> None:
@@ -251,6 +255,18 @@ class Allocator:
         self._used[address] = address + size
         self.free_bytes -= size
         return address
+
+    def place(self, address: int, size: int) -> None:
+        """Allocate a block at a given address, which must be above all other blocks of its extent."""
+        end = self._extents[self.extent_of(address) or 0]
+        start = self._ends[end]
+        self._remove_run(start)
+        if start < address:
+            self._add_run(start, address)
+        if address + size < end:
+            self._add_run(address + size, end)
+        self._used[address] = address + size
+        self.free_bytes -= size
 
     def free(self, address: int) -> int:
         """Free a block and return its size in bytes.

@@ -15,7 +15,7 @@ them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -70,6 +70,8 @@ class Pool:
         self._managed = self._used = self._spare = self._peak = 0
         #: Number of allocated objects.
         self._objects = 0
+        #: Called with the start of each block or span that changes.
+        self.on_change: Callable[[int], None] | None = None
 
     # -- extents -----------------------------------------------------------------------------------------
 
@@ -123,6 +125,8 @@ class Pool:
         address = self._allocator.allocate(nbytes, align)
         if address is not None:
             self._use(block_bytes(nbytes))
+            if self.on_change:
+                self.on_change(address)
         return address
 
     def free(self, address: int) -> int:
@@ -137,6 +141,8 @@ class Pool:
         if self._span_at(address) is None:
             self._allocator.free(address)
             self._used -= size
+            if self.on_change:
+                self.on_change(address)
         else:
             self.free_batch((address,))
         return size
@@ -158,6 +164,8 @@ class Pool:
         if self._span_at(address) is not None or not self._allocator.grow(address, nbytes):
             return False
         self._use(self._allocator.size_of(address) - before)
+        if self.on_change:
+            self.on_change(address)
         return True
 
     def usable_size(self, address: int) -> int:
@@ -195,6 +203,8 @@ class Pool:
             if span is None:
                 break
             taken += span.take(count - len(taken))
+            if self.on_change:
+                self.on_change(span.start)
             if span.live < span.count:
                 partial[span] = None
         size = SIZES[cls]
@@ -222,6 +232,8 @@ class Pool:
                     except UsageError:
                         refused.append(address)
                     continue
+                if self.on_change:
+                    self.on_change(span.start)
             if not span.free(address):
                 refused.append(address)
                 continue
@@ -241,6 +253,36 @@ class Pool:
         """Describe what is at an address, for error messages."""
         span = self._span_at(address)
         return self._allocator.explain(address) if span is None else span.explain(address)
+
+    # -- copies of a pool --------------------------------------------------------------------------------
+
+    def starts(self) -> Iterable[int]:
+        """Return the addresses of all blocks and spans."""
+        return self._allocator.blocks()
+
+    def describe(self, start: int) -> int | tuple[int, bytes] | None:
+        """Return the size of a block, or the class and the map of a span; None if neither starts there."""
+        if start not in self._allocator:
+            return None
+        span = self._span_at(start)
+        return self._allocator.size_of(start) if span is None else (span.cls, bytes(span.allocated))
+
+    def restore(self, start: int, described: int | tuple[int, bytes]) -> None:
+        """Add a block or span that another pool has described.  Add them in ascending order."""
+        if isinstance(described, int):
+            self._allocator.place(start, described)
+            self._use(described)
+            return
+        cls, allocated = described
+        self._allocator.place(start, len(allocated) * SIZES[cls])
+        span = self._add_span(cls, start, len(allocated))
+        for address, is_used in zip(span.take(span.count), allocated, strict=True):
+            if not is_used:
+                span.free(address)
+                self._partial[cls][span] = None
+        self._objects += span.live
+        self._spare -= span.live * span.size
+        self._use(span.live * span.size)
 
     # -- usage and invariants ----------------------------------------------------------------------------
 
@@ -304,13 +346,16 @@ class Pool:
         while count and count * size >= GRANULE_BYTES:
             address = self._allocator.allocate(count * size, GRANULE_BYTES)
             if address is not None:
-                span = Span(cls, address, count)
-                self._spans.update(dict.fromkeys(_granules(span), span))
-                self._span_count += 1
-                self._spare += count * size
-                return span
+                return self._add_span(cls, address, count)
             count //= 2
         return None
+
+    def _add_span(self, cls: int, address: int, count: int) -> Span:
+        span = Span(cls, address, count)
+        self._spans.update(dict.fromkeys(_granules(span), span))
+        self._span_count += 1
+        self._spare += count * span.size
+        return span
 
     def _free_span(self, span: Span) -> None:
         for granule in _granules(span):

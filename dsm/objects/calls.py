@@ -192,6 +192,7 @@ class CommonObjectCalls(TransferCalls[F]):
                 "obj.push() first"
             )
         body.uploaded_checksum = None
+        body.memory.protect()
         yield wire.PublishObject(name, body.reference.record.number, bool(replace))
 
     @operation

@@ -76,6 +76,8 @@ class ObjectBody:
                     continue
                 source, target = (view, NOTHING) if action == "put" else (NOTHING, view)
                 yield from access(self.reference, action, start, source, target)
+        elif action == "put":
+            self.memory.protect()
         self.unsent, self.uploaded_checksum = False, None
 
 
@@ -302,6 +304,7 @@ class DataObject:
         if self._live().unsent:
             self._runner._run_blocking(self._live().exchange("put"))
             self._live().uploaded_checksum = self.checksum()
+        self._live().memory.protect()
         record = self._record
         region = record.block.region if record.block else None
         return ObjectHandle(record.number, record.node, region, *self._range(section))

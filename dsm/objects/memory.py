@@ -55,6 +55,11 @@ class ObjectMemory:
         else:
             operands = struct.unpack(f"<{len(source) // 8}Q", source)
             target[:] = self._atomic(action, view, operands).to_bytes(8, "little")
+        if action != "get":
+            self.protect()
+
+    def protect(self) -> None:
+        """Wait until the backups have this node's writes to the object.  Private memory has no backups."""
 
     def _copy(self, target: memoryview, source: memoryview, write: bool) -> None:
         target[:] = source

@@ -201,6 +201,8 @@ class ClusterLeases:
     def set(self, lease: Lease, number: int, offset: int, data: memoryview) -> list[bytes]:
         """Carry out a SET; return the reply."""
         self._pinned(lease, offset, len(data), True, lambda: lease.set(data, offset))
+        if lease._region.options.replicas:  # a remote client has no other way to release
+            self._node.release()
         return [wire.reply(LeaseOp.SET, number, b"", len(data), _remaining_ms(lease))]
 
     def _pinned(self, lease: Lease, offset: int, count: int, write: bool, use: Callable[[], T]) -> T:
@@ -272,7 +274,13 @@ class ClusterLeases:
                     f"lease {show_id(record.id)} has expired. Take a new lease, and renew it in time"
                 )
             self._node._served.adopt(
-                record.id, record.write_digest, record.read_digest, record.nbytes, remaining, fill
+                record.id,
+                record.write_digest,
+                record.read_digest,
+                record.nbytes,
+                remaining,
+                fill,
+                self._node.release,
             )
             moved = True
         finally:

@@ -1,8 +1,8 @@
 """Connects the clients of a lease server to the depot of its cluster.
 
-On the first node, the client's socket is passed to the manager, so requests bypass this process.  On other
-nodes, two threads for each connection relay the bytes, because the client may not be able to reach the first
-node.
+On the first node, and with etcd on every node, the client's socket is passed to the manager, so requests
+bypass this process.  Otherwise, two threads for each connection relay the bytes, because the client may not
+be able to reach the first node.
 """
 
 from __future__ import annotations

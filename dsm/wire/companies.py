@@ -55,9 +55,7 @@ class Topic(IntEnum):
     SEQUENTIAL_PAGES = 2
     SYNC = 3
     HEAPS = 4
-    TABLES = 5
-    OBJECTS = 6
-    SERVED_LEASES = 7
+    DEPOT = 5
 
 
 class ChainKind(IntEnum):

@@ -162,6 +162,8 @@ class DepotRoute(msgspec.Struct, frozen=True, tag=True):
 
     address: str = ""
     key: bytes = b""
+    #: With replicas: the worker's node, for `dsm.wire.depot.ServedBy`.
+    gateway: int | None = None
 
 
 class LocateNode(msgspec.Struct, frozen=True, tag=True):

@@ -16,7 +16,8 @@ Answers can arrive out of order, because a request may have to wait.
 from __future__ import annotations
 
 import struct
-from typing import Annotated, Any, Final
+from enum import IntEnum
+from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
@@ -64,6 +65,36 @@ class Withdraw(DepotRequest):
     """
 
     number: Natural
+
+
+class ServedBy(DepotRequest):
+    """With replicas, precedes a remote client's requests: its lease server is on this node."""
+
+    node: Natural
+
+
+#: The company that the depot belongs to.
+DEPOT_COMPANY: Final = 0
+
+
+class ForwardKind(IntEnum):
+    """The direction of a `Forwarded` message."""
+
+    TO_DEPOT = 1
+    TO_FRONT = 2
+
+
+class Forwarded(NamedTuple):
+    """A frame on its way between a client's node and the node that leads the depot."""
+
+    #: Counts the messages in this direction from 1; 0 if the message is only an acknowledgement.
+    serial: int
+    #: Acknowledges the messages in the other direction up to this serial number.
+    seen: int
+    connection: int
+    number: int
+    #: Empty to close the connection.
+    body: bytes
 
 
 def frame(number: int, body: object) -> bytes:

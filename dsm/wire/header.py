@@ -25,6 +25,7 @@ from dsm.errors import WireError
 from dsm.limits import MAX_CHANGE_BYTES, MAX_DATA_BYTES, MAX_DIFF_BYTES, MAX_NODES, MAX_NOTICE_BYTES
 from dsm.wire.calls import Op, SyncKind
 from dsm.wire.companies import ChainKind
+from dsm.wire.depot import ForwardKind
 from dsm.wire.handshake import VERSION
 from dsm.wire.membership import PAYLOAD_LIMITS
 
@@ -46,6 +47,7 @@ class Family(IntEnum):
     SYNC = 2
     METADATA = 3
     CHAIN = 4
+    DEPOT = 6
 
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
@@ -57,6 +59,7 @@ LENGTH_LIMITS: dict[int, int] = {
     Family.COHERENCE << 8 | Kind.DIFF: MAX_DIFF_BYTES,
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
+    **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
 }
 

@@ -294,6 +294,8 @@ class HeapChecked(msgspec.Struct, frozen=True, tag=True):
     wrong: str = ""
     #: Nodes that did not answer.
     silent: tuple[int, ...] = ()
+    #: Dead nodes whose pools were checked by their successors.
+    inherited: tuple[int, ...] = ()
 
 
 class HeapBlocks(msgspec.Struct, frozen=True, tag=True):
@@ -379,10 +381,27 @@ NodeReply = (
 )
 
 
-class PoolRequest(msgspec.Struct, frozen=True):
+#: The origin of the depot's requests, whichever node leads it.
+DEPOT_ORIGIN = -1
+
+
+class RequestStamp(msgspec.Struct, frozen=True, array_like=True):
+    """Identifies a request that may be repeated after a takeover."""
+
+    #: A node, or `DEPOT_ORIGIN`.
+    origin: int
+    serial: int
+    #: The origin has the replies to all its requests with lower serial numbers.
+    oldest: int
+
+
+class PoolRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     """A request from one manager about another's pool."""
 
     body: NodeRequest
+    #: The company that has the pool; None for the receiver's own.
+    company: int | None = None
+    stamp: RequestStamp | None = None
 
 
 class PoolReply(msgspec.Struct, frozen=True):

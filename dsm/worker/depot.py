@@ -9,6 +9,7 @@ from dsm.limits import DEPOT_TIMEOUT_S
 from dsm.sockets import authenticate, tune
 from dsm.wire import control
 from dsm.wire.address import parse_address
+from dsm.wire.depot import ServedBy, frame
 from dsm.wire.handshake import NONCE_BYTES, DepotHandshake
 from dsm.worker.attachment import Attachment
 
@@ -22,6 +23,8 @@ def dial_depot(attachment: Attachment, for_client: bool = False) -> socket.socke
     try:
         tune(sock)
         authenticate(sock, DepotHandshake(route.key, os.urandom(NONCE_BYTES)))
+        if for_client and route.gateway is not None:
+            sock.sendall(frame(0, ServedBy(route.gateway)))
     except BaseException:
         sock.close()
         raise

@@ -263,7 +263,9 @@ class Heap:
         checked = self._memory.call(heaps.HeapCheck(self._memory.number), heaps.HeapChecked)
         if checked.wrong:
             raise InternalError(f"heap {self.name!r}: {checked.wrong}")
-        silent = heapdebug.check(self._memory, checked.silent) if self.options.debug else checked.silent
+        silent = checked.silent
+        if self.options.debug:
+            silent = heapdebug.check(self._memory, silent, checked.inherited)
         if silent:
             nodes = ", ".join(map(str, silent))
             raise PageTimeoutError(

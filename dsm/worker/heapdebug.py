@@ -68,7 +68,7 @@ def allocate(memory: HeapMemory, nbytes: int, align: int, zero: bool) -> heaps.H
         _native.zero_memory(address, nbytes)
     else:
         whole[start : start + nbytes] = bytes([blockguards.NEW]) * nbytes
-    _publish(memory)
+    _publish(memory, address)
     memory.context.attachment.session.post(heaps.HeapGuarded(memory.number, memory.node, address))
     return allocated
 
@@ -105,7 +105,7 @@ def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
     start = blockguards.front_bytes(block.align)
     whole[:start] = blockguards.front(block.nbytes, block.align, freed=True)
     whole[start:] = bytes([blockguards.FREED]) * block.nbytes + blockguards.back()
-    _publish(memory)
+    _publish(memory, address)
     freed = memory.call(heaps.HeapFree(memory.number, home, address, block.nbytes, where), heaps.HeapFreed)
     if freed.retiring:
         _refresh(memory)
@@ -123,8 +123,8 @@ def free(memory: HeapMemory, verified: VerifiedBlock) -> None:
         raise damage
 
 
-def check(memory: HeapMemory, silent: tuple[int, ...]) -> tuple[int, ...]:
-    """Check every block, live or in quarantine, on all nodes except those in `silent`.
+def check(memory: HeapMemory, silent: tuple[int, ...], inherited: tuple[int, ...]) -> tuple[int, ...]:
+    """Check every block, live or in quarantine, of live nodes and `inherited` pools, except `silent`.
 
     Returns
     -------
@@ -137,7 +137,7 @@ def check(memory: HeapMemory, silent: tuple[int, ...]) -> tuple[int, ...]:
         A block is damaged.
     """
     found = set(silent)
-    for node in sorted(set(memory.context.attachment.nodes()).difference(silent)):
+    for node in sorted({*memory.context.attachment.nodes(), *inherited}.difference(silent)):
         try:
             _check_node(memory, node)
         except _SilentError:
@@ -176,9 +176,9 @@ def _list(memory: HeapMemory, node: int, after: int) -> heaps.HeapListed:
     return listed
 
 
-def _publish(memory: HeapMemory) -> None:
-    """Make the guards that this process has written visible to other nodes."""
-    if memory.options.consistency == "release":
+def _publish(memory: HeapMemory, address: int) -> None:
+    """Make the guards that this process has written visible to other nodes and to the backups."""
+    if memory.options.consistency == "release" or memory.region_of(address)[0].options.replicas:
         memory.context.release()
 
 

@@ -135,6 +135,7 @@ class LocalLeaseServers:
         nbytes: int,
         remaining_ms: int,
         fill: Callable[[memoryview], None],
+        release: Callable[[], None] = lambda: None,
     ) -> None:
         """Turn a server's lease into a mapped lease with the same id and keys.
 
@@ -150,6 +151,8 @@ class LocalLeaseServers:
         fill
             A function that writes the lease's contents to the memoryview that it is called with.  The memory
             is zeroed and pinned on this node.
+        release
+            With replicas, waits until the backups have the contents.
 
         Raises
         ------
@@ -170,6 +173,8 @@ class LocalLeaseServers:
             with self._pins.pin(region, write=True):
                 fill(region.buffer)
             self._attachment.raiser.check()
+            if region.options.replicas:
+                release()
             regions.close(number)  # if this process opens the lease, it will map the region again
             session.call(control.RegionReady(number), control.Done)
         except BaseException as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+from collections.abc import Callable
 
 import numpy as np
 
@@ -28,11 +29,16 @@ _STEP_BYTES = 64 << 20
 
 
 class MappedObject(ObjectMemory):
-    """An object in shared memory."""
+    """An object in shared memory.  If its region has replicas, `release` is `Node.release`."""
 
-    def __init__(self, view: memoryview, regions: RegionTable) -> None:
+    def __init__(self, view: memoryview, regions: RegionTable, release: Callable[[], None] | None) -> None:
         super().__init__(view)
         self._regions = regions
+        self._release = release
+
+    def protect(self) -> None:
+        if self._release is not None:
+            self._release()
 
     def _copy(self, target: memoryview, source: memoryview, write: bool) -> None:
         to, origin = np.asarray(target), np.asarray(source)
@@ -52,6 +58,8 @@ class MappedObject(ObjectMemory):
         attachment, done = self._regions._attachment, 0
         region, offset = paging.region_of(np.asarray(source), self._regions) or (None, 0)
         if region is None or region.options.home == attachment.node_id:
+            return 0
+        if region.options.replicas:  # a stream could reveal bytes that no backup has
             return 0
         home, _ = attachment.session.call(control.LocateNode(int(region.options.home)), control.NodeAddress)
         if not home.address:
@@ -137,15 +145,24 @@ class ObjectHeaps:
             except BaseException:
                 self.heap(heap)._memory.free(block.node, block.address, nbytes)
                 raise
+            if not fresh and (release := self._release_for(block)):
+                release()
             return block
 
     def map(self, record: ObjectRecord) -> MappedObject:
         """Return the memory of an object.  The caller must keep the object alive."""
         assert record.block is not None
-        return MappedObject(self._view(record.block)[record.block.nbytes - record.size :], self._regions)
+        view = self._view(record.block)[record.block.nbytes - record.size :]
+        return MappedObject(view, self._regions, self._release_for(record.block))
+
+    def _release_for(self, block: ObjectBlock) -> Callable[[], None] | None:
+        return self._heaps._context.release if self._region(block).options.replicas else None
+
+    def _region(self, block: ObjectBlock) -> Region:
+        return self._regions.get(block.region) or self._open(block.region)
 
     def _view(self, block: ObjectBlock) -> memoryview:
-        region = self._regions.get(block.region) or self._open(block.region)
+        region = self._region(block)
         return region.buffer[block.address - region.address :][: block.nbytes]
 
     def _open(self, number: int) -> Region:

@@ -44,7 +44,7 @@ class DepotBench:
         self._clients: dict[int, tuple[socket.socket, DepotReader]] = {}
         numbers = itertools.count()
         heaps = SimpleNamespace(
-            create_heap=lambda options: next(numbers),
+            create_heap=lambda options, then: then(next(numbers)),
             destroy_heap=lambda heap: None,
             free_block=lambda block: None,
             managed_bytes=lambda name: 0,

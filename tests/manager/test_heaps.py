@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from dsm.companies.replicator import Replicator
 from dsm.errors import Status
 from dsm.manager.heaps import HeapRequests
 from dsm.types import HeapOptions, HeapRecord
@@ -43,7 +44,7 @@ class _Node:
             self.members,
             lambda seconds, then: self.timers.append(then),
             SimpleNamespace(ask=self.found),
-            SimpleNamespace(frames={}, claim=None),
+            SimpleNamespace(frames={}, claim=None, replicator=Replicator(0, None, None)),
         )
         self.session = SimpleNamespace(
             worker=0,

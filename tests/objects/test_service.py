@@ -27,10 +27,24 @@ class ObjectWorld:
         self.heaps, self.requests, self.answers = {}, {}, {}
         self.records, self.owners, self.holds, self.names, self.jobs = {}, {}, {}, {}, {}
         self.cleaned = []
+        self.switchboard.journal.active = True
+        self.backup = {}
 
-    def create_heap(self, options):
+    def take_over(self):
+        """Replace the service with one that knows only the replicated records."""
+        journal = self.switchboard.journal
+        journal.changed = {key: value for key, value in journal.changed.items() if key[0] != "postponed"}
+        self.backup = {key: value for key, value in (self.backup | dict(journal.changes())).items() if value}
+        assert self.backup == dict(journal.records())
+        self.switchboard = Switchboard()
+        self.service = ObjectService(self.switchboard, self, KEY)
+        self.switchboard.journal.active = True
+        self.switchboard.journal.restore(self.backup)
+        self.switchboard.resume(self.fresh())
+
+    def create_heap(self, options, then):
         self.heaps[heap := self.fresh()] = set()
-        return heap
+        then(heap)
 
     def destroy_heap(self, heap):
         del self.heaps[heap]
@@ -162,6 +176,8 @@ def test_memory_lives_exactly_as_long_as_its_references(seed):
         world.begin()
     for _ in range(500):
         world.step(rng)
+        if seed % 2 and rng.random() < 0.1:
+            world.take_over()
         world.check()
     for session in list(world.switchboard.sessions):
         world.kill(session)

@@ -9,12 +9,14 @@ from msgspec import structs
 from dsm.depot import cache
 from dsm.depot.cache import PageCache
 from dsm.depot.copies import PageCopies
+from dsm.depot.host import DepotHost
 from dsm.depot.locks import LockedPage, PageLocks
+from dsm.depot.switchboard import Switchboard
 from dsm.depot.tables import TableService
 from dsm.limits import COPY_EXPIRY_S
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
-from simulator.pages.program import PageStyle
+from simulator.pages.program import PageStyle, TakeoverStyle
 
 mutant = Mutants()
 
@@ -185,3 +187,39 @@ def dead_claims_kept(connection_closed, locks, connection):
 def copies_need_no_tick(busy, copies):
     """The timer stops although copies have yet to expire."""
     return False
+
+
+# -- takeovers -----------------------------------------------------------------------------------------------
+
+_TAKEOVERS = {"style": TakeoverStyle, "faults": AlwaysFaults}
+
+
+@mutant(46, breaks=DepotHost._reveal, **_TAKEOVERS)
+def deposed_depot_answers(reveal, host, output, effects):
+    """The leader answers its own node's clients without waiting for its backups."""
+    host._emit([each for each in output if each[0] == host._replicator.node], [])
+    reveal(host, output, effects)
+
+
+@mutant(47, breaks=DepotHost._is_repeated, **_TAKEOVERS)
+def request_executed_again(is_repeated, host, node, message):
+    """A new leader executes the commits that the old one has already executed."""
+    is_last = message.serial == host._fronts[node].received and not host._switchboard.postponed
+    return is_repeated(host, node, message) and not (is_last and b"CommitPages" in message.body)
+
+
+@mutant(47, breaks=Switchboard.postpone, **_TAKEOVERS)
+def waiting_request_forgotten(postpone, switchboard, call, request):
+    """A new leader does not know the requests that were waiting."""
+
+
+@mutant(48, breaks=PageCopies._restore, **_TAKEOVERS)
+def copies_expire_at_takeover(restore, copies, serial, saved):
+    """A new leader does not wait for the copies that the old one has granted."""
+    restore(copies, serial, (*saved[:3], 0.0))
+
+
+@mutant(48, breaks=PageLocks._restore, **_TAKEOVERS)
+def locks_expire_at_takeover(restore, locks, session, connection, number, saved):
+    """A new leader revokes the locks that the old one has granted."""
+    restore(locks, session, connection, number, (*saved[:3], 0.0))

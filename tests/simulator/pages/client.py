@@ -107,9 +107,7 @@ class SimulatedClient:
         """Connect and greet in one step, because a real client sends nothing else until the answer."""
         sock = SimulatedSocket(self.depot, self)
         self.sockets.append(sock)
-        self.depot.receive(sock.number, (0, greeting))
-        if self._session not in self.depot.switchboard.sessions:
-            self.depot.receive(sock.number, None)
+        self.depot.greet(self, sock.number, greeting)
         return sock
 
     def ask(self, sock: SimulatedSocket, request: Any, callback: Callable[[Any], None]) -> None:

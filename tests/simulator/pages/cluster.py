@@ -9,6 +9,7 @@ from simulator.cluster import Coverage, Parts
 from simulator.pages.client import SimulatedClient
 from simulator.pages.depot import SECOND, TABLE, SimulatedDepot, check_empty
 from simulator.pages.program import PageThread
+from simulator.pages.takeovers import MovingDepot
 from simulator.trace import What
 from simulator.world import TRACE_TAIL, Violation, World
 
@@ -18,10 +19,11 @@ class PagesCluster:
 
     def __init__(self, seed: int, *, parts: Parts, keep: int = TRACE_TAIL) -> None:
         self.world = World(seed, timing=parts.timing, keep=keep)
-        self.depot = SimulatedDepot(
+        self._moves = parts.style.moves or seed % 4 == 3
+        self.clients: list[SimulatedClient] = []
+        self.depot = (MovingDepot if self._moves else SimulatedDepot)(
             self.world, self.world.random.choice(parts.style.pages), self._check_caches
         )
-        self.clients: list[SimulatedClient] = []
         self.history: list[PageOperation] = []
         self.coverage: Coverage = {}
         #: How often each failure and each outcome of an operation occurred.
@@ -56,7 +58,7 @@ class PagesCluster:
         for client in self.clients:
             client.close()
         world.run(max_events)
-        check_empty(depot.switchboard)
+        depot.check_idle()
         self._record_contents()
 
     def _record_contents(self) -> None:
@@ -83,10 +85,10 @@ class PagesCluster:
             "call interrupted": lambda: world.after(0, client.perform, client.interrupt),
             "session closed": lambda: world.after(0, client.perform, client.close),
             "node declared dead": lambda: world.after(
-                0, depot.perform, lambda: depot.switchboard.node_lost(client.number, depot.now)
+                0, depot.perform, lambda: depot.lose_node(client.number)
             ),
         }
-        [name] = random.choices(list(failures), (1, 3, 1, 3, 3, 1, 1))
+        [name] = random.choices(list(failures), (1, 3, 1, 3, 3, 1, 8 if self._moves else 1))
         if client.sockets:
             world.note(What.STOPPED, client.number, more=name)
             self.tally[name] += 1

@@ -19,7 +19,7 @@ SECOND = 10**9
 TABLE = 7
 PAGE_LENGTH = 4
 #: Longer than the real interval, so that most events are messages.
-_TICK = SECOND // 10
+TICK = SECOND // 10
 
 
 class DelayedStream:
@@ -99,6 +99,19 @@ class SimulatedDepot:
             check_no_deadlock(self.service.locks)
         self._check()
 
+    def greet(self, client: Any, connection: int, greeting: Any) -> None:
+        """Handle the first request of a connection, and close the connection if its session has ended."""
+        self.receive(connection, (0, greeting))
+        if greeting.session not in self.switchboard.sessions:
+            self.receive(connection, None)
+
+    def lose_node(self, node: int) -> None:
+        self.switchboard.node_lost(node, self.now)
+
+    def check_idle(self) -> None:
+        """Nothing remains after all clients have left."""
+        check_empty(self.switchboard)
+
     def receive(self, connection: int, message: Any) -> None:
         if connection not in self.sockets:
             return
@@ -111,7 +124,7 @@ class SimulatedDepot:
             self.switchboard.receive(connection, *message, self.now)
         if not self._ticking:
             self._ticking = True
-            self.world.after(_TICK, self._tick)
+            self.world.after(TICK, self._tick)
 
     def _send(self, connection: int, number: int, body: Any) -> None:
         self.world.note(What.DEPOT_OUT, 0, connection, more=(number, body) if body else "the end")
@@ -127,7 +140,7 @@ class SimulatedDepot:
         self._ticking = self.switchboard.tick(self.now)
         self.perform(lambda: self.referee.check_deadlines(self.service.locks, self.now))
         if self._ticking:
-            self.world.after(_TICK, self._tick)
+            self.world.after(TICK, self._tick)
 
 
 def check_empty(*parts: object) -> None:

@@ -33,6 +33,14 @@ class PageStyle:
     threads: tuple[int, ...] = (1, 2, 3)
     #: Weights of read, version, update, transact, lock and resize.
     weights: tuple[float, ...] = (8, 1, 4, 4, 6, 0.6)
+    #: Whether the depot is replicated and moves in every seed, instead of every fourth.
+    moves = False
+
+
+class TakeoverStyle(PageStyle):
+    """The same programs, with a depot that moves."""
+
+    moves = True
 
 
 def _single(request: Any) -> Running:
