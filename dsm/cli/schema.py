@@ -17,6 +17,7 @@ import msgspec
 
 from dsm.manager.metadata.options import SYNC_KINDS
 from dsm.wire import status
+from dsm.wire.companies import Roster
 from dsm.worker.pagetable import COLUMNS
 
 
@@ -127,6 +128,14 @@ _WAITS: Final = _table("waits", "a waiting thread", status.WaitStatus, *_WORKER)
 _PARTIES: Final = _table(
     "parties", "a thread that holds an object or waits for it (role)", status.PartyStatus, *_OBJECT
 )
+_COMPANIES: Final = Table(
+    "companies",
+    "a leader with its backups",
+    (
+        *((name, "INTEGER") for name in ("company", "leader", "term")),
+        *((name, "TEXT") for name in ("backups", "filling", "state")),
+    ),
+)
 
 TABLES: Final[tuple[Table, ...]] = (
     PAGES,
@@ -135,6 +144,7 @@ TABLES: Final[tuple[Table, ...]] = (
     *(_table(name, about, struct) for name, (struct, about) in _OF_CLUSTER.items()),
     _WAITS,
     _PARTIES,
+    _COMPANIES,
 )
 
 
@@ -166,6 +176,13 @@ def rows(cluster: status.ClusterStatus) -> Iterator[tuple[str, list[tuple[Any, .
         _PARTIES.name,
         [row for node in cluster.nodes for each in node.objects for row in _party_rows(each)],
     )
+    yield _COMPANIES.name, list(_company_rows(cluster.roster))
+
+
+def _company_rows(roster: Roster) -> Iterator[tuple[Any, ...]]:
+    for it in roster.companies:
+        members = (",".join(map(str, nodes)) for nodes in (it.backups, it.filling))
+        yield it.number, it.leader if it.chain else None, it.term, *members, status.company_state(it, roster)
 
 
 def _silent_row(node: status.SilentNode) -> tuple[Any, ...]:

@@ -34,6 +34,7 @@ from dsm.wire.status import (
     SilentNode,
     WaitStatus,
     WorkerStatus,
+    company_state,
 )
 
 _NO_CLUSTER = (
@@ -111,6 +112,7 @@ def render(cluster: ClusterStatus) -> str:
     blocks = [
         f"cluster {cluster.cluster[:12]}, epoch {cluster.epoch}, {nodes}, {workers}",
         tables.nodes(),
+        tables.companies(),
         tables.workers(),
         tables.regions(),
         tables.leases(),
@@ -170,6 +172,23 @@ class _Tables:
         rows += [(node.node, _silent_row(node)) for node in self._cluster.silent]
         head = ("node", "address", "local socket", "pid", "state", "up", "cpu")
         return table(head, [row for _, row in sorted(rows)])
+
+    def companies(self) -> str:
+        roster = self._cluster.roster
+
+        def nodes(numbers: Iterable[int]) -> str:
+            return ", ".join(f"{n} (draining)" if n in roster.draining else str(n) for n in numbers) or "-"
+
+        rows = [
+            (
+                str(it.number),
+                *map(nodes, (it.chain[:1], it.backups, it.filling)),
+                str(it.term),
+                company_state(it, roster),
+            )
+            for it in roster.companies
+        ]
+        return table(("company", "leader", "backups", "filling", "term", "state"), rows)
 
     def workers(self) -> str:
         rows: list[tuple[int, Sequence[str]]] = []

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dsm.wire.companies import Roster
+from dsm.wire.companies import Company, Roster
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
 MAX_ENTRIES = 1000
@@ -300,6 +300,20 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     #: The nodes that answered, in ascending order of node number.
     nodes: tuple[NodeStatus, ...]
     silent: tuple[SilentNode, ...] = ()
+
+    @property
+    def roster(self) -> Roster:
+        """The newest roster that any node knows."""
+        return max(self.nodes, key=lambda node: node.epoch).roster if self.nodes else Roster()
+
+
+def company_state(company: Company, roster: Roster) -> str:
+    """Return ``protected``, ``filling`` (a new backup), ``exposed`` (too few backups) or ``lost``."""
+    if not company.chain:
+        return "lost"
+    if company.filling:
+        return "filling"
+    return "exposed" if len(company.backups) < roster.replicas else "protected"
 
 
 def with_lent(parts: tuple[NodeStatus, ...]) -> tuple[NodeStatus, ...]:
