@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import errno
 import os
+import struct
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import dsm._native._shim as _shim
@@ -48,6 +49,8 @@ BUCKETS = 40
 #: A worker's counters, in the order in which they are stored on its board.
 COUNTERS = ("faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns")
 
+#: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's board.
+_SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16
 _NO_MARK = (1 << 64) - 1
 _NOTHING: list[Any] = []
 
@@ -214,6 +217,30 @@ class Board:
         count = check(lib.dsm_worker_waits(self._board, worker, words, SLOTS), f"read board {worker}")
         numbers = _unpack(words, WAIT_WORDS * count) if count else []
         return [SlotWait(*numbers[at : at + WAIT_WORDS]) for at in range(0, len(numbers), WAIT_WORDS)]
+
+    def take_samples(self, worker: int, until_ns: int) -> list[tuple[int, int, bool, bytes]]:
+        """Take a worker's samples of faults, and have it continue sampling until a monotonic time.
+
+        Each sample consists of the region, the page, whether it was a write, and a stack for `stack_lines`.
+        """
+        out = ffi.new("char[]", _SAMPLES * _SAMPLE_BYTES)
+        count = check(lib.dsm_worker_samples(self._board, worker, until_ns, out, _SAMPLES), "read samples")
+        data, samples = ffi.buffer(out), []
+        for at in range(0, count * _SAMPLE_BYTES, _SAMPLE_BYTES):
+            page, region, write, words = _SAMPLE_HEAD.unpack_from(data, at)
+            stack = at + _SAMPLE_HEAD.size
+            samples.append((region, page, bool(write), data[stack : stack + 4 * words]))
+        return samples
+
+
+def stack_lines(stack: bytes) -> list[tuple[str, int]]:
+    """Return the file and line of each frame in a sample's stack, innermost first."""
+    words, lines = memoryview(stack).cast("I"), []
+    while len(words) >= 2:
+        end = 2 + words[1]
+        lines.append((words[2:end].tobytes().decode("utf-32", "replace"), words[0]))
+        words = words[end:]
+    return lines
 
 
 class Tables:

@@ -293,6 +293,20 @@ int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, ui
   return (int)found;
 }
 
+int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until, void *out, uint32_t max_samples) {
+  if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
+  struct dsm_worker_board *from = board->members[worker].board;
+  store_relaxed(&from->sample_until, until);
+  if (atomic_exchange(&from->samples_locked, 1)) return 0;
+  uint64_t count = from->samples_seen;
+  if (count > DSM_SAMPLES) count = DSM_SAMPLES;
+  if (count > max_samples) count = max_samples;
+  memcpy(out, from->samples, count * sizeof *from->samples);
+  from->samples_seen = 0;
+  store_release(&from->samples_locked, 0);
+  return (int)count;
+}
+
 /* ---- tables ---- */
 
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }

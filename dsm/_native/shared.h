@@ -106,6 +106,20 @@ struct dsm_command {
   uint64_t page;
 };
 
+/* ---- samples: faults with their source lines (samples.c) ---- */
+
+#define DSM_SAMPLES 16
+#define DSM_STACK_WORDS 1019
+
+struct dsm_sample {
+  uint64_t page;
+  uint32_t region;
+  uint32_t is_write;
+  uint32_t words;
+  uint32_t stack[DSM_STACK_WORDS]; /* each frame, innermost first: line, length of the file name, its characters */
+};
+_Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
+
 /* ---- boards ---- */
 
 struct dsm_node_board {
@@ -134,6 +148,10 @@ struct dsm_worker_board {
   _Atomic uint64_t latency[DSM_BUCKETS];
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];
+  _Alignas(64) _Atomic uint64_t sample_until; /* set by the manager: sample the faults that begin before this time */
+  _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
+  uint64_t samples_seen;
+  struct dsm_sample samples[DSM_SAMPLES];
 };
 
 #endif

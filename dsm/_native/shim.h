@@ -41,6 +41,8 @@ int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *ou
 /* The threads that are waiting: slot, op, object, a, b, c, kernel thread id, and since when.  Returns their number.
  * Use this only for display: slots may change while they are copied. */
 int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max_slots);
+/* Move a worker's samples to `out`, and have it sample its faults until the given time.  Returns their number. */
+int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until, void *out, uint32_t max_samples);
 
 /* ---- the manager: access to pages (manager.c) ------------------------------------------------------- */
 
@@ -245,6 +247,22 @@ struct dsm_interpreter {
 };
 /* Call this before the worker starts. */
 void dsm_error_hook(const struct dsm_interpreter *interpreter);
+
+/* ---- the worker: source lines of faults (samples.c) ------------------------------------------------- */
+
+struct dsm_frame_layout {
+  void *(*own_state)(void);                   /* PyGILState_GetThisThreadState */
+  int (*is_finalizing)(void);                 /* Py_IsFinalizing */
+  int (*line_of)(void *, int);                /* PyCode_Addr2Line */
+  intptr_t (*length_of)(void *);              /* PyUnicode_GetLength */
+  uint32_t (*character_of)(void *, intptr_t); /* PyUnicode_ReadChar */
+  void *code_type;
+  uint32_t steps, path[2];              /* offsets that lead from a thread's state to its innermost frame */
+  uint32_t code, previous, instruction; /* offsets in a frame */
+  uint32_t type, file, bytecode;        /* offsets in a code object */
+};
+/* Call this before the worker starts. */
+void dsm_samples_hook(const struct dsm_frame_layout *found);
 
 /* ---- the worker: calls to the manager (slots.c) ----------------------------------------------------- */
 

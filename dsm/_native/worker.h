@@ -11,6 +11,7 @@
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
  *   slots.c      questions to the manager
+ *   samples.c    the source lines of faults, while a dashboard is watching
  *   handler.c    a page fault, from the signal to the mapped page
  *   bounce.c     system calls whose buffers are in a region
  *   filter.c     trapping these calls with seccomp
@@ -203,6 +204,10 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
 SIGNAL_SAFE uint32_t dsm_thread_error(uint32_t *peer);
 void dsm_poison_retry(void); /* restore pages for which there were no memory maps before */
 void dsm_poison_reset(void); /* in a forked child */
+
+/* ---- samples.c ---- */
+
+SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
 
 /* ---- chain.c ---- */
 

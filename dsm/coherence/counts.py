@@ -70,6 +70,10 @@ class PageCounts:
         else:
             self._low[page] = _FULL
 
+    def of(self, page: int) -> int:
+        """Return the count of one page."""
+        return self._high.get(page, 0) * (_FULL + 1) + self._low[page]
+
     def read(self, page: int, count: int) -> npt.NDArray[np.uint32]:
         """Return the counts of a range."""
         counts = self._lows[page : page + count].astype(np.uint32)

@@ -39,7 +39,7 @@ from typing import Any, ClassVar
 
 from dsm import _native
 from dsm.errors import DSMError, InternalError, PeerError, Status, error_for
-from dsm.worker import regionlabels
+from dsm.worker import regionlabels, sourcelines
 from dsm.worker.threads import Watcher
 
 _REASONS = {
@@ -125,6 +125,7 @@ class Raiser:
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
         _install_hook()
+        sourcelines.describe_frames()
         self._watcher = Watcher({self.error_fd: self._deliver})
 
     def renew(self) -> None:
