@@ -21,8 +21,9 @@ def main() -> None:
     options = parser.parse_args()
     for seed in range(options.seed, options.seed + options.runs):
         folder = Path(tempfile.mkdtemp(prefix="dsm-histories-"))
+        takeover = seed % 2 == 0 and shutil.which("etcd") is not None
         try:
-            history = record_history(seed, options.events, folder)
+            history = record_history(seed, options.events, folder, takeover)
             check_history(history, PAGES)
         except BaseException as error:
             error.add_note(f"The journals are in {folder}. Repeat with: make histories HISTORY_SEED={seed}")
@@ -31,7 +32,7 @@ def main() -> None:
         writes, unknown = sum(bool(step.writes) for step in history), sum(not step.end for step in history)
         print(
             f"seed {seed}: {len(history):,} operations are strictly serializable "
-            f"({writes:,} writes, {unknown} with an unknown outcome)",
+            f"({writes:,} writes, {unknown} with an unknown outcome{', a takeover' * takeover})",
             flush=True,
         )
 

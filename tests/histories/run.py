@@ -2,6 +2,9 @@
 
 Each node has a lease server for the remote clients.  A killed process is replaced.  The manager of the last
 node is killed once, and the run ends by killing the first manager, which must end every waiting call.
+
+A run with a takeover uses etcd and one replica.  It kills the first node, which has the depot, instead of the
+last, and the processes of the other nodes must not notice.
 """
 
 from __future__ import annotations
@@ -12,12 +15,14 @@ import signal
 import time
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import dsm
 from dsm.interpreter import module_command, search_path
 from dsm.limits import COPY_EXPIRY_S
 from dsm.testing.cluster import Cluster
 from dsm.testing.starting import ForkServer, start
+from helpers.companies import wait_protected
 from helpers.waiting import wait_until
 from histories.checker import PageOperation
 from histories.workload import PAGES, TABLES, read_journal
@@ -70,11 +75,17 @@ class WorkloadProcess:
 class HistoryRun:
     """The processes of one history.  `stack` ends them."""
 
-    def __init__(self, seed: int, folder: Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, seed: int, folder: Path, stack: contextlib.ExitStack, takeover: bool) -> None:
         self._random, self._folder, self._stack = Random(seed), folder, stack
         stack.enter_context(ForkServer(["histories.workload"]))
-        cluster = stack.enter_context(Cluster(nodes=3))
+        options = {"replicas": 1, "metadata": "etcd"} if takeover else {}
+        with mock.patch.dict(os.environ, DSM_FAILURE_TIMEOUT="0"):  # stopped managers must stay members
+            cluster = stack.enter_context(Cluster(nodes=3, **options))
+        if takeover:
+            wait_protected(cluster)
+        self._victim = 0 if takeover else 2
         self._managers, self._hosts = list(cluster.managers), cluster.workers
+        self._sockets = [each.socket for each in cluster.managers]
         self._servers = cluster.all(serve)
         self.journals: list[Path] = []
         self._running: list[WorkloadProcess] = []
@@ -83,19 +94,20 @@ class HistoryRun:
 
     def run(self, events: int) -> None:
         kinds = self._kill_processes, self._stop_process, self._stop_manager, self._stop_server
-        plan = [self._kill_last_node, *(kinds[number % len(kinds)] for number in range(events - 1))]
+        plan = [self._kill_node, *(kinds[number % len(kinds)] for number in range(events - 1))]
         self._random.shuffle(plan)
         for event in plan:
             self._await_progress()
             event()
         self._await_progress()
-        self._managers[0].process.kill()
+        for manager in self._managers if self._victim == 0 else self._managers[:1]:
+            manager.process.kill()
         for each in self._running:
             each.expect_end(0)
 
     def _start(self, kind: str, node: int) -> None:
         self.journals.append(self._folder / f"{len(self.journals)}.journal")
-        new = WorkloadProcess(kind, node, self._managers[node].socket, self._servers[node], self.journals[-1])
+        new = WorkloadProcess(kind, node, self._sockets[node], self._servers[node], self.journals[-1])
         self._stack.callback(new.close)
         self._running.append(new)
 
@@ -103,7 +115,7 @@ class HistoryRun:
         for each in ending:
             each.expect_end(status)
             self._running.remove(each)
-            self._start(each.kind, min(each.node, len(self._managers) - 1))
+            self._start(each.kind, each.node if each.node in [it.node for it in self._managers] else 1)
 
     def _await_progress(self) -> None:
         goals = {each: each.progress() + _PROGRESS_BYTES for each in self._running}
@@ -119,9 +131,9 @@ class HistoryRun:
             each.process.kill()
         self._replace(victims, -signal.SIGKILL)
 
-    def _kill_last_node(self) -> None:
-        self._managers.pop().process.kill()
-        self._replace([each for each in self._running if each.node == len(self._managers)], 0)
+    def _kill_node(self) -> None:
+        self._managers.pop(self._victim).process.kill()
+        self._replace([each for each in self._running if each.node == self._victim], 0)
 
     def _stop_process(self) -> None:
         self._stop(self._random.choice(self._running).process.pid)
@@ -144,9 +156,9 @@ class HistoryRun:
                 os.kill(pid, signal.SIGCONT)
 
 
-def record_history(seed: int, events: int, folder: Path) -> list[PageOperation]:
+def record_history(seed: int, events: int, folder: Path, takeover: bool = False) -> list[PageOperation]:
     """Run a cluster through `events` failures, with its journals in `folder`; return all operations."""
     with contextlib.ExitStack() as stack:
-        run = HistoryRun(seed, folder, stack)
+        run = HistoryRun(seed, folder, stack, takeover)
         run.run(events)
     return [step for journal in run.journals for step in read_journal(journal)]
