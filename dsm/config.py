@@ -7,6 +7,7 @@
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_REPLICAS``                     default number of backups of each page
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
+``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Mapping
 
 from dsm.errors import UsageError
@@ -133,6 +135,44 @@ def default_replicas(environ: Mapping[str, str]) -> int | None:
     if text and text not in map(str, range(MAX_REPLICAS + 1)):
         raise UsageError(f"DSM_REPLICAS is {text!r}; it must be a number of backups from 0 to {MAX_REPLICAS}")
     return int(text) if text else None
+
+
+def metadata(environ: Mapping[str, str]) -> str:
+    """Return where to keep the metadata: ``embedded``, ``etcd`` for a private etcd, or etcd's URL.
+
+    Raises
+    ------
+    UsageError
+        DSM_METADATA is none of these.
+    """
+    text = environ.get("DSM_METADATA", "").strip() or "embedded"
+    if text not in ("embedded", "etcd"):
+        etcd_endpoints(text)
+    return text
+
+
+def etcd_endpoints(url: str) -> list[tuple[str, int] | str]:
+    """Return the hosts and ports in ``etcd://host:port,…``, or the Unix socket in ``etcd:///path``.
+
+    Raises
+    ------
+    UsageError
+        The URL is malformed.
+    """
+    if url.startswith("etcd:///"):
+        return [url.removeprefix("etcd://")]
+    if "@" in url:
+        raise UsageError("--metadata or DSM_METADATA names a user, but dsm cannot log in to etcd; remove it")
+    endpoints: list[tuple[str, int] | str] = []
+    for part in url.split(","):
+        match = re.fullmatch(r"(?:etcd://)?([\w.-]+|\[[\w:.%]+\])(?::(\d{1,5}))?/?", part.strip(), re.ASCII)
+        if not url.startswith("etcd://") or not match or not 0 < (port := int(match[2] or 2379)) < 1 << 16:
+            raise UsageError(
+                f"--metadata or DSM_METADATA is {url!r}; it must be embedded, etcd, or "
+                "etcd://HOST:PORT with further endpoints after commas"
+            )
+        endpoints.append((match[1].strip("[]"), port))
+    return endpoints
 
 
 def syscalls(environ: Mapping[str, str]) -> bool:

@@ -37,6 +37,7 @@ FLOORS = {
     "dsm.manager_process": 2,
     "dsm.parent": 2,
     "dsm.loop": 2,
+    "dsm.etcd": 2,
     "dsm.inspection": 2,
     "dsm.callbacks": 2.5,
     "dsm.manager": 3,
@@ -90,8 +91,8 @@ SIDEWAYS = {
     ),
     # A benchmark measures clusters, and starts them as the users' own tests do.
     "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),
-    # A signal has the name by which `dsm run` calls it.
-    "dsm.testing": ("dsm.launch.processes",),
+    # A signal has the name by which `dsm run` calls it, and a private etcd starts in the same way.
+    "dsm.testing": ("dsm.launch.processes", "dsm.launch.etcd"),
 }
 #: Libraries with which floor 1 would no longer be pure.
 IMPURE = {

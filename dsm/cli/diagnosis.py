@@ -46,9 +46,14 @@ def diagnose(cluster: ClusterStatus, min_wait_s: float = MIN_WAIT_S) -> list[str
     Returns
     -------
     list of str
-        At least one sentence: first deadlocks, then culprits, then waits without a known cause.
+        At least one sentence: an outage of etcd, deadlocks, culprits, then waits without a known cause.
     """
-    return _Diagnosis(cluster, min_wait_s).sentences()
+    outages = [
+        f"Node {node.node} {node.etcd_trouble}. Changes of members and names wait until etcd answers."
+        for node in cluster.nodes
+        if node.etcd_trouble
+    ]
+    return outages[:1] + _Diagnosis(cluster, min_wait_s).sentences()
 
 
 class _Diagnosis:

@@ -12,6 +12,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from dsm.errors import DSMError
+from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.launch.processes import ChildProcess, before_exec, detach
 from dsm.launch.streams import Relay, Sink
 from dsm.log import logger
@@ -154,6 +155,7 @@ class ManagerGroup:
         self._managers: list[LaunchedManager] = []
         self._relays: list[Relay] = []
         self._ending = False
+        self._etcd: PrivateEtcd | None = None
 
     def __iter__(self) -> Iterator[LaunchedManager]:
         """Iterate in node order once all managers are ready; until then, in the order they were started."""
@@ -161,8 +163,8 @@ class ManagerGroup:
 
     @property
     def pids(self) -> list[int]:
-        """Process ids of the managers."""
-        return [manager.pid for manager in self._managers]
+        """Process ids of the managers, and of the keeper of their private etcd."""
+        return [manager.pid for manager in self._managers] + ([self._etcd.keeper_pid] if self._etcd else [])
 
     @property
     def ready(self) -> bool:
@@ -170,7 +172,12 @@ class ManagerGroup:
         return all(manager.socket for manager in self._managers)
 
     def start_first(self) -> None:
-        """Start node 0."""
+        """Start node 0, after a private etcd if it needs one."""
+        try:
+            self._etcd = provide_etcd(self._environment)
+        except DSMError as error:
+            self._failed(None, str(error))
+            return
         self._start(["--listen", _LOCAL] if self._nodes > 1 else [])
 
     def start_others(self) -> None:
@@ -227,14 +234,15 @@ class ManagerGroup:
     def end(self) -> None:
         """Shut down all managers and reap them.
 
-        Node 0 stores the metadata, so it shuts down last.  From this point on, the managers' output is
+        The coordinator shuts down last.  From this point on, the managers' output is
         discarded, because they would only report that the other managers have exited.
         """
         self._ending = True
         for relay in self._relays:
             relay.drain()
             relay.mute()
-        for managers in (self._managers[1:], self._managers[:1]):
+        running = [manager for manager in self._managers if not manager.has_ended()]
+        for managers in (running[1:], running[:1]):
             for manager in managers:
                 manager.signal_group(signal.SIGTERM)
                 manager.signal_group(signal.SIGCONT)
@@ -252,3 +260,5 @@ class ManagerGroup:
             self._loop.unwatch(manager.pidfd)
             manager.close()
             manager.reap()
+        if self._etcd is not None:
+            self._etcd.close()

@@ -17,6 +17,7 @@ from pathlib import Path
 from dsm import log
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
+from dsm.launch.etcd import provide_etcd
 from dsm.launch.managers import END_S, READY_S, LaunchedManager
 from dsm.launch.options import add_shared_options, apply_shared_options
 from dsm.launch.signals import Signals
@@ -71,7 +72,7 @@ def _parser() -> argparse.ArgumentParser:
         "--join",
         type=_address,
         metavar="HOST:PORT",
-        help="the address of the first node of the cluster to join (default: start a new cluster)",
+        help="the address of the first node, or with etcd of any node (default: start a new cluster)",
     )
     parser.add_argument(
         "--secret-file", type=Path, metavar="F", help="the file that contains the cluster's secret"
@@ -198,7 +199,7 @@ def describe_loss(cluster: ClusterStatus, number: int) -> str:
     number
         The node's number.
     """
-    if number == 0:
+    if number == 0 and not any(node.etcd and len(node.members) > 1 for node in cluster.nodes):
         sizes = {region.region: region.nbytes for node in cluster.nodes for region in node.regions}
         if not sizes:
             return ""
@@ -300,4 +301,12 @@ def main(arguments: Sequence[str]) -> int:
     for name in ("join", "name"):
         if getattr(options, name):
             command += [f"--{name}", getattr(options, name)]
-    return _Foreground(command, environment, secret, options.join).run()
+    try:
+        etcd = None if options.join else provide_etcd(environment)
+    except DSMError as error:
+        parser.error(str(error))
+    try:
+        return _Foreground(command, environment, secret, options.join).run()
+    finally:
+        if etcd is not None:
+            etcd.close()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 import os
 
-from dsm import limits
+from dsm import config, limits
+from dsm.errors import UsageError
 
 
 def add_shared_options(parser: argparse.ArgumentParser) -> None:
@@ -22,6 +23,12 @@ def add_shared_options(parser: argparse.ArgumentParser) -> None:
         metavar="R",
         help="keep backups on R other nodes, so that the job survives the loss of R nodes (default: 0)",
     )
+    parser.add_argument(
+        "--metadata",
+        metavar="STORE",
+        help="where to keep members and names: embedded (in node 0; the default), etcd (start a private "
+        "one) or etcd://HOST:PORT,...; with etcd, the cluster can outlive node 0",
+    )
 
 
 def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
@@ -36,3 +43,9 @@ def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Name
         if not 0 <= options.replicas <= limits.MAX_REPLICAS:
             parser.error(f"--replicas is {options.replicas}: pass a number from 0 to {limits.MAX_REPLICAS}")
         os.environ["DSM_REPLICAS"] = str(options.replicas)
+    if options.metadata is not None:
+        os.environ["DSM_METADATA"] = options.metadata
+    try:
+        config.metadata(os.environ)
+    except UsageError as error:
+        parser.error(str(error))

@@ -149,8 +149,8 @@ class PeerAcceptor:
         claim = f"the peer claims to be node {node}"
         if node == NO_NODE:
             return None
-        if members.node == 0:
-            return f"{claim}, but a node that connects to node 0 has no number yet"
+        if members.node == members.coordinator:
+            return f"{claim}, but a node that connects to node {members.node} has no number yet"
         if node in members.nodes or node in members.links:
             return f"{claim}, which is already connected"
         if node < members.decided:

@@ -56,15 +56,12 @@ class RosterKeeper:
     ----------
     store
         Records the roster.
-    members
-        Live nodes.
     announce
         Sends the members and the stored roster to every node.
     """
 
-    def __init__(self, store: MetadataStore, members: Membership, announce: Callable[[], None]) -> None:
+    def __init__(self, store: MetadataStore, announce: Callable[[], None]) -> None:
         self._store = store
-        self._members = members
         self._announce = announce
         #: Callbacks that wait until no company is filling a backup.
         self._waiting: list[Callable[[], None]] = []
@@ -72,7 +69,8 @@ class RosterKeeper:
     def replan(self, roster: Roster | None = None, filled: int | None = None) -> None:
         """Begin and announce a new epoch, after the members have changed or to adopt an edited `roster`."""
         store = self._store
-        hosts = {each.node: each.host for each in store.members() if each.node in self._members.nodes}
+        live = store.nodes()
+        hosts = {each.node: each.host for each in store.members() if each.node in live}
         planned = plan(roster or store.roster(), hosts, filled)
         if planned != store.roster():
             store.set_roster(planned)
@@ -131,9 +129,9 @@ class RosterKeeper:
     def drain(self, node: int, then: Callable[[], None]) -> None:
         """Replace a node in all its companies, and call `then` once it can leave."""
         roster = self._roster(f"drain node {node}")
-        if node not in self._members.nodes:
+        if node not in self._store.nodes():
             raise UsageError(
-                f"cannot drain node {node}: it is not one of the live nodes {self._members.nodes}"
+                f"cannot drain node {node}: it is not one of the live nodes {list(self._store.nodes())}"
             )
         if not self._staying() - {node}:
             raise UsageError(f"cannot drain node {node}: no other node can take its data. Add a node first")
@@ -141,7 +139,7 @@ class RosterKeeper:
         self.replan(replace(roster, draining=tuple(sorted({*roster.draining, node}))))
 
     def _staying(self) -> set[int]:
-        return set(self._members.nodes) - set(self._store.roster().draining)
+        return set(self._store.nodes()) - set(self._store.roster().draining)
 
     def _roster(self, what: str) -> Roster:
         roster = self._store.roster()

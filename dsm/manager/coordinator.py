@@ -3,11 +3,15 @@
 It runs in the manager that was started without ``--join``, and records its decisions in the metadata store.
 A request to create a region completes once every node has added the region.  A request to destroy one
 completes once no worker can access its pages.
+
+With etcd, another node can succeed it.  The successor finishes the drops that were under way and undoes the
+unfinished creations; the nodes then repeat their unanswered questions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -15,6 +19,7 @@ from msgspec.structs import replace
 from dsm.errors import DSMError, Status, UsageError, status_of
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
+from dsm.manager.answers import Answer, AnswerBook
 from dsm.manager.joining import Admission
 from dsm.manager.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.leaseservers import WorkerId
@@ -27,7 +32,6 @@ from dsm.wire import control, heaps, mappedleases
 from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
 
-Answer = Callable[[meta.Reply], None]
 #: ``handler(worker, question, answer)`` calls ``answer(reply)`` once, immediately or later, or raises
 #: `DSMError`.
 QuestionHandler = Callable[[WorkerId, Any, Answer], None]
@@ -69,18 +73,21 @@ class Coordinator:
     ) -> None:
         self._store = store
         self._members = members
-        self._announcer = Announcer(members)
+        self._announcer = Announcer(members, store)
+        self._answers = AnswerBook(store)
         self.ranks = JobRanks(store, self._announcer, ranks)
-        #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
-        self._unready: dict[int, list[Answer]] = {}
         #: Regions that at least one node has yet to add.
-        self._announcing: set[int] = set()
+        self._announcing = store.records("announcing", dict[int, bool])
         #: Region that is not filled yet -> the worker that created it and is filling it.
-        self._creators: dict[int, WorkerId] = {}
+        self._creators = store.records("creators", dict[int, WorkerId])
+        #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
+        self._unready: dict[int, list[Answer]] = {number: [] for number in self._creators}
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
-        self._extent_owners: dict[int, WorkerId] = {}
-        self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space)
+        self._extent_owners = store.records("extent-owners", dict[int, WorkerId])
+        self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space, members.clock_ns)
+        if members.etcd:
+            self.leases.keep_in(store)
         admission = Admission(store, members, acceptor, ranks, lambda: self.ranks.missing, self._node_lost)
         self.companies = admission.companies
         self._replicas = replicas
@@ -114,6 +121,18 @@ class Coordinator:
         regions.after = call_later
         return regions
 
+    def take_over(self) -> None:
+        """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
+        store = self._store
+        drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
+        self._members.expel(sorted(set(range(store.next_node())) - set(store.nodes())))
+        done = _after(len(drops) + 1, self._answers.resume)
+        self.ranks.announce(done)
+        for kind, number in drops:
+            self._announcer.drop(kind, number, done)
+        for number in unannounced:
+            self._destroy(number, lambda: None)
+
     def close(self) -> None:
         """Close the metadata store."""
         self._store.close()
@@ -125,6 +144,9 @@ class Coordinator:
 
         The reply is `Failed` if the request is refused.
         """
+        self._answers.execute(node, ask, partial(self._handle, node, ask), answer)
+
+    def _handle(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
         try:
             self._questions[type(ask.body)]((node, ask.worker), ask.body, answer)
         except DSMError as error:
@@ -168,9 +190,7 @@ class Coordinator:
         self._destroy(region.region, lambda: answer(meta.Finished()))
 
     def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
-        described = self._store.open_sync(
-            body.kind, body.name, body.value, tuple(self._members.nodes), body.bounded
-        )
+        described = self._store.open_sync(body.kind, body.name, body.value, self._store.nodes(), body.bounded)
         # Announce the object every time, because the acknowledgement proves that its home has it.
         leaders = {each.number: each.leader for each in self._store.roster().companies}
         node = leaders.get(described.home, described.home)
@@ -188,7 +208,7 @@ class Coordinator:
         """Destroy a heap and its regions, after every node has stopped adding regions to it."""
         regions = self._store.destroy_heap(body.heap)
         done = _after(len(regions) + 1, lambda: answer(meta.Finished()))
-        self._announcer.announce(MetaKind.HEAP_DROP, done, number=body.heap)
+        self._announcer.drop(MetaKind.HEAP_DROP, body.heap, done)
         for region in regions:
             self._destroy(region.region, done)
 
@@ -230,7 +250,7 @@ class Coordinator:
         if options.replicas is None:
             is_array = options.use == "array"
             options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
-        region, created = self._store.create_region(options, tuple(self._members.nodes), ready)
+        region, created = self._store.create_region(options, self._store.nodes(), ready)
         if not created:
             self._when_ready(region, answer)
             return
@@ -238,7 +258,7 @@ class Coordinator:
 
         def announced() -> None:
             if number in self._announcing:
-                self._announcing.discard(number)
+                del self._announcing[number]
                 answer(meta.KnownRegion(region, True))
                 self._settle(number)
             else:
@@ -247,18 +267,19 @@ class Coordinator:
         def added() -> None:
             self.companies.require(region.options.replicas or 0, announced)
 
+        def failed(error: DSMError) -> None:
+            if number in self._announcing:
+                self._store.destroy_region(number)
+            for waiting in (answer, *self._forget(number)):
+                waiting(control.Failed(status_of(error), str(error)))
+
         self._unready[number] = []
-        self._announcing.add(number)
+        self._announcing[number] = True
         if not ready:
             self._creators[number] = creator
         if options.use == "extent" and options.heap is None:
             self._extent_owners[number] = creator
-        try:
-            self._announcer.announce(MetaKind.REGION_ADD, added, region)
-        except DSMError:
-            self._forget(number)
-            self._store.destroy_region(number)
-            raise
+        self._announcer.announce(MetaKind.REGION_ADD, added, region, failed=failed)
 
     def _when_ready(self, region: RegionInfo, answer: Answer) -> None:
         """Answer with a region once every node has added it and its creator has filled it."""
@@ -280,7 +301,7 @@ class Coordinator:
         """Forget a destroyed region; return the callbacks of the workers that are waiting to open it."""
         self._creators.pop(number, None)
         self._extent_owners.pop(number, None)
-        self._announcing.discard(number)
+        self._announcing.pop(number, None)
         return self._unready.pop(number, [])
 
     def _destroy(self, number: int, done: Callable[[], None]) -> None:
@@ -288,7 +309,7 @@ class Coordinator:
         self.leases.region_gone(region)
         for answer in self._forget(number):
             answer(_destroyed(region))
-        self._announcer.announce(MetaKind.REGION_DROP, done, number=number)
+        self._announcer.drop(MetaKind.REGION_DROP, number, done)
 
     def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""
@@ -301,6 +322,7 @@ class Coordinator:
         self._announcer.node_lost(node)
         self._workers_lost(lambda each: each[0] == node)
         self.ranks.remove_workers(lambda each: each[0] == node)
+        self._answers.remove_node(node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that lost workers were filling, and the extents that they owned."""

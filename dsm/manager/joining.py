@@ -5,7 +5,8 @@ each member, and reports that it is ready.  The coordinator (`Admission`) then a
 members.  The coordinator admits one node at a time, so that each new node knows every earlier one.
 
 The coordinator declares a node dead when its own link to the node closes, or when another member reports that
-it cannot reach the node.
+it cannot reach the node.  With etcd, it first makes sure that it is not the one that is cut off; see
+`dsm.manager.metadata.election`.
 """
 
 from __future__ import annotations
@@ -14,14 +15,16 @@ import secrets
 import socket
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from dsm import proc
-from dsm.errors import AuthenticationError, DSMError, NodeLostError, WireError, error_for, status_of
-from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, JOIN_WAIT_S
+from dsm.errors import AuthenticationError, DSMError, NodeLostError, Status, WireError, error_for, status_of
+from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, JOIN_WAIT_S, MAX_NODES
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager import validation
@@ -31,12 +34,18 @@ from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership, Sender
 from dsm.manager.metadata.store import MetadataStore
 from dsm.wire import membership as meta
-from dsm.wire.control import Failed
+from dsm.wire.control import Failed, NodeAddress
 from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NONCE_BYTES, NodeHandshake
 from dsm.wire.header import Family, Fields
 from dsm.wire.membership import MetaKind
 
 _Body = TypeVar("_Body", meta.Welcome, meta.Members)
+#: How long a new node pauses before it asks again who has won an election.
+_ELECTION_S = 0.1
+
+
+class _Redirected(Exception):
+    """The node that was asked is not the coordinator.  The argument is the coordinator's address."""
 
 
 class Joining:
@@ -63,9 +72,12 @@ class Joining:
         self._inbox = inbox
         #: Messages from the coordinator that the loop has yet to handle, oldest first.
         self._early: list[tuple[Fields, bytes]] = []
+        members.on(MetaKind.JOIN, self._redirect, Sender.ANYONE)
 
-    def join(self, text: str) -> meta.Welcome:
-        """Join the cluster whose coordinator is at ``host:port``.
+    def join(self, text: str, prepare: Callable[[meta.Welcome], None]) -> meta.Welcome:
+        """Join the cluster of the node at ``host:port``.  Without etcd, that must be the coordinator.
+
+        `prepare` is called before this node becomes a member, and may raise an error to prevent that.
 
         Raises
         ------
@@ -75,31 +87,68 @@ class Joining:
             The coordinator does not answer in time.
         """
         members = self._members
-        link = self._connect(text, 0, NO_NODE)
-        own = announced_address(members.address, link.sock.getsockname()[0])
-        members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity()))
-        link.flush()
-        welcome = self._wait_for(link, meta.Welcome, JOIN_WAIT_S)
+        link, welcome = self._apply(text)
         validation.from_coordinator(welcome, welcome.node)
         members.node = welcome.node
         members.epoch = welcome.epoch
+        members.clock_offset_ns = welcome.clock_ns - time.monotonic_ns()
         members.cluster = bytes.fromhex(welcome.cluster)
         for member in welcome.members:
-            if member.node != 0:
+            if member.node != members.coordinator:
                 self._connect(member.address, member.node, welcome.node)
         members.nodes = sorted([member.node for member in welcome.members] + [welcome.node])
         members.decided = welcome.node + 1
+        prepare(welcome)
         members.send(link, MetaKind.READY)
         link.flush()
         self._wait_for(link, meta.Members, JOIN_TIMEOUT_S)
         return welcome
 
+    def _apply(self, text: str) -> tuple[Link, meta.Welcome]:
+        """Ask to join, and follow redirections until the coordinator answers."""
+        members = self._members
+        deadline = time.monotonic() + JOIN_WAIT_S
+        while True:
+            link = self._connect(text, None, NO_NODE)
+            members.coordinator = link.node
+            own = announced_address(members.address, link.sock.getsockname()[0])
+            members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity()))
+            link.flush()
+            try:
+                return link, self._wait_for(link, meta.Welcome, deadline - time.monotonic())
+            except _Redirected as redirection:
+                members.links.pop(link.node).close()
+                if time.monotonic() > deadline:
+                    raise NodeLostError(
+                        "cannot join: the cluster has no coordinator. Check that its nodes can reach etcd."
+                    ) from None
+                if not redirection.args[0]:
+                    time.sleep(_ELECTION_S)
+                text = redirection.args[0] or text
+
+    def _redirect(self, link: Link, _request: int, _join: meta.Join) -> None:
+        """Send a new node to the coordinator.  The address is empty during an election."""
+        members = self._members
+        if link.node >= 0:
+            raise WireError("it asked to join twice")
+        reply: meta.Reply = Failed(
+            Status.AUTHENTICATION,
+            f"expected node 0 at {members.address}, but found node {members.node}; join the node that was "
+            "started without --join",
+        )
+        if members.etcd:
+            coordinator = members.links.get(members.coordinator)
+            reply = NodeAddress(coordinator.peer.strip("?") if coordinator else "")
+        members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(reply))
+        link.flush()
+        link.close()
+
     def replay(self) -> None:
         """Handle the messages that arrived before the loop was running, in order of arrival."""
         early, self._early = self._early, []
         for fields, payload in early:
-            if 0 in self._members.links:
-                self._members.links[0].deliver(fields, payload)
+            if coordinator := self._members.links.get(self._members.coordinator):
+                coordinator.deliver(fields, payload)
         for link in list(self._members.links.values()):
             link.read()
 
@@ -115,8 +164,11 @@ class Joining:
                 body = meta.decode(kind, payload)
             except msgspec.MsgspecError as error:
                 raise WireError(f"malformed metadata message of kind {kind}: {error}") from None
-            if isinstance(body, meta.CoordinatorAnswer) and isinstance(body.body, Failed):
-                raise error_for(body.body.status, body.body.message)
+            reply = body.body if isinstance(body, meta.CoordinatorAnswer) else None
+            if isinstance(reply, Failed):
+                raise error_for(reply.status, reply.message)
+            if expected is meta.Welcome and isinstance(reply, NodeAddress):
+                raise _Redirected(reply.address)
             if isinstance(body, expected) and not isinstance(body, meta.Members):
                 return body
             if isinstance(body, meta.Members) and self._members.node not in body.nodes:
@@ -129,13 +181,14 @@ class Joining:
                     f"cannot join: expected WELCOME from the coordinator, got message kind {kind}"
                 )
 
-    def _connect(self, text: str, node: int, claim: int) -> Link:
-        """Connect to a node, and authenticate as node `claim`."""
+    def _connect(self, text: str, node: int | None, claim: int) -> Link:
+        """Connect to a node (None: whichever is at the address), and authenticate as node `claim`."""
+        name = f"the node at {text}" if node is None else f"node {node} at {text}"
         try:
             sock = socket.create_connection(parse_address(text), timeout=HANDSHAKE_TIMEOUT_S)
         except OSError as error:
             raise AuthenticationError(
-                f"cannot connect to node {node} at {text}: {error}. Check that its manager is running."
+                f"cannot connect to {name}: {error}. Check that its manager is running."
             ) from None
         nonce = secrets.token_bytes(NONCE_BYTES)
         cluster = NO_CLUSTER if claim == NO_NODE else self._members.cluster
@@ -145,22 +198,17 @@ class Joining:
             while not client.done:
                 data = sock.recv(4096)
                 if not data:
-                    raise AuthenticationError(f"node {node} at {text} closed the connection")
+                    raise AuthenticationError(f"{name} closed the connection")
                 sock.sendall(client.feed(data))
         except TimeoutError:
-            raise AuthenticationError(
-                f"node {node} at {text} did not answer within {HANDSHAKE_TIMEOUT_S:g} s"
-            ) from None
+            raise AuthenticationError(f"{name} did not answer within {HANDSHAKE_TIMEOUT_S:g} s") from None
         except OSError as error:
-            raise AuthenticationError(f"the connection to node {node} at {text} failed: {error}") from None
-        if client.peer is None or client.peer.node != node:
+            raise AuthenticationError(f"the connection to {name} failed: {error}") from None
+        if client.peer is None or client.peer.node >= MAX_NODES or node not in (None, client.peer.node):
             found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
-            raise AuthenticationError(
-                f"expected node {node} at {text}, but found {found}; "
-                + ("join the node that was started without --join" if node == 0 else "was it restarted?")
-            )
+            raise AuthenticationError(f"expected {name}, but found {found}; was it restarted?")
         link = Link(self._loop, sock, self._inbox)
-        self._members.adopt(node, link)
+        self._members.adopt(client.peer.node, link)
         if client.leftover:
             link.reader.feed(client.leftover)
         return link
@@ -179,8 +227,8 @@ class Joining:
                 link.reader.fill(count)
         except TimeoutError:
             raise NodeLostError(
-                "the coordinator did not admit this node in time: it is stopped, or other nodes are joining. "
-                "Try again."
+                "the coordinator did not admit this node in time: it is stopped, is waiting for etcd, or "
+                "other nodes are joining. Try again."
             ) from None
         except OSError as error:
             raise NodeLostError(f"the connection to the coordinator failed: {error}") from None
@@ -205,7 +253,7 @@ class Admission:
     missing
         Returns the ranks whose processes have exited, with the node on which each one ran.
     on_lost
-        Called with each dead node before the other nodes learn about it.
+        Called with each dead node, possibly twice.
     """
 
     def __init__(
@@ -214,7 +262,7 @@ class Admission:
         members: Membership,
         acceptor: PeerAcceptor,
         ranks: int,
-        missing: Callable[[], dict[int, int]],
+        missing: Callable[[], Mapping[int, int]],
         on_lost: Callable[[int], None],
     ) -> None:
         self._store = store
@@ -226,17 +274,16 @@ class Admission:
         #: The node that is joining, and the requests from the nodes that are waiting to join.
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
-        #: The number that the next node gets.
-        self._next_number = 1
-        self.companies = RosterKeeper(store, members, self._announce)
+        self.companies = RosterKeeper(store, self._announce)
         members.on_unreachable = self._lost
+        members.expel = self._expel
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
         members.on(MetaKind.READY, lambda link, *_: self._ready(link))
         members.on(MetaKind.LOST, lambda link, _, node: self._unreachable(link, node))
 
     def _join(self, link: Link, join: meta.Join) -> None:
         """Admit a new node, or queue it while another one is joining."""
-        if link.node >= 0 or any(link is waiting for waiting, _ in self._queue):
+        if link.node >= 0 or link is self._joining or any(link is waiting for waiting, _ in self._queue):
             raise WireError("it asked to join twice")
         if self._joining is not None:
             self._acceptor.cancel_deadline(link)  # its deadline starts when its turn comes
@@ -244,23 +291,35 @@ class Admission:
             return
         members = self._members
         try:
-            node = self._store.add_member(join.address, join.host)
+            node = self._store.add_member(join.address, join.host, joined=False)
         except DSMError as error:
             members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(Failed(status_of(error), str(error))))
             link.flush()
             return
         self._joining = link
-        self._next_number = node + 1
-        members.adopt(node, link)
+        self._acceptor.cancel_deadline(link)
+        live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node != node]
+        regions = self._store.list_regions(named_only=False)
+        welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
+        ranks = meta.Ranks(dict(self._missing()))
+        self._store.when_durable(lambda: self._welcome(link, welcome, ranks))
+
+    def _welcome(self, link: Link, welcome: meta.Welcome, ranks: meta.Ranks) -> None:
+        """Give the joining node its number.  From now on, it receives all announcements."""
+        members = self._members
+        if link.closed:
+            link.node = welcome.node
+            self._expel([link.node])
+            return
+        members.adopt(welcome.node, link)
         self._acceptor.set_deadline(
             link, f"it did not connect to every member within {JOIN_TIMEOUT_S:g} s of being admitted"
         )
-        live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node in members.nodes]
-        regions = self._store.list_regions(named_only=False)
-        welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
+        if members.etcd:
+            welcome = replace(welcome, etcd=members.etcd, clock_ns=members.clock_ns())
         members.send(link, MetaKind.WELCOME, welcome)
-        if missing := self._missing():
-            members.send(link, MetaKind.RANKS, meta.Ranks(missing))
+        if ranks.missing:
+            members.send(link, MetaKind.RANKS, ranks)
         link.flush()
 
     def _ready(self, link: Link) -> None:
@@ -269,14 +328,14 @@ class Admission:
             raise WireError(f"node {link.node} reports that it is ready, but it is not joining")
         self._acceptor.cancel_deadline(link)
         logger.info("node %d joined from %s", link.node, link.peer)
-        self._members.nodes = sorted([*self._members.nodes, link.node])
+        self._store.mark_joined(link.node)
         self._joining = None
         self.companies.replan()
         self._admit_next()
 
     def _unreachable(self, link: Link, node: int) -> None:
         """Drop a node that another member cannot reach, by closing the link to it."""
-        if node in (0, link.node) or node > self._members.highest:
+        if node in (self._members.node, link.node) or node > self._members.highest:
             raise WireError(
                 f"invalid LOST message: node {link.node} reports that it cannot reach node {node}, "
                 "which is the coordinator, the sender itself or an unknown node"
@@ -286,22 +345,25 @@ class Admission:
             other.lose(f"node {link.node} cannot reach it")
 
     def _lost(self, link: Link, reason: str) -> None:
-        """Declare a node dead because the link to it has closed."""
-        members, node = self._members, link.node
-        was_member = members.remove(node)
-        if was_member and not link.leaving:
-            logger.warning("node %d is lost: %s", node, reason)
-        self._store.remove_member(node)
-        if link is self._joining:
+        """Handle a link that has closed.  With etcd, the election decides when to expel a member."""
+        is_member = link.node in self._store.nodes()
+        if is_member and not link.leaving:
+            logger.warning("node %d is lost: %s", link.node, reason)
+        if link is self._joining or (is_member and not self._members.etcd):
+            self._expel([link.node])
+
+    def _expel(self, nodes: list[int]) -> None:
+        """Declare nodes dead."""
+        for node in nodes:
+            self._store.remove_member(node)
+        if self._joining is not None and self._joining.node in nodes:
             self._admit_next()
-        has_replicas = members.roster.replicas > 0
-        if not has_replicas:
-            self._on_lost(node)
+        if not self._members.roster.replicas and not self._members.etcd:
+            for node in nodes:  # barriers can then name the ranks that died
+                self._on_lost(node)
         self.companies.replan()
-        if was_member:
-            members.on_node_lost(node)
-        if has_replicas:  # the new leaders must be in place first
-            self._on_lost(node)
+        for node in nodes:  # the new leaders must be in place first
+            self._store.when_durable(partial(self._on_lost, node))
 
     def _admit_next(self) -> None:
         self._joining = None
@@ -312,10 +374,7 @@ class Admission:
 
     def _announce(self) -> None:
         """Send the list of live nodes to every node."""
-        members = self._members
-        members.decided = self._next_number if self._joining is None else self._joining.node
-        members.epoch, members.roster = self._store.epoch(), self._store.roster()
-        body = meta.Members(members.epoch, members.nodes, members.decided, members.roster)
-        for link in members.links.values():
-            members.send(link, MetaKind.MEMBERS, body)
-        members.on_change()
+        store = self._store
+        decided = store.next_node() - (self._joining is not None)
+        body = meta.Members(store.epoch(), list(store.nodes()), decided, store.roster())
+        store.when_durable(lambda: self._members.update(body))

@@ -12,8 +12,8 @@ A lease server keeps each of its leases in its own table until a worker maps tha
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, MutableMapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from dsm.errors import (
@@ -27,7 +27,9 @@ from dsm.errors import (
 )
 from dsm.limits import LEASE_RELEASE_WAIT_S, MAX_CONTROL_BYTES, MAX_REGION_BYTES
 from dsm.log import logger
+from dsm.manager.answers import Answer
 from dsm.manager.leaseservers import LeaseServers, WorkerId
+from dsm.manager.metadata.store import MetadataStore
 from dsm.memory.leasetable import LeaseRecord, LeaseTable
 from dsm.memory.leasetoken import show_id
 from dsm.types import RegionInfo, RegionOptions
@@ -35,7 +37,6 @@ from dsm.units import show_bytes
 from dsm.wire import control, mappedleases
 from dsm.wire import membership as meta
 
-Answer = Callable[[meta.Reply], None]
 #: Answers a request, or raises the `DSMError` that refuses it.
 Handler = Callable[[WorkerId, Any, Answer], None]
 _MS = 1_000_000
@@ -43,6 +44,8 @@ _MS = 1_000_000
 _LIST_BYTES = MAX_CONTROL_BYTES // 2
 #: Longest timer to set; when it fires, the manager reads the clock again.
 _TIMER_MAX_S = 3600.0
+#: How many ended leases a new coordinator can still report as expired rather than unknown.
+_SAVED_ENDINGS = 1024
 
 
 class Regions:
@@ -99,6 +102,9 @@ class MappedLeases:
         self._clock_ns = clock_ns
         #: The `place` of a record is its `RegionInfo`.
         self._table = LeaseTable()
+        #: For the next coordinator: the leases by region, without their `place`, and the latest endings.
+        self._saved: MutableMapping[int, LeaseRecord] = {}
+        self._endings: MutableMapping[bytes, tuple[int, str]] = {}
         self._pending: dict[bytes, _Pending] = {}
         #: Id of the lease in each region.
         self._by_region: dict[int, bytes] = {}
@@ -122,6 +128,22 @@ class MappedLeases:
     def __len__(self) -> int:
         return len(self._table)
 
+    def keep_in(self, store: MetadataStore) -> None:
+        """Continue with the leases in a store, and record changes there."""
+        self.servers.keep_in(store)
+        self._saved = store.records("leases", dict[int, LeaseRecord])
+        self._endings = store.records("ended-leases", dict[bytes, tuple[int, str]])
+        records = [replace(each, place=store.find_region(number)) for number, each in self._saved.items()]
+        self._table.inherit(records, self._endings)
+        self._by_region = {record.place.region: record.id for record in records}
+        self.used = sum(record.place.size for record in records)
+        self._set_timer()
+
+    def _schedule(self, record: LeaseRecord) -> None:
+        """Make a new or renewed lease expire at its deadline, also under the next coordinator."""
+        self._saved[record.place.region] = replace(record, place=None)
+        self._set_timer()
+
     # -- requests ----------------------------------------------------------------------------------------
 
     def ask(self, worker: WorkerId, body: mappedleases.CoordinatorRequest, answer: Answer) -> None:
@@ -136,7 +158,7 @@ class MappedLeases:
 
     def _renew(self, worker: WorkerId, body: mappedleases.RenewLease, answer: Answer) -> None:
         record = self._table.renew(body.id, body.key, self._now_ms(), body.duration_ms, self._begin_ms())
-        self._set_timer()
+        self._schedule(record)
         answer(mappedleases.LeaseTime(self._remaining_ns(record)))
 
     def _get_time(self, worker: WorkerId, body: mappedleases.GetLeaseTime, answer: Answer) -> None:
@@ -214,7 +236,7 @@ class MappedLeases:
                     body.duration_ms,
                 )
                 self._by_region[reply.region.region] = body.id
-                self._set_timer()
+                self._schedule(record)
                 answer(mappedleases.LeaseOpened(reply.region, self._remaining_ns(record), True))
                 return
             self.used -= size
@@ -289,7 +311,11 @@ class MappedLeases:
         """Stop counting the memory of a lease that has ended; return the region to destroy."""
         region: RegionInfo = record.place
         self.used -= region.size
-        del self._by_region[region.region]
+        del self._by_region[region.region], self._saved[region.region]
+        if ending := self._table.ending(record.id):
+            self._endings[record.id] = ending
+            if len(self._endings) > _SAVED_ENDINGS:
+                del self._endings[next(iter(self._endings))]
         return region.region
 
     def _reap(self) -> None:

@@ -9,12 +9,13 @@ each server replies `MapLeaseDone`.  The search does not wait for servers that h
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from dsm.errors import Status, UsageError
 from dsm.limits import LEASE_SERVER_WAIT_S
+from dsm.manager.metadata.store import MetadataStore
 from dsm.wire import control, mappedleases
 from dsm.wire import membership as meta
 
@@ -70,12 +71,20 @@ class LeaseServers:
         #: The server and the search of each unanswered `MapLease`, by its number.
         self._open: dict[int, tuple[WorkerId, tuple[bytes, bytes]]] = {}
         self._count = 0
+        self._saved: MutableMapping[WorkerId, bool] = {}
+
+    def keep_in(self, store: MetadataStore) -> None:
+        """Continue with the servers in a store, and record changes there."""
+        self._saved = store.records("lease-servers", dict[WorkerId, bool])
+        self._servers = {worker: _Server() for worker in self._saved}
+        self._count = store.epoch() << 32  # servers may still answer the previous coordinator's requests
 
     # -- servers -----------------------------------------------------------------------------------------
 
     def serve(self, worker: WorkerId) -> None:
         """Register a worker as a lease server."""
         self._servers.setdefault(worker, _Server())
+        self._saved[worker] = True
 
     def wait(self, worker: WorkerId, answer: Callable[[meta.Reply], None]) -> None:
         """Answer a server with its next `MapLease`, immediately or later."""
@@ -108,7 +117,7 @@ class LeaseServers:
     def remove_workers(self, gone: Callable[[WorkerId], bool]) -> None:
         """Forget workers that have left, and do not wait for their answers."""
         for worker in [worker for worker in self._servers if gone(worker)]:
-            del self._servers[worker]
+            del self._servers[worker], self._saved[worker]
             for number, (asked, key) in list(self._open.items()):
                 if asked == worker and self._open.pop(number, None) is not None:
                     self._has_no_lease(worker, key)

@@ -13,6 +13,7 @@ import signal
 import socket
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
@@ -22,9 +23,10 @@ from dsm.config import (
     failure_timeout,
     host_failure_grace,
     lease_bytes,
+    metadata,
     page_timeout,
 )
-from dsm.errors import Status
+from dsm.errors import Status, UsageError
 from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.log import LimitedLog
 from dsm.loop import Loop
@@ -39,6 +41,7 @@ from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.movabledepot import MovableDepot
 from dsm.manager.objectstreams import ObjectStream
 from dsm.manager.ordering import Ordering
@@ -62,6 +65,12 @@ from dsm.wire import membership as meta
 from dsm.wire.calls import Op
 from dsm.wire.header import Family
 from dsm.wire.membership import MetaKind
+
+if TYPE_CHECKING:
+    from dsm.manager.succession import Succession
+
+#: The `lease_bytes`, `lease_space` and `replicas` of a `Coordinator`.
+_Settings = tuple[int | None, int, int]
 
 
 class Manager:
@@ -98,12 +107,17 @@ class Manager:
         self.sessions = Sessions(self.loop, self.board, name, limited, listener)
         self._client = CoordinatorClient(self.members)
         self.coordinator: Coordinator | None = None
+        self._metadata = metadata(os.environ)
+        self._succession: Succession | None = None
         self.depot: DepotDriver | None = None
         self._depot_key = depot_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
         self._heartbeats = Heartbeats(
-            self.members, self.loop.call_later, failure_timeout(os.environ), lambda node: node == 0
+            self.members,
+            self.loop.call_later,
+            failure_timeout(os.environ),
+            lambda node: node == 0 and not self.members.etcd,
         )
         #: Called when the last worker has left or died.
         self.on_empty: Callable[[], None] = lambda: None
@@ -116,14 +130,16 @@ class Manager:
         """Join the cluster at `join` or create a new cluster, then start accepting workers and nodes."""
         if listen:
             self._acceptor.listen(listen)
-        welcome = self._joining.join(join) if join else None
+        welcome = self._joining.join(join, self._connect_etcd) if join else None
         if welcome is not None:
             self._ranks = welcome.ranks
+        else:
+            self._connect_etcd(None)
         log.identify(f"node {self.members.node}")
         self._create_parts()
-        self._create_depot(join, can_move=os.environ.get("DSM_METADATA", "").startswith("etcd"))
+        self._create_depot(join, can_move=bool(self.members.etcd))
         self._connect_parts()
-        self.sessions.on(control.LocateNode, partial(self._locate, join))
+        self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
             self._coordinate()
         else:
@@ -139,7 +155,7 @@ class Manager:
             self.pages,
             self._pins,
             self.sync,
-            self.coordinator,
+            lambda: self.coordinator,
             self.depot.objects if self.depot else None,
             self._ranks,
         )
@@ -239,21 +255,41 @@ class Manager:
     def _coordinate(self) -> None:
         """Become the coordinator of a new cluster."""
         low, high = _addresses()
-        store = EmbeddedStore(self._ranks, low, high)
+        create = self._succession.create_store if self._succession else EmbeddedStore
+        store = create(self._ranks, low, high)
         store.add_member(self.members.address, proc.host_identity())
         replicas = default_replicas(os.environ) or 0
+        coordinator = self._take_office(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
+        coordinator.companies.require(replicas, lambda: None)
+
+    def _take_office(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
+        """Become the coordinator.  A successor uses the founder's settings."""
+        saved = store.records("settings", dict[int, _Settings])
+        if settings is not None:
+            saved[0] = settings
         self.coordinator = Coordinator(
-            store,
-            self.members,
-            self._acceptor,
-            self.loop.call_later,
-            self._ranks,
-            lease_bytes(os.environ),
-            largest_region(low, high),
-            replicas,
+            store, self.members, self._acceptor, self.loop.call_later, self._ranks, *saved[0]
         )
         self._client.local = self.coordinator.ask
-        self.coordinator.companies.require(replicas, lambda: None)
+        return self.coordinator
+
+    def _connect_etcd(self, welcome: meta.Welcome | None) -> None:
+        """Connect to etcd if the cluster uses it.  A joining node defaults to the coordinator's URL."""
+        url = self._metadata if "://" in self._metadata else welcome.etcd if welcome else ""
+        if welcome and not welcome.etcd and self._metadata != "embedded":
+            raise UsageError(
+                "cannot join with etcd: the cluster keeps its metadata on its first node. Start that node "
+                "with the same --metadata, or this one with --metadata embedded."
+            )
+        if url:
+            # Importing an HTTP client would slow down the start of every other manager.
+            from dsm.manager.metadata.keyspace import Keyspace
+            from dsm.manager.succession import Succession
+
+            keys = Keyspace(self.loop, url, self.members.cluster)
+            self._succession = Succession(
+                self.loop.call_later, keys, self.members, lambda store: self._take_office(store).take_over()
+            )
 
     def run(self) -> None:
         """Serve until `stop`."""
@@ -269,6 +305,8 @@ class Manager:
             self.sessions.close()
             if self.coordinator is not None:
                 self.coordinator.close()
+            if self._succession is not None:
+                self._succession.close()
             if self.depot is not None:
                 self.depot.close()
             log.logger.info("ended")
@@ -393,17 +431,16 @@ class Manager:
     def _list_nodes(self, session: WorkerSession, number: int, _body: control.ListNodes) -> None:
         session.answer(number, control.NodeList(self.members.nodes))
 
-    def _locate(
-        self, join: str | None, session: WorkerSession, number: int, body: control.LocateNode
-    ) -> None:
+    def _locate(self, session: WorkerSession, number: int, body: control.LocateNode) -> None:
         def located(reply: meta.Reply) -> None:
             if isinstance(reply, control.NodeAddress):
                 session.answer(number, reply)
             else:
                 session.refuse(number, reply)
 
-        if body.node == 0 and join:  # the first node may not know the address under which others reach it
-            located(control.NodeAddress(join))
+        first = self.members.links.get(0)
+        if body.node == 0 and first:  # the first node may not know the address under which others reach it
+            located(control.NodeAddress(first.peer.strip("?")))
         else:
             self._client.ask(session.worker, body, located)
 

@@ -1,9 +1,11 @@
 """Keeps this node's view of the cluster and the links to other nodes, and dispatches metadata messages.
 
-Only the coordinator (node 0) decides which nodes are alive, and it announces the list with MEMBERS.  A node
+Only the coordinator decides which nodes are alive, and it announces the list with MEMBERS.  A node
 that loses its link to another member reports the loss and waits for the coordinator's decision.  If each node
 decided for itself, some would consider a node dead while others were still serving it, and two nodes could
 write to the same page.
+
+The coordinator is the live node with the lowest number.  Without etcd, the cluster ends with node 0.
 
 Other parts of the manager register a handler for each kind of metadata message.
 """
@@ -11,6 +13,7 @@ Other parts of the manager register a handler for each kind of metadata message.
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable
 from enum import Enum
 from typing import Any
@@ -62,6 +65,12 @@ class Membership:
         self.node = 0
         #: The node that decides about members and names.  It changes only if the metadata is in etcd.
         self.coordinator = 0
+        #: The URL of the etcd that keeps the metadata; empty for the embedded store.
+        self.etcd = ""
+        #: Returns why this node cannot reach etcd; empty if it can.
+        self.etcd_trouble: Callable[[], str] = lambda: ""
+        #: What to add to this host's monotonic clock to get that of the cluster's founder.
+        self.clock_offset_ns = 0
         self.epoch = 1
         self.cluster = secrets.token_bytes(16)
         #: The ``host:port`` at which this node listens for other nodes; empty if it is not listening.
@@ -73,8 +82,8 @@ class Membership:
         #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
         self.decided = 1
         self.roster = Roster()
-        #: With replicas: the latest epoch that each other node has reached.  All messages that it sent in
-        #: earlier epochs have arrived.
+        #: With replicas or etcd: the latest epoch that each other node has reached.  All messages that it
+        #: sent in earlier epochs have arrived.
         self.reached: dict[int, int] = {}
         #: Called with a node whose entry in `reached` has grown.
         self.on_reached: list[Callable[[int], None]] = []
@@ -86,10 +95,20 @@ class Membership:
         self.on_node_lost: Callable[[int], None] = lambda node: None
         #: Called when `epoch`, `nodes` or `roster` has changed, before `on_node_lost`.
         self.on_change: Callable[[], None] = lambda: None
+        #: Called when this node has carried out a MEMBERS announcement.
+        self.on_adopted: list[Callable[[], None]] = []
+        #: With etcd: called as ``on_suspect(node, has_left)`` when this node has no link to a member.
+        self.on_suspect: Callable[[int, bool], None] = lambda node, has_left: None
+        #: On the coordinator: declares nodes dead.
+        self.expel: Callable[[list[int]], None]
         #: Called with the reason when this node must shut down.
         self.shut_down: Callable[[str], None] = lambda reason: None
         self.on(MetaKind.LEAVE, self._leaves, Sender.ANYONE)
         self.on(MetaKind.MEMBERS, self._announced)
+
+    def clock_ns(self) -> int:
+        """Return the time on a monotonic clock that all possible coordinators share."""
+        return time.monotonic_ns() + self.clock_offset_ns
 
     # -- messages ----------------------------------------------------------------------------------------
 
@@ -198,19 +217,13 @@ class Membership:
             if link.leaving:
                 logger.info("node %d left", node)
             self.on_unreachable(link, reason)
+            self.on_suspect(node, link.leaving)
 
     # -- members -----------------------------------------------------------------------------------------
 
-    def remove(self, node: int) -> bool:
-        """Remove a node from the list of live nodes; return False if it was not in the list."""
-        if node not in self.nodes:
-            return False
-        self.nodes = [other for other in self.nodes if other != node]
-        return True
-
     def _report_unreachable(self, link: Link, reason: str) -> None:
-        """Report an unreachable member to the coordinator, or shut down if the coordinator is unreachable."""
-        if link.node == self.coordinator:
+        """Report an unreachable member to the coordinator, or shut down if the cluster has ended."""
+        if link.node == self.coordinator and not self.etcd:
             self.shut_down("" if link.leaving else f"the coordinator is lost: {reason}")
         elif link.node in self.nodes:
             if not link.leaving:
@@ -224,21 +237,28 @@ class Membership:
 
     def _announced(self, link: Link, _request: int, members: meta.Members) -> None:
         """Handle MEMBERS from the coordinator, or a copy that another member has forwarded."""
-        if not members.roster.replicas:
+        is_forwarded = bool(members.roster.replicas or self.etcd)
+        if not is_forwarded:
             self._check_sender(link, MetaKind.MEMBERS, Sender.COORDINATOR)
         validation.from_coordinator(members, self.node)
-        if members.epoch > self.epoch or not self.roster.replicas:
-            self._update(members)
-        if members.roster.replicas and members.epoch > self.reached.get(link.node, 0):
+        if not self.etcd and self.coordinator not in members.nodes:
+            raise WireError(f"invalid list of live nodes: {members.nodes} lacks the coordinator")
+        if members.epoch > self.epoch or not (self.roster.replicas or self.etcd):
+            self.update(members)
+        if is_forwarded and members.epoch > self.reached.get(link.node, 0):
             self.reached[link.node] = members.epoch
             for reached in self.on_reached:
                 reached(link.node)
 
-    def _update(self, members: meta.Members) -> None:
-        """Accept the coordinator's list of live nodes."""
-        dead = sorted(set(self.nodes) - set(members.nodes))
+    def update(self, members: meta.Members) -> None:
+        """Adopt a list of live nodes, and pass it on.  The coordinator announces its decisions this way."""
+        known = set(self.nodes)
+        if self.coordinator not in members.nodes:  # it may have admitted nodes without announcing them
+            known.update(range(self.decided, members.decided))
+            self.coordinator = min(members.nodes)
+        dead = sorted(known - set(members.nodes))
         joined = sorted(set(members.nodes) - set(self.nodes))
-        if joined:
+        if joined and self.node != self.coordinator:
             logger.info("joined: nodes %s", joined)
         self.epoch = members.epoch
         self.nodes = sorted(members.nodes)
@@ -246,7 +266,10 @@ class Membership:
         for node in dead:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
-        if members.roster.replicas:  # ordering rule 31
+        if self.node == self.coordinator:
+            for link in self.links.values():
+                self.send(link, MetaKind.MEMBERS, members)
+        elif members.roster.replicas or self.etcd:  # ordering rule 31
             for node in self.links.keys() & self.nodes:
                 self.send(self.links[node], MetaKind.MEMBERS, members)
         self.on_change()
@@ -260,3 +283,6 @@ class Membership:
         for node in self.nodes:
             if node != self.node and node not in self.links:
                 self._report(node)
+                self.on_suspect(node, False)
+        for adopted in self.on_adopted:
+            adopted()

@@ -33,11 +33,11 @@ class JobRanks:
         self._store = store
         self._announcer = announcer
         self._count = count
-        self._holders: dict[int, WorkerId] = {}
+        self._holders = store.records("rank-holders", dict[int, WorkerId])
         #: All attached workers, with and without a rank of their own.
-        self.workers: set[WorkerId] = set()
+        self.workers = store.records("workers", dict[WorkerId, bool])
         #: Rank whose process has exited -> the node on which it ran.
-        self.missing: dict[int, int] = {}
+        self.missing = store.records("missing-ranks", dict[int, int])
 
     def take(
         self, wanted: int | None, worker: WorkerId, forked: bool, answer: Callable[[meta.RankTaken], None]
@@ -58,11 +58,11 @@ class JobRanks:
         if not self.workers and not self._count:
             self._store.forget_ranks()
         rank, size = self._store.take_rank(wanted)
-        self.workers.add(worker)
+        self.workers[worker] = True
         if rank < self._count and not forked and (rank not in self._holders or rank in self.missing):
             self._holders[rank] = worker
             if self.missing.pop(rank, None) is not None:
-                self._announce(lambda: answer(meta.RankTaken(rank, size)))
+                self.announce(lambda: answer(meta.RankTaken(rank, size)))
                 return
         answer(meta.RankTaken(rank, size))
 
@@ -71,7 +71,7 @@ class JobRanks:
         for rank, holder in self._holders.items():
             if holder == worker:
                 self.missing[rank] = worker[0]
-                self._announce(lambda: None)
+                self.announce(lambda: None)
                 return
 
     def reserve(self, rank: int, worker: WorkerId) -> None:
@@ -79,22 +79,24 @@ class JobRanks:
         if self._holders.get(rank) == worker:
             del self._holders[rank]
             if self.missing.pop(rank, None) is not None:
-                self._announce(lambda: None)
+                self.announce(lambda: None)
 
     def cancel_reservation(self, rank: int, node: int) -> None:
         """Announce that `rank` is missing, unless a worker holds it."""
         if rank < self._count and rank not in self._holders:
             self.missing[rank] = node
-            self._announce(lambda: None)
+            self.announce(lambda: None)
 
     def remove_workers(self, lost: Callable[[WorkerId], bool]) -> None:
         """Remove workers that have exited, and announce that their ranks are missing."""
-        self.workers = {worker for worker in self.workers if not lost(worker)}
+        for worker in list(filter(lost, self.workers)):
+            del self.workers[worker]
         ranks = [rank for rank, holder in self._holders.items() if lost(holder)]
         for rank in ranks:
             self.missing[rank], _ = self._holders.pop(rank)
         if ranks:
-            self._announce(lambda: None)
+            self.announce(lambda: None)
 
-    def _announce(self, done: Callable[[], None]) -> None:
+    def announce(self, done: Callable[[], None]) -> None:
+        """Send the missing ranks to all nodes, and call `done` when they have acknowledged them."""
         self._announcer.announce(MetaKind.RANKS, done, meta.Ranks(dict(self.missing)))

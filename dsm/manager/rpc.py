@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Generic, TypeVar
 
-from dsm.errors import Status, WireError
+from dsm.errors import DSMError, Status, WireError
 from dsm.manager.link import Link
 from dsm.manager.membership import Membership, Sender
+from dsm.manager.metadata.store import MetadataStore
 from dsm.wire import membership as meta
 from dsm.wire.address import show_address
 from dsm.wire.control import Failed
@@ -31,6 +33,8 @@ T = TypeVar("T")
 class CoordinatorClient:
     """Sends questions to the coordinator, whether it runs on this node or on another one.
 
+    With etcd, it repeats the unanswered questions to a new coordinator, which executes each of them once.
+
     Parameters
     ----------
     members
@@ -40,35 +44,70 @@ class CoordinatorClient:
     def __init__(self, members: Membership) -> None:
         self._members = members
         self._numbers = itertools.count(1)
-        self._waiting: dict[int, Callable[[meta.Reply], None]] = {}
+        #: Unanswered questions by number, oldest first.
+        self._waiting: dict[int, tuple[meta.WorkerQuestion, Callable[[meta.Reply], None]]] = {}
+        #: The node that has the unanswered questions.
+        self._asked = members.coordinator
+        #: With etcd: questions that were answered since the latest one was sent.
+        self._received: list[int] = []
+        #: Unanswered questions whose workers the coordinator has removed.  Repeating one would revive them.
+        self._abandoned: set[int] = set()
         #: `Coordinator.ask` if the coordinator runs on this node.
         self.local: Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None] | None = None
-        members.on(MetaKind.REPLY, self._replied, Sender.COORDINATOR)
+        members.on(
+            MetaKind.REPLY, lambda _, number, told: self._replied(number, told.body), Sender.COORDINATOR
+        )
+        members.on_adopted.append(self._repeat)
 
     def ask(self, worker: int, question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
         """Ask the coordinator on behalf of a worker, or of the node itself if `worker` is -1.
 
         Calls ``then(reply)`` once, possibly before this returns.
         """
-        ask = meta.WorkerQuestion(worker, question)
-        if self.local is not None:
-            self.local(self._members.node, ask, then)
-            return
-        link = self._members.links.get(self._members.coordinator)
-        if link is None:  # lost in this round of the loop
-            then(Failed(Status.NODE_LOST, "the coordinator is lost, so this node shuts down"))
-            return
         number = next(self._numbers)
-        self._waiting[number] = then
-        self._members.send(link, MetaKind.ASK, ask, number)
+        ask = meta.WorkerQuestion(worker, question)
+        if self._members.etcd:
+            ask = meta.WorkerQuestion(worker, question, number, tuple(self._received))
+            self._received.clear()
+        self._waiting[number] = ask, then
+        self._send(number)
 
-    def _replied(self, _link: Link, request: int, told: meta.CoordinatorAnswer) -> None:
-        then = self._waiting.pop(request, None)
-        if then is None:
-            raise WireError(
-                f"the coordinator replied to request {request}, which was never sent or was already answered"
+    def _send(self, number: int) -> None:
+        members = self._members
+        ask, _ = self._waiting[number]
+        if self.local is not None and self._asked == members.node:
+            self.local(members.node, ask, partial(self._replied, number))
+        elif link := members.links.get(self._asked):
+            members.send(link, MetaKind.ASK, ask, number)
+        elif not members.etcd:  # lost in this round of the loop
+            self._replied(
+                number, Failed(Status.NODE_LOST, "the coordinator is lost, so this node shuts down")
             )
-        then(told.body)
+
+    def _repeat(self) -> None:
+        if self._asked != self._members.coordinator:
+            for number in sorted(self._abandoned):
+                self._replied(number, Failed(Status.CLOSED, "the worker has exited"))
+            self._asked = self._members.coordinator
+            for number in list(self._waiting):
+                self._send(number)
+
+    def _replied(self, number: int, reply: meta.Reply) -> None:
+        if number not in self._waiting:
+            raise WireError(
+                f"the coordinator replied to request {number}, which was never sent or was already answered"
+            )
+        ask, then = self._waiting.pop(number)
+        if self._members.etcd:
+            self._received.append(number)
+            self._abandoned.discard(number)
+            if isinstance(ask.body, meta.WorkerGone):
+                self._abandoned.update(
+                    each.number
+                    for each, _ in self._waiting.values()
+                    if each.number < number and each.worker == ask.body.worker
+                )
+        then(reply)
 
 
 # -- several nodes ---------------------------------------------------------------------------------------
@@ -247,10 +286,15 @@ class Announcer:
     ----------
     members
         Links and live nodes.  This node is the coordinator.
+    store
+        An announcement waits until the store's changes are durable.
     """
 
-    def __init__(self, members: Membership) -> None:
+    def __init__(self, members: Membership, store: MetadataStore) -> None:
         self._members = members
+        self._store = store
+        #: The kind and number of each unfinished `drop`.
+        self._drops = store.records("drops", dict[tuple[MetaKind, int], bool])
         self._requests = 0
         #: Request -> the nodes that have yet to acknowledge it, and what to call once all have done so.
         self._waiting: dict[int, tuple[set[int], Callable[[], None]]] = {}
@@ -263,6 +307,7 @@ class Announcer:
         body: object = None,
         number: int = 0,
         nodes: Iterable[int] | None = None,
+        failed: Callable[[DSMError], None] | None = None,
     ) -> None:
         """Carry out a change on this node first, then tell the other nodes to carry it out.
 
@@ -276,30 +321,47 @@ class Announcer:
             has no workers yet.
         nodes
             Numbers of the nodes (default: all).
-
-        Raises
-        ------
-        DSMError
-            This node cannot carry out the change, so no other node gets the message.
+        failed
+            Called instead of `done` if this node cannot carry out the change.  No other node gets the message
+            then.
         """
         members = self._members
-        targets = {members.node, *members.links} if nodes is None else set(nodes)
-        self._requests += 1
-        request = self._requests
-        links = [link for node, link in members.links.items() if node in targets]
-        missing = {_SENDING, *(link.node for link in links if link.node in members.nodes)}
-        self._waiting[request] = missing, done
-        if members.node in targets:
-            missing.add(members.node)
-            try:
-                content = number if body is None else body
-                members.carry_out(kind, content, lambda: self._acknowledged(members.node, request))
-            except BaseException:
-                del self._waiting[request]
-                raise
-        for link in links:
-            members.send(link, kind, body, request, number)
-        self._acknowledged(_SENDING, request)
+
+        def send() -> None:
+            targets = {*members.nodes, *members.links} if nodes is None else set(nodes)
+            self._requests += 1
+            request = self._requests
+            links = [link for node, link in members.links.items() if node in targets]
+            self._waiting[request] = {_SENDING, *targets.intersection(members.nodes)}, done
+            if members.node in targets:
+                try:
+                    content = number if body is None else body
+                    members.carry_out(kind, content, lambda: self._acknowledged(members.node, request))
+                except DSMError as error:
+                    del self._waiting[request]
+                    if failed is None:
+                        raise
+                    failed(error)
+                    return
+            for link in links:
+                members.send(link, kind, body, request, number)
+            self._acknowledged(_SENDING, request)
+
+        self._store.when_durable(send)
+
+    def drop(self, kind: MetaKind, number: int, done: Callable[[], None]) -> None:
+        """Announce the end of a region or heap.  If this coordinator dies, its successor finishes that."""
+
+        def dropped() -> None:
+            del self._drops[kind, number]
+            done()
+
+        self._drops[kind, number] = True
+        self.announce(kind, dropped, number=number)
+
+    def unfinished_drops(self) -> list[tuple[MetaKind, int]]:
+        """Return the drops that a node has yet to acknowledge, heaps before regions."""
+        return sorted(self._drops, reverse=True)
 
     def _acknowledged(self, node: int, request: int) -> None:
         if request > self._requests:  # messages that need no acknowledgement have request number 0

@@ -107,7 +107,9 @@ class StatusRequests:
         For questions to the other nodes.
     pages, pins, sync
         The state of this node.
-    coordinator, objects
+    coordinator
+        Returns the coordinator if it runs on this node.
+    objects
         None unless this node is the coordinator.
     ranks
         Number of ranks in the job; 0 without a launcher.
@@ -122,7 +124,7 @@ class StatusRequests:
         pages: PageDriver,
         pins: RangeCalls,
         sync: Sync,
-        coordinator: Coordinator | None,
+        coordinator: Callable[[], Coordinator | None],
         objects: ObjectService | None,
         ranks: int,
     ) -> None:
@@ -161,7 +163,7 @@ class StatusRequests:
         """Return the status of this node."""
         members = self._members
         state, cpu_s, _ = process_state(os.getpid())
-        part = _Part(self._sessions, self._board, self._pages, self._pins, self._sync, self._coordinator)
+        part = _Part(self._sessions, self._board, self._pages, self._pins, self._sync, self._coordinator())
         return NodeStatus(
             node=members.node,
             cluster=members.cluster.hex(),
@@ -175,6 +177,8 @@ class StatusRequests:
             ranks=self._ranks,
             members=tuple(members.nodes),
             roster=members.roster,
+            etcd=members.etcd,
+            etcd_trouble=members.etcd_trouble(),
             workers=part.limited(part.workers()),
             regions=part.limited(part.regions()),
             pins=part.limited(part.pins()),

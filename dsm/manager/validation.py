@@ -135,6 +135,8 @@ def from_coordinator(body: object, node: int) -> None:
 
 def _check_welcome(body: meta.Welcome, _node: int) -> None:
     _check_nodes([*(member.node for member in body.members), body.node], body.node)
+    if not body.etcd and all(member.node for member in body.members):
+        raise WireError("the list of live nodes lacks the coordinator")
     for region in body.regions:
         _check_region(region)
     if len(body.cluster) != 32 or not _is_hexadecimal(body.cluster):
@@ -175,7 +177,7 @@ def question(ask: meta.WorkerQuestion) -> None:
 
 
 def _check_nodes(nodes: list[int], node: int) -> None:
-    if node not in nodes or 0 not in nodes or any(not 0 <= each < MAX_NODES for each in nodes):
+    if node not in nodes or any(not 0 <= each < MAX_NODES for each in nodes):
         raise WireError(f"invalid list of live nodes: {nodes[: MAX_NODES + 1]}")
     if len(set(nodes)) != len(nodes):
         raise WireError("the list of live nodes contains a duplicate")

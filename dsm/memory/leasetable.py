@@ -16,7 +16,7 @@ import hashlib
 import heapq
 import hmac
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -147,6 +147,13 @@ class LeaseTable:
         self._live[identity] = record
         self._push(record)
         return record
+
+    def inherit(self, records: Iterable[LeaseRecord], endings: Mapping[bytes, tuple[int, str]]) -> None:
+        """Add the live and the ended leases of a table that used the same clock."""
+        self._ended.update(endings)
+        for record in records:
+            self._live[record.id] = record
+            self._push(record)
 
     def check_new(
         self, identity: bytes, write_digest: bytes, read_digest: bytes, nbytes: int, duration_ms: int
@@ -298,6 +305,10 @@ class LeaseTable:
     def forget(self, identity: bytes) -> None:
         """Forget an ended lease, because another table has taken it over."""
         self._ended.pop(identity, None)
+
+    def ending(self, identity: bytes) -> tuple[int, str] | None:
+        """Return when and how a lease ended, if that is recorded."""
+        return self._ended.get(identity)
 
     def has_ended(self, identity: bytes) -> bool:
         """Whether the lease is recorded as ended.  Expired leases are recorded when `due` removes them."""

@@ -35,6 +35,7 @@ from typing import Any, Self
 
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.interpreter import module_command, search_path
+from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.manager_process import manager_command, manager_environment, wait_ready
 from dsm.testing.network import Network
 from dsm.testing.starting import Process, start
@@ -217,6 +218,8 @@ class Cluster:
         Separate hosts for the nodes, with links that can be cut; default: loopback.
     replicas : int, optional
         Number of backups, as in ``dsm run --replicas``.
+    metadata : str, optional
+        ``"embedded"``, ``"etcd"`` or etcd's URL, as in ``dsm run --metadata``; default: DSM_METADATA.
 
     Attributes
     ----------
@@ -224,7 +227,11 @@ class Cluster:
         The workers, indexed by rank.
     managers : list of ManagerProcess
         The managers, indexed by node number.
+    etcd : PrivateEtcd or None
+        With ``metadata="etcd"``, the cluster's own etcd, which has a `url` and a `pid`.
     """
+
+    etcd: PrivateEtcd | None = None
 
     def __init__(
         self,
@@ -234,6 +241,7 @@ class Cluster:
         cpus: set[int] | None = None,
         network: Network | None = None,
         replicas: int | None = None,
+        metadata: str | None = None,
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
@@ -246,6 +254,8 @@ class Cluster:
         self._size = nodes * workers
         self._cpus = cpus
         self._network = network
+        self._settings["DSM_METADATA"] = metadata or os.environ.get("DSM_METADATA", "")
+        self.etcd = provide_etcd(self._settings)
         try:
             for _ in range(nodes):
                 self.add_node()
@@ -289,6 +299,8 @@ class Cluster:
             worker._end()
         for manager in reversed(self.managers):
             manager.end()
+        if self.etcd is not None:
+            self.etcd.close()
 
     def __enter__(self) -> Self:
         return self

@@ -38,7 +38,7 @@ class MetaKind(IntEnum):
     WELCOME = 2
     #: New node to coordinator: I am connected to every member.
     READY = 3
-    #: Coordinator to members: `Members`.  With replicas, members also forward it to each other.
+    #: Coordinator to members: `Members`.  With replicas or etcd, members also forward it to each other.
     MEMBERS = 4
     #: Member to coordinator: `WorkerQuestion`, answered by REPLY.
     ASK = 5
@@ -58,6 +58,10 @@ class MetaKind(IntEnum):
     LOST = 12
     #: Coordinator to members: `Ranks`, acknowledged.
     RANKS = 13
+    #: With etcd, the coordinator or a candidate to its peers: I have lost a member; do you follow me?
+    CANVASS = 17
+    #: The answer, sent once the canvasser is the lowest member that the sender can reach.
+    SUPPORT = 18
     #: Node to node, with replicas: I am running.
     HEARTBEAT = 19
     #: Node to node: request the receiver's status for `dsm status`.  Answered by STATUS.
@@ -94,7 +98,7 @@ class Join(msgspec.Struct, frozen=True):
     host: str = ""
 
 
-class Welcome(msgspec.Struct, frozen=True):
+class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to `Join`: the new node's number, and the state of the cluster."""
 
     node: int
@@ -104,6 +108,9 @@ class Welcome(msgspec.Struct, frozen=True):
     ranks: int
     members: list[Member]
     regions: list[RegionInfo]
+    #: Only with etcd: its URL, and the time on the clock that lease deadlines refer to.
+    etcd: str = ""
+    clock_ns: int = 0
 
 
 class Members(msgspec.Struct, frozen=True):
@@ -207,12 +214,15 @@ Reply = (
 )  # fmt: skip
 
 
-class WorkerQuestion(msgspec.Struct, frozen=True):
+class WorkerQuestion(msgspec.Struct, frozen=True, omit_defaults=True):
     """A question to the coordinator."""
 
     #: Number of the worker that is asking, or -1 for the node itself.
     worker: int
     body: Question
+    #: Only with etcd: identifies a repeated question, and lists those answered since the previous question.
+    number: int = 0
+    received: tuple[int, ...] = ()
 
 
 class CoordinatorAnswer(msgspec.Struct, frozen=True):
@@ -237,6 +247,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.LEAVE: None,
     MetaKind.LOST: None,
     MetaKind.RANKS: Ranks,
+    MetaKind.CANVASS: None,
+    MetaKind.SUPPORT: None,
     MetaKind.HEARTBEAT: None,
     MetaKind.ASK_STATUS: None,
     MetaKind.STATUS: NodeStatus,

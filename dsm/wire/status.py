@@ -276,6 +276,9 @@ class NodeStatus(msgspec.Struct, frozen=True):
     #: Only from the coordinator.
     depot: DepotStatus | None = None
     roster: Roster = Roster()
+    #: The URL of the etcd that keeps the metadata, and why this node cannot reach it; otherwise empty.
+    etcd: str = ""
+    etcd_trouble: str = ""
 
 
 class SilentNode(msgspec.Struct, frozen=True):

@@ -38,7 +38,7 @@ class Link:
 class Acceptor:
     """An acceptor without deadlines."""
 
-    def set_deadline(self, link, reason):
+    def set_deadline(self, link, reason=""):
         pass
 
     cancel_deadline = set_deadline

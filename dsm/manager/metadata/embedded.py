@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sqlite3
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 
 import msgspec
@@ -33,7 +33,7 @@ from dsm.manager.metadata.options import (
     check_same_sync,
     check_sync,
 )
-from dsm.manager.metadata.store import MemberRecord
+from dsm.manager.metadata.store import Key, MemberRecord, Value
 from dsm.memory.addresses import AddressRange
 from dsm.types import FENCE, JOB_BARRIER, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.units import show_bytes
@@ -43,7 +43,9 @@ from dsm.wire.companies import Roster
 _SCHEMA = """
 CREATE TABLE cluster (epoch INTEGER NOT NULL, next_node INTEGER NOT NULL);
 INSERT INTO cluster VALUES (0, 0);
-CREATE TABLE members (node INTEGER PRIMARY KEY, address TEXT NOT NULL, epoch INTEGER NOT NULL, host TEXT);
+CREATE TABLE members (
+    node INTEGER PRIMARY KEY, address TEXT NOT NULL, epoch INTEGER NOT NULL, host TEXT, joined INTEGER
+);
 CREATE TABLE regions (
     number INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, options BLOB NOT NULL,
     address INTEGER NOT NULL, members BLOB NOT NULL, ready INTEGER NOT NULL,
@@ -90,16 +92,28 @@ class EmbeddedStore:
         """Delete all metadata."""
         self._database.close()
 
+    def version(self) -> int:
+        """Return 0, because there is no later coordinator."""
+        return 0
+
+    def when_durable(self, then: Callable[[], None]) -> None:
+        """Call `then` at once."""
+        then()
+
+    def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
+        """Return an empty dictionary."""
+        return {}
+
     # -- members -----------------------------------------------------------------------------------------
 
     def epoch(self) -> int:
         """Return the number of membership changes so far."""
         return self._number("SELECT epoch FROM cluster")
 
-    def add_member(self, address: str, host: str = "") -> int:
+    def add_member(self, address: str, host: str = "", joined: bool = True) -> int:
         """Add a node; see `MetadataStore.add_member`."""
         with self._transaction() as database:
-            node = self._number("SELECT next_node FROM cluster")
+            node = self.next_node()
             if node >= MAX_NODES:
                 live = self._number("SELECT count(*) FROM members")
                 raise LimitError(
@@ -107,8 +121,23 @@ class EmbeddedStore:
                     f"({live} are live), and node numbers are not reused. Start a new cluster"
                 )
             database.execute("UPDATE cluster SET epoch = epoch + 1, next_node = next_node + 1")
-            database.execute("INSERT INTO members SELECT ?, ?, epoch, ? FROM cluster", (node, address, host))
+            database.execute(
+                "INSERT INTO members SELECT ?, ?, epoch, ?, ? FROM cluster", (node, address, host, joined)
+            )
         return node
+
+    def mark_joined(self, node: int) -> None:
+        """Make a joining node live."""
+        self._database.execute("UPDATE members SET joined = 1 WHERE node = ?", (node,))
+
+    def nodes(self) -> tuple[int, ...]:
+        """Return the numbers of the live nodes in ascending order."""
+        rows = self._database.execute("SELECT node FROM members WHERE joined ORDER BY node")
+        return tuple(node for (node,) in rows)
+
+    def next_node(self) -> int:
+        """Return the number that the next node will get."""
+        return self._number("SELECT next_node FROM cluster")
 
     def remove_member(self, node: int) -> None:
         """Remove a node and begin a new epoch.  Do nothing if the node is not a member."""
@@ -117,7 +146,7 @@ class EmbeddedStore:
                 database.execute("UPDATE cluster SET epoch = epoch + 1")
 
     def members(self) -> list[MemberRecord]:
-        """Return the live nodes in ascending order."""
+        """Return the live and the joining nodes in ascending order."""
         rows = self._database.execute("SELECT node, address, epoch, host FROM members ORDER BY node")
         return [MemberRecord(*row) for row in rows]
 
@@ -250,7 +279,7 @@ class EmbeddedStore:
                 "Allocate less, or create a heap with a larger max_bytes."
             )
         if most:
-            homes = {None, *self._served(tuple(each.node for each in self.members()))}
+            homes = {None, *self._served(self.nodes())}
             rows = self._database.execute(
                 "SELECT home, sum(size) FROM regions WHERE heap = ? GROUP BY home", (heap.number,)
             )

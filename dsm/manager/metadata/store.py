@@ -1,8 +1,8 @@
 """The interface that every metadata store implements.
 
-`EmbeddedStore` keeps the metadata in the memory of one node.  A store that survives the loss of that node,
-such as etcd, can implement the same methods.  A store only records decisions; the coordinator announces them
-to the nodes.
+`EmbeddedStore` keeps the metadata in the memory of one node.  `EtcdStore` also writes it to etcd, where
+it survives the loss of that node.  A store only records decisions; the coordinator announces them to the
+nodes once they are durable.
 
 Every method is atomic: it either succeeds completely, or raises an error and changes nothing.  The numbers of
 nodes, regions and objects are never reused.
@@ -10,12 +10,16 @@ nodes, regions and objects are never reused.
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable, MutableMapping
+from typing import Protocol, TypeVar
 
 import msgspec
 
 from dsm.types import HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.wire.companies import Roster
+
+Key = TypeVar("Key")
+Value = TypeVar("Value")
 
 
 class MemberRecord(msgspec.Struct, frozen=True):
@@ -36,12 +40,27 @@ class MetadataStore(Protocol):
     def close(self) -> None:
         """Close the connections and files of the store in this process."""
 
+    def version(self) -> int:
+        """Return a number that grows with every change that a later coordinator could see."""
+
+    def when_durable(self, then: Callable[[], None]) -> None:
+        """Call `then` once no later coordinator can miss the changes so far, possibly before this returns.
+
+        Callbacks run in order.  All changes that one event causes become durable together.
+        """
+
+    def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
+        """Return a mapping that a later coordinator inherits.  Call this once for each name.
+
+        Values must not be None or be changed in place, and the order of the keys is not preserved.
+        """
+
     # -- members -----------------------------------------------------------------------------------------
 
     def epoch(self) -> int:
         """Return the number of membership changes so far; 1 after the first node was added."""
 
-    def add_member(self, address: str, host: str = "") -> int:
+    def add_member(self, address: str, host: str = "", joined: bool = True) -> int:
         """Add a node, which begins a new epoch; return the node's number.
 
         Raises
@@ -50,11 +69,20 @@ class MetadataStore(Protocol):
             All node numbers have been used.
         """
 
+    def mark_joined(self, node: int) -> None:
+        """Make a node live that was added with ``joined=False``."""
+
+    def nodes(self) -> tuple[int, ...]:
+        """Return the numbers of the live nodes in ascending order."""
+
+    def next_node(self) -> int:
+        """Return the number that the next node will get."""
+
     def remove_member(self, node: int) -> None:
         """Remove a node and begin a new epoch.  Do nothing if the node is not a member."""
 
     def members(self) -> list[MemberRecord]:
-        """Return the live nodes in ascending order."""
+        """Return the live and the joining nodes in ascending order."""
 
     def roster(self) -> Roster:
         """Return the companies."""
