@@ -9,6 +9,8 @@ Managers are started by launchers, by workers without a node (`start_private`) a
   ready, or ``{"error", "status"}`` if it cannot start.
 * ``--guard-fd`` is the read end of a pipe.  The starting process writes a line ``group N`` to it for each
   worker's process group.  When the pipe closes for any reason, the manager kills these groups and exits.
+  A line ``died RANK NODE`` reports the death of a rank, which may never have attached.
+* With replicas, the manager writes a `RosterReport` to ``--report-fd`` in every epoch, as a line of JSON.
 * ``--socket-fd`` is the local socket, if the starting process has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting (`dsm.parent`).  A manager that is
   ready gets SIGCONT instead, so that it notices the closed pipe even if it was stopped.
@@ -25,6 +27,7 @@ import subprocess
 import sys
 import sysconfig
 import time
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
@@ -38,6 +41,18 @@ START_TIMEOUT_S = 30.0
 _QUOTED_BYTES = 4000
 #: Variables that say which job and cluster a process belongs to.  A new manager must not inherit them.
 _PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE")
+
+
+class RosterReport(NamedTuple):
+    """What a launcher needs to know about the companies."""
+
+    epoch: int = 0
+    #: The number of companies that are not filling a backup.
+    complete: int = 0
+    #: Nodes that were declared dead, those of them whose data is lost, and nodes that were asked to leave.
+    dead: Sequence[int] = ()
+    lost: Sequence[int] = ()
+    draining: Sequence[int] = ()
 
 
 class Ready(NamedTuple):

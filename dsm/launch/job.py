@@ -20,6 +20,9 @@ SIGINT                   SIGINT; after `INTERRUPT_S`, the same       130, or 0 i
 a second such signal     SIGKILL                                     that of the first signal
 stdout or stderr closed  SIGTERM, SIGKILL after `STOP_S`             141
 =======================  ==========================================  ==============================
+
+With replicas, the loss of a node ends only that node's processes (`dsm.launch.losses`).  A worker's failure
+may be the first sign of such a loss, so it ends the job only if its node is still alive a little later.
 """
 
 from __future__ import annotations
@@ -33,15 +36,18 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from dsm import log
+from dsm.config import host_failure_grace
 from dsm.launch import processes, tracebacks
+from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import READY_S, LaunchedManager, ManagerGroup
 from dsm.launch.processes import LaunchedWorker, worker_environment
 from dsm.launch.signals import Signals
 from dsm.launch.streams import Cursor, Keyboard, Relay, Sink
 from dsm.loop import Loop
-from dsm.manager_process import manager_command
+from dsm.manager_process import RosterReport, manager_command
 
 #: How many seconds a worker has to exit after SIGTERM before it is killed.
 STOP_S = 1.0
@@ -66,6 +72,7 @@ class JobOptions:
     command: Sequence[str]
     ranks: int
     nodes: int = 1
+    replicas: int = 0
     timeout_s: float | None = None
     #: What happens to the other workers after one fails: ``"stop"`` or ``"continue"``.
     on_failure: str = "stop"
@@ -96,7 +103,12 @@ class _ProgramRun:
         self._signals = Signals(self._loop, _HANDLED, self._signalled)
         log.redirect(lambda line: self._stderr.write(self, line.encode("utf-8", "backslashreplace")))
         command = [*manager_command(), "--ranks", str(options.ranks)]
-        self._managers = ManagerGroup(self._loop, self._stderr, command, options.nodes, self._manager_failed)
+        self._managers = ManagerGroup(
+            self._loop, self._stderr, command, options.nodes, self._manager_failed, self._reported
+        )
+        self._losses = NodeLosses(deal_ranks(options.ranks, options.nodes))
+        #: Failed workers whose node may be about to die.
+        self._doubtful: list[LaunchedWorker] = []
         self._workers: list[LaunchedWorker] = []
         self._relays: list[Relay] = []
         #: The relay for each rank's standard error.
@@ -121,11 +133,13 @@ class _ProgramRun:
                     self._loop.call_later(self._options.timeout_s, self._timed_out)
                 self._start_managers()
                 self._start_workers()
-                self._loop.run_until(self._workers_ended)
+                self._loop.run_until(lambda: self._workers_ended() and (self._ending or not self._doubtful))
             finally:
                 self._end()
             self._flush()
             self._report()
+            for line in self._losses.summary(self._status is None and self._first_failed is None):
+                self._print(line)
             self._flush()
         self._loop.close()
         processes.become_subreaper(False)
@@ -141,6 +155,10 @@ class _ProgramRun:
             if not self._loop.run_until(lambda: self._ending or self._managers.ready, READY_S):
                 late = [str(n) for n, manager in enumerate(self._managers) if not manager.socket]
                 self._fail(f"the manager of node {', '.join(late)} was not ready after {READY_S:.0f} s")
+        if self._options.replicas and not self._loop.run_until(
+            lambda: self._ending or self._losses.is_protected, READY_S
+        ):
+            self._fail(f"the backups were not ready after {READY_S:.0f} s")
 
     def _start_workers(self) -> None:
         # Tell every manager about a worker's process group before the worker can start other processes.
@@ -206,10 +224,48 @@ class _ProgramRun:
         if manager is None or not manager.socket:
             self._fail(message)
             return
+        self._managers.read_reports()
+        if self._losses.has_replicas and self._workers:
+            self._node_lost(manager)
+            return
         self._print(message)
         self._first_failed = self._first_failed or manager
         if self._options.on_failure == "stop":
             self._stop(signal.SIGTERM)
+
+    def _reported(self, report: RosterReport) -> None:
+        if self._ending:
+            return
+        self._losses.update(report)
+        for manager in self._managers:
+            if manager.node in report.dead and self._workers:
+                self._node_lost(manager)
+
+    def _node_lost(self, manager: LaunchedManager) -> None:
+        """With replicas, end the processes of a node that died or was declared dead."""
+        node, losses = manager.node, self._losses
+        workers = [worker for worker in self._workers if worker.node == node]
+        has_left = node in losses.drained and all(worker.status in (None, 0) for worker in workers)
+        if node in losses.lost or has_left or self._ending:
+            return
+        has_ended = manager.has_ended()
+        losses.lost[node] = (
+            f"its manager ended with {manager.describe_end()}" if has_ended else "it stopped answering"
+        )
+        self._doubtful = [worker for worker in self._doubtful if worker.node != node]
+        if losses.is_fatal:
+            self._stop(signal.SIGTERM)
+            return
+        self._print(losses.describe(node))
+        manager.signal_group(signal.SIGKILL)
+        for worker in workers:  # they have a moment to handle NodeLostError
+            self._rank_died(worker)
+            self._loop.call_later(STOP_S, partial(worker.signal_group, signal.SIGKILL))
+
+    def _rank_died(self, worker: LaunchedWorker) -> None:
+        """Tell every manager, because any of them may be about to die too."""
+        for manager in self._managers:
+            manager.rank_died(worker.rank, worker.node)
 
     def _workers_ended(self) -> bool:
         return all(worker.status is not None for worker in self._workers)
@@ -223,7 +279,27 @@ class _ProgramRun:
             relay.drain()
         if worker.status == 0 or self._ending or self._interrupted:
             return
+        self._managers.read_reports()
+        if not self._losses.has_replicas:
+            self._worker_failed(worker)
+            return
+        self._reported(self._losses.report)  # a drained node counts as lost if its rank still needed it
+        if worker.node not in self._losses.lost:
+            self._doubtful.append(worker)
+            is_victim = worker.killed_by or tracebacks.blames_a_peer(bytes(self._errors[worker.rank].tail))
+            delay = host_failure_grace(os.environ) if is_victim else BLAME_S
+            self._loop.call_later(delay, partial(self._settle, worker))
+
+    def _settle(self, worker: LaunchedWorker) -> None:
+        """Count a worker's failure, unless its node has been lost since."""
+        if worker in self._doubtful:
+            self._doubtful.remove(worker)
+            if not self._ending:
+                self._worker_failed(worker)
+
+    def _worker_failed(self, worker: LaunchedWorker) -> None:
         if self._options.on_failure == "continue" and self._options.ranks > 1:
+            self._rank_died(worker)
             self._print(f"{self._name(worker)} failed with {worker.describe_end()}; the others continue")
         if not tracebacks.blames_a_peer(bytes(self._errors[worker.rank].tail)):
             self._set_first_failed(worker)
@@ -377,7 +453,7 @@ class _ProgramRun:
         if self._status is not None:
             return self._status
         if self._first_failed is None:
-            return 0
+            return self._losses.exit_status()
         return self._first_failed.status or 1
 
     def _name(self, worker: LaunchedWorker) -> str:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import signal
 import subprocess
@@ -17,7 +18,7 @@ from dsm.launch.processes import ChildProcess, before_exec, detach
 from dsm.launch.streams import Relay, Sink
 from dsm.log import logger
 from dsm.loop import Loop
-from dsm.manager_process import manager_environment, parse_ready
+from dsm.manager_process import RosterReport, manager_environment, parse_ready
 from dsm.wire.secret import make_secret
 
 #: How many seconds a manager has to start up and to shut down, respectively.
@@ -42,6 +43,8 @@ class LaunchedManager(ChildProcess):
         (`error`).
     capture
         True to send the manager's output to pipes (`outputs`), False to send it to the launcher's own output.
+    report_fd
+        A pipe for the manager's reports about companies.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class LaunchedManager(ChildProcess):
         ready: Callable[[LaunchedManager], None],
         *,
         capture: bool = True,
+        report_fd: int | None = None,
     ) -> None:
         #: The node's number in the cluster, local socket (``@dsm-…``) and TCP address; set when it is ready.
         self.node = -1
@@ -64,6 +68,9 @@ class LaunchedManager(ChildProcess):
         self._line = b""
         self._ready_fd, ready_end = os.pipe2(os.O_CLOEXEC)
         guard_end, self._guard_fd = os.pipe2(os.O_CLOEXEC)
+        shared = []
+        if report_fd is not None:
+            command, shared = [*command, "--report-fd", str(report_fd)], [report_fd]
         pipe = subprocess.PIPE if capture else None
         try:
             popen = subprocess.Popen(
@@ -72,7 +79,7 @@ class LaunchedManager(ChildProcess):
                 stdout=pipe,
                 stderr=pipe,
                 env=dict(environment),
-                pass_fds=(ready_end, guard_end),
+                pass_fds=(ready_end, guard_end, *shared),
                 process_group=0,
                 preexec_fn=before_exec(),
             )
@@ -105,6 +112,11 @@ class LaunchedManager(ChildProcess):
         with contextlib.suppress(BrokenPipeError):  # the manager has exited
             os.write(self._guard_fd, b"group %d\n" % group)
 
+    def rank_died(self, rank: int, node: int) -> None:
+        """Tell the manager that a rank of the job has died."""
+        with contextlib.suppress(BrokenPipeError):
+            os.write(self._guard_fd, b"died %d %d\n" % (rank, node))
+
     def _close_ready(self) -> None:
         if self._ready_fd >= 0:
             self._loop.unwatch(self._ready_fd)
@@ -135,6 +147,8 @@ class ManagerGroup:
     failed
         Called as ``failed(manager, message)`` when a manager does not start or exits too early.  The manager
         is None if its process could not be started.
+    reported
+        Called with each report about companies, if there are several nodes.
     """
 
     def __init__(
@@ -144,12 +158,18 @@ class ManagerGroup:
         command: Sequence[str],
         nodes: int,
         failed: Callable[[LaunchedManager | None, str], None],
+        reported: Callable[[RosterReport], None],
     ) -> None:
         self._loop = loop
         self._sink = sink
         self._command = list(command)
         self._nodes = nodes
         self._failed = failed
+        self._reported = reported
+        # All managers share one pipe.  Each report is short enough to be written atomically.
+        self._reports, self._report_end = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._unread = b""
+        loop.watch(self._reports, lambda _: self.read_reports())
         # A single node does not accept connections from other nodes, so it needs no secret.
         self._environment = manager_environment(make_secret() if nodes > 1 else None)
         self._managers: list[LaunchedManager] = []
@@ -188,7 +208,13 @@ class ManagerGroup:
     def _start(self, options: list[str]) -> None:
         number = len(self._managers)
         try:
-            manager = LaunchedManager(self._loop, [*self._command, *options], self._environment, self._ready)
+            manager = LaunchedManager(
+                self._loop,
+                [*self._command, *options],
+                self._environment,
+                self._ready,
+                report_fd=self._report_end if self._nodes > 1 else None,
+            )
         except OSError as error:
             self._failed(None, f"cannot start the manager of node {number}: {error.strerror}")
             return
@@ -226,6 +252,13 @@ class ManagerGroup:
         for manager in self._managers:
             manager.guard(group)
 
+    def read_reports(self) -> None:
+        """Handle the reports that have arrived."""
+        with contextlib.suppress(BlockingIOError):
+            *lines, self._unread = (self._unread + os.read(self._reports, _READY_BYTES)).split(b"\n")
+            for line in lines:
+                self._reported(RosterReport(*json.loads(line)))
+
     def signal(self, number: int) -> None:
         """Send a signal to every manager."""
         for manager in self._managers:
@@ -254,6 +287,9 @@ class ManagerGroup:
                 for manager in managers:
                     manager.signal_group(signal.SIGKILL)
                 self._loop.run_until(have_ended)
+        self._loop.unwatch(self._reports)
+        os.close(self._reports)
+        os.close(self._report_end)
         for relay in self._relays:
             relay.close()
         for manager in self._managers:

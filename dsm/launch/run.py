@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from dsm import limits, log
+from dsm import config, limits, log
 from dsm.errors import UsageError
 from dsm.launch import job
 from dsm.launch.options import add_shared_options, apply_shared_options
@@ -25,7 +25,8 @@ standard input.
 
 The exit status is 0 if all workers succeed.  Otherwise it is that of the first worker that failed (128 + N if
 signal N killed it), 124 after --timeout, or 130 after Ctrl-C.  Ctrl-C interrupts all workers; pressing it
-again kills them.
+again kills them.  With replicas, the job continues when a node dies, and exits with 75 if the other workers
+succeed.
 """
 
 
@@ -80,6 +81,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         parser.error(f"--timeout is {options.timeout}: pass a positive number of seconds")
     apply_shared_options(parser, options)
+    _check_replicas(parser, options)
     if not options.program:
         parser.error("no program: pass a script, or -m and a module")
     if not options.module:
@@ -89,6 +91,19 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
         if os.path.isdir(script) and not os.path.exists(os.path.join(script, "__main__.py")):
             parser.error(f"cannot run the directory {script}: it has no __main__.py")
     _check_node(parser)
+
+
+def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    source = "DSM_REPLICAS" if options.replicas is None else "--replicas"
+    try:
+        options.replicas = config.default_replicas(os.environ) or 0
+    except UsageError as error:
+        parser.error(str(error))
+    if options.replicas >= options.nodes:
+        parser.error(
+            f"{source} is {options.replicas}, but --nodes is {options.nodes}: each backup needs another "
+            f"node. Use --nodes {options.replicas + 1} or more, or fewer replicas"
+        )
 
 
 def _check_node(parser: argparse.ArgumentParser) -> None:
@@ -123,6 +138,7 @@ def main(arguments: Sequence[str]) -> int:
             command=[sys.executable, *(["-m"] if options.module else []), *options.program],
             ranks=options.ranks,
             nodes=options.nodes,
+            replicas=options.replicas,
             timeout_s=options.timeout,
             on_failure=options.on_failure,
             prefix=options.prefix,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import gc
+import json
 import os
 import resource
 import secrets
@@ -21,8 +22,9 @@ from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.rankscripts import RankScripts
 from dsm.manager.resources import shortage
-from dsm.manager_process import Ready, error_line, ready_line
+from dsm.manager_process import Ready, RosterReport, error_line, ready_line
 from dsm.parent import continue_on_parent_death
+from dsm.wire.companies import NO_LEADER
 from dsm.wire.secret import load_secret
 
 #: Seconds after which a private manager exits if no worker has attached.
@@ -39,6 +41,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--ranks", type=int, default=0, help="number of ranks of the job")
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
     parser.add_argument("--guard-fd", type=int, help="end the job when the launcher closes this pipe")
+    parser.add_argument("--report-fd", type=int, help="with replicas, report each epoch to this pipe")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
@@ -79,6 +82,29 @@ class Guard:
             word, _space, number = line.partition(b" ")
             if word == b"group" and number.isdigit() and int(number) > 1:
                 self._groups.add(int(number))
+            elif word == b"died":
+                self._manager.rank_died(*map(int, number.split()))
+
+
+def _report_rosters(manager: Manager, fd: int) -> None:
+    """Tell the launcher about the companies, now and in every later epoch."""
+
+    def report() -> None:
+        roster = manager.members.roster
+        if roster.replicas:
+            line = RosterReport(
+                manager.members.epoch,
+                sum(not each.filling for each in roster.companies),
+                [each.number for each in roster.companies if each.leader != each.number],
+                [each.number for each in roster.companies if each.leader == NO_LEADER],
+                roster.draining,
+            )
+            with contextlib.suppress(OSError):  # the launcher is dead, or has long been stopped
+                os.write(fd, json.dumps(line).encode() + b"\n")
+
+    os.set_blocking(fd, False)
+    manager.on_epoch = report
+    report()
 
 
 def _end_with_workers(manager: Manager, owner: int | None) -> None:
@@ -149,6 +175,8 @@ def main(argv: list[str]) -> int:
         return _refuse(options.ready_fd, error, 1)
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)
+    if options.report_fd is not None:
+        _report_rosters(manager, options.report_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
     if options.ranks and options.owner and manager.coordinator:

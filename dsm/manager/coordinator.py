@@ -103,6 +103,7 @@ class Coordinator:
             heaps.DestroyHeap: self._destroy_heap,
             meta.TakeRank: self._take_rank,
             meta.ReleaseRank: self._release_rank,
+            meta.RankDied: self._rank_died,
             meta.WorkerGone: self._worker_gone,
             meta.BackupsFilled: self._backups_filled,
             meta.ListNamed: self._list_named,
@@ -215,14 +216,19 @@ class Coordinator:
     def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
         self.ranks.take(body.rank, worker, body.forked, answer)
 
-    def _release_rank(self, worker: WorkerId, _body: meta.ReleaseRank, answer: Answer) -> None:
-        self.ranks.release(worker)
+    def _release_rank(self, worker: WorkerId, body: meta.ReleaseRank, answer: Answer) -> None:
+        self.ranks.release(worker, body.finished)
+        answer(meta.Finished())
+
+    def _rank_died(self, _worker: WorkerId, body: meta.RankDied, answer: Answer) -> None:
+        if body.rank not in self.ranks.missing:
+            self.ranks.cancel_reservation(body.rank, body.node, finished=False)
         answer(meta.Finished())
 
     def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
         lost = (worker[0], body.worker)
         self._workers_lost(lambda each: each == lost)
-        self.ranks.remove_workers(lambda each: each == lost)
+        self.ranks.remove_workers(lambda each: each == lost, body.finished)
         self.leases.remove_workers(lambda each: each == lost)
         answer(meta.Finished())
 
@@ -238,7 +244,7 @@ class Coordinator:
         answer(control.NodeAddress(live.get(body.node, "")))
 
     def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
-        answer(control.WorkerCount(len(self.ranks.workers)))
+        answer(control.WorkerCount(len(self.ranks.workers), self.ranks.dead()))
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -321,7 +327,7 @@ class Coordinator:
         self.leases.remove_workers(lambda each: each[0] == node)
         self._announcer.node_lost(node)
         self._workers_lost(lambda each: each[0] == node)
-        self.ranks.remove_workers(lambda each: each[0] == node)
+        self.ranks.remove_node(node)
         self._answers.remove_node(node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:

@@ -318,7 +318,7 @@ class Admission:
         if members.etcd:
             welcome = replace(welcome, etcd=members.etcd, clock_ns=members.clock_ns())
         members.send(link, MetaKind.WELCOME, welcome)
-        if ranks.missing:
+        if ranks.missing and (self._ranks or self._store.roster().replicas):
             members.send(link, MetaKind.RANKS, ranks)
         link.flush()
 

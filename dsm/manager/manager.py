@@ -121,6 +121,8 @@ class Manager:
         )
         #: Called when the last worker has left or died.
         self.on_empty: Callable[[], None] = lambda: None
+        #: Called in each new epoch.
+        self.on_epoch: Callable[[], None] = lambda: None
         #: The process for which this node was started, until it attaches or exits.
         self.owner: int | None = None
         #: Set under mpirun, mpiexec and srun.
@@ -342,6 +344,7 @@ class Manager:
 
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
+        self.on_epoch()
         self.replicator.update(self.members.roster)
 
     def _node_lost(self, node: int) -> None:
@@ -453,9 +456,13 @@ class Manager:
 
         self._client.ask(session.worker, body, counted)
 
+    def rank_died(self, rank: int, node: int) -> None:
+        """Pass the launcher's report of a dead rank on to the coordinator."""
+        self._client.ask(-1, meta.RankDied(rank, node), lambda reply: None)
+
     def _retire(self, session: WorkerSession, number: int, body: control.Retire) -> None:
         self.loop.dispatch_posted()  # the worker's last releases come first
-        self._client.ask(session.worker, meta.ReleaseRank(), lambda reply: None)
+        self._client.ask(session.worker, meta.ReleaseRank(session.left), lambda reply: None)
         if body.unlock:
             self.sync.remove_worker(session.worker, session.rank, died=not session.left)
         session.answer(number, control.Done())
@@ -466,7 +473,7 @@ class Manager:
             self.scripts.remove_worker(session)
         self._heaps.remove_worker(session)
         self._statistics.remove_worker(session.worker)
-        self._client.ask(session.worker, meta.WorkerGone(session.worker), lambda reply: None)
+        self._client.ask(session.worker, meta.WorkerGone(session.worker, session.left), lambda reply: None)
         self._leases.remove_worker(session.worker)
         self.pages.remove_worker(session.worker)
         self._pins.remove_worker(session.worker)

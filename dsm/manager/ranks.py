@@ -2,7 +2,8 @@
 
 Under `dsm run`, the number of ranks is fixed.  Job-wide barriers must know which ranks have no
 process, or they would wait for those ranks forever.  Nodes that were started by hand serve one program after
-another, so ranks start from 0 again once no worker is left.
+another, so ranks start from 0 again once no worker is left.  There, only workers with DSM_RANK hold a rank,
+and a new job begins when one of them attaches while no rank is held.
 """
 
 from __future__ import annotations
@@ -38,6 +39,12 @@ class JobRanks:
         self.workers = store.records("workers", dict[WorkerId, bool])
         #: Rank whose process has exited -> the node on which it ran.
         self.missing = store.records("missing-ranks", dict[int, int])
+        #: Missing rank -> whether its program ended normally, on a node that is still alive.
+        self._finished = store.records("finished-ranks", dict[int, bool])
+
+    def dead(self) -> tuple[int, ...]:
+        """Return the ranks whose process or node has died."""
+        return tuple(rank for rank in self.missing if not self._finished.get(rank))
 
     def take(
         self, wanted: int | None, worker: WorkerId, forked: bool, answer: Callable[[meta.RankTaken], None]
@@ -59,18 +66,23 @@ class JobRanks:
             self._store.forget_ranks()
         rank, size = self._store.take_rank(wanted)
         self.workers[worker] = True
-        if rank < self._count and not forked and (rank not in self._holders or rank in self.missing):
+        is_of_job = rank < self._count if self._count else wanted is not None
+        if is_of_job and not forked and (rank not in self._holders or rank in self.missing):
+            is_new_job = not self._count and not self._holders
             self._holders[rank] = worker
-            if self.missing.pop(rank, None) is not None:
+            present = [each for each in self.missing if is_new_job or each == rank]
+            for each in present:
+                del self.missing[each]
+            if present:
                 self.announce(lambda: answer(meta.RankTaken(rank, size)))
                 return
         answer(meta.RankTaken(rank, size))
 
-    def release(self, worker: WorkerId) -> None:
+    def release(self, worker: WorkerId, finished: bool) -> None:
         """Announce that the rank of a worker is missing, although the worker is still attached."""
         for rank, holder in self._holders.items():
             if holder == worker:
-                self.missing[rank] = worker[0]
+                self.missing[rank], self._finished[rank] = worker[0], finished
                 self.announce(lambda: None)
                 return
 
@@ -81,22 +93,35 @@ class JobRanks:
             if self.missing.pop(rank, None) is not None:
                 self.announce(lambda: None)
 
-    def cancel_reservation(self, rank: int, node: int) -> None:
+    def cancel_reservation(self, rank: int, node: int, finished: bool = True) -> None:
         """Announce that `rank` is missing, unless a worker holds it."""
         if rank < self._count and rank not in self._holders:
-            self.missing[rank] = node
+            self.missing[rank], self._finished[rank] = node, finished
             self.announce(lambda: None)
 
-    def remove_workers(self, lost: Callable[[WorkerId], bool]) -> None:
+    def remove_node(self, node: int) -> None:
+        """Remove a dead node's workers.  Its finished ranks may have lost writes, so they count as dead."""
+        exited = [rank for rank, where in self.missing.items() if where == node]
+        for rank in exited:
+            self._finished[rank] = False
+        if exited and not self._count:  # they may have exited before the cluster had replicas
+            self.announce(lambda: None)
+        self.remove_workers(lambda worker: worker[0] == node, False)
+
+    def remove_workers(self, lost: Callable[[WorkerId], bool], finished: bool) -> None:
         """Remove workers that have exited, and announce that their ranks are missing."""
         for worker in list(filter(lost, self.workers)):
             del self.workers[worker]
         ranks = [rank for rank, holder in self._holders.items() if lost(holder)]
         for rank in ranks:
             self.missing[rank], _ = self._holders.pop(rank)
+            self._finished[rank] = finished
         if ranks:
             self.announce(lambda: None)
 
     def announce(self, done: Callable[[], None]) -> None:
         """Send the missing ranks to all nodes, and call `done` when they have acknowledged them."""
-        self._announcer.announce(MetaKind.RANKS, done, meta.Ranks(dict(self.missing)))
+        if self._count or self._store.roster().replicas:
+            self._announcer.announce(MetaKind.RANKS, done, meta.Ranks(dict(self.missing)))
+        else:  # no barrier counts ranks
+            done()

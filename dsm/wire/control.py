@@ -186,6 +186,8 @@ class WorkerCount(msgspec.Struct, frozen=True, tag=True):
     """Number of workers that are attached to the nodes of the cluster."""
 
     workers: int
+    #: Ranks whose process or node has died.
+    dead: tuple[int, ...] = ()
 
 
 class NodeList(msgspec.Struct, frozen=True, tag=True):

@@ -6,10 +6,11 @@ Their payloads are encoded with MessagePack.
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Annotated
 
 import msgspec
 
-from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES
+from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
 from dsm.wire.companies import Roster
@@ -148,11 +149,23 @@ class RankTaken(msgspec.Struct, frozen=True, tag=True):
 class ReleaseRank(msgspec.Struct, frozen=True, tag=True):
     """The worker's program has ended.  The worker is still attached, but its rank now counts as missing."""
 
+    #: True if the program ended normally.
+    finished: bool = False
+
+
+class RankDied(msgspec.Struct, frozen=True, tag=True):
+    """The launcher has seen a rank die, possibly before it attached."""
+
+    rank: Annotated[int, msgspec.Meta(ge=0)]
+    node: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)]
+
 
 class WorkerGone(msgspec.Struct, frozen=True, tag=True):
     """A worker of the requesting node has exited, so destroy the regions that it was filling."""
 
     worker: int
+    #: True if its program ended normally.
+    finished: bool = False
 
 
 class Ranks(msgspec.Struct, frozen=True):
@@ -206,7 +219,7 @@ class PageTablePart(msgspec.Struct, frozen=True):
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
-    | ReleaseRank | BackupsFilled
+    | ReleaseRank | RankDied | BackupsFilled
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress

@@ -118,6 +118,10 @@ class Attachment:
         """Return how many workers are attached to the cluster."""
         return self.session.call(control.CountWorkers(), control.WorkerCount)[0].workers
 
+    def dead_ranks(self) -> set[int]:
+        """Return the ranks whose process or node has died."""
+        return set(self.session.call(control.CountWorkers(), control.WorkerCount)[0].dead)
+
     def nodes(self) -> tuple[int, ...]:
         """Return the numbers of the live nodes."""
         reply, _ = self.session.call(control.ListNodes(), control.NodeList)

@@ -109,6 +109,35 @@ class Node(PageCalls, ObjectCalls):
         return self._attachment.node_id
 
     @property
+    def alive(self) -> tuple[int, ...]:
+        """Ranks of the job that have not died, in ascending order.
+
+        A rank dies when its process is killed, ends with an uncaught exception, or loses its node.  Ranks
+        that have yet to attach or have finished normally are listed.  Each access asks the cluster, so two
+        ranks can get different answers; use `survivors` to divide work.
+
+        Raises
+        ------
+        UsageError
+            The `size` of the job is unknown.
+        """
+        dead = self._attachment.dead_ranks()
+        return tuple(rank for rank in range(self.size) if rank not in dead)
+
+    @property
+    def survivors(self) -> tuple[int, ...]:
+        """Ranks that took part in this process's last barrier of all ranks; before the first, all ranks.
+
+        All ranks that leave one round of a barrier get the same tuple.  It can shrink only with replicas.
+
+        Raises
+        ------
+        UsageError
+            The `size` of the job is unknown.
+        """
+        return self._objects.last_survivors or tuple(range(self.size))
+
+    @property
     def nodes(self) -> tuple[int, ...]:
         """Numbers of the live nodes."""
         return self._attachment.nodes()
@@ -536,7 +565,8 @@ class Node(PageCalls, ObjectCalls):
         name
             Name of the barrier; None uses the job's own barrier.
         parties
-            How many threads must arrive.  The default is the number of workers in the job (`size`).
+            How many threads must arrive.  The default is the number of workers in the job (`size`).  With
+            replicas, a barrier of all ranks continues without the ranks of dead nodes (see `survivors`).
         timeout
             How many seconds to wait; None: no limit.
 

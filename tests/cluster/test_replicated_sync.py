@@ -10,6 +10,7 @@ import pytest
 import dsm
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
+from dsm.testing.cluster import Worker
 from helpers.companies import kill_node, wait_protected
 from helpers.waiting import wait_value
 
@@ -101,3 +102,28 @@ def test_calls_fail_when_a_home_dies_together_with_its_backup():
             kill_node(cluster, node)
         with pytest.raises(dsm.PageLostError, match="has died"):
             waiter.result()
+
+
+def meet(node):
+    node.barrier()
+    return node.survivors, node.alive
+
+
+def test_barriers_count_the_living_ranks_of_a_job_without_a_launcher():
+    with Cluster(2, 0, replicas=1) as cluster:
+
+        def start_job(*nodes):
+            job = [Worker(cluster.managers[node].socket, rank, 2, None) for rank, node in enumerate(nodes)]
+            cluster.workers += job
+            assert [each.result() for each in [worker.start(meet) for worker in job]] == [
+                ((0, 1), (0, 1))
+            ] * 2
+            return job[0]
+
+        first = start_job(0, 1)
+        wait_protected(cluster)
+        kill_node(cluster, 1)
+        assert first.call(meet) == ((0,), (0,))
+        first.kill()
+        wait_value(lambda: not ask_status(cluster.managers[0].socket).nodes[0].workers or None, 60, "it left")
+        start_job(0, 0)

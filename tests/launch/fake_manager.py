@@ -16,7 +16,7 @@ import sys
 from dsm.parent import continue_on_parent_death
 
 parser = argparse.ArgumentParser()
-for option in ("--name", "--listen", "--join", "--ranks", "--ready-fd", "--guard-fd"):
+for option in ("--name", "--listen", "--join", "--ranks", "--ready-fd", "--guard-fd", "--report-fd"):
     parser.add_argument(option)
 options = parser.parse_args()
 mode = os.environ.get("FAKE_MANAGER", "")
@@ -67,9 +67,10 @@ say({"node": node, "socket": "@" + name, "listen": listen, "pid": os.getpid()})
 groups = []
 with os.fdopen(int(options.guard_fd), "rb") as guard:
     for line in guard:
-        word, number = line.split()
-        assert word == b"group"
-        groups.append(int(number))
+        word, number, *_ = line.split()
+        assert word in (b"group", b"died")
+        if word == b"group":
+            groups.append(int(number))
 for group in groups:
     with contextlib.suppress(ProcessLookupError):
         os.killpg(group, signal.SIGKILL)
