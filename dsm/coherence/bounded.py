@@ -282,7 +282,10 @@ class BoundedHolder(Holder):
         )
         if message.node == region.node:
             raise region.error(page, f"this node requested a copy of page {page} from itself")
-        region.effects.append(SendPages(message.node, data, live=True))
+        self._send_copy(data)
+
+    def _send_copy(self, data: Message) -> None:
+        self.region.effects.append(SendPages(data.node, data, live=True))
 
     def resume(self) -> None:
         """Start the revocations that no longer need to wait."""

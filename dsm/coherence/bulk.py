@@ -152,6 +152,12 @@ class BulkRequests:
         for page, count in runs:
             self._ask(page, count, bulk.write)
 
+    def _complete(self, bulk: BulkRequest) -> None:
+        self.active.remove(bulk)
+        if bulk.pin:
+            self.region.pins.append((bulk.page, bulk.end, bulk.write))
+        self.region.effects.append(Wake(bulk.waiter, _OK))
+
     def _advance(self, bulk: BulkRequest) -> None:
         if bulk not in self.active:
             return
@@ -160,10 +166,7 @@ class BulkRequests:
         before = bulk.cursor
         bulk.cursor = table.present_end(bulk.cursor, bulk.end, bulk.write)
         if bulk.cursor == bulk.end:
-            self.active.remove(bulk)
-            if bulk.pin:
-                region.pins.append((bulk.page, bulk.end, bulk.write))
-            region.effects.append(Wake(bulk.waiter, _OK))
+            self._complete(bulk)
             return
         if bulk.cursor > before:
             bulk.age = region.engine.ages

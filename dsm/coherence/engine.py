@@ -52,6 +52,10 @@ class Engine(EngineBase):
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
+        #: Set by `CheckpointService`: creates a `sequential` or `bounded` region that has replicas.
+        self.make_checkpointed: Callable[[RegionInfo], SequentialRegion]
+        #: Called with the number of each destroyed region.
+        self.on_dropped: Callable[[int], None] = lambda number: None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
 
     # -- regions -----------------------------------------------------------------------------------------
@@ -61,6 +65,8 @@ class Engine(EngineBase):
         number = info.region
         if info.options.consistency == "release":
             self.regions[number] = self.fence.regions[number] = ReleaseRegion(self, info, self.fence.advance)
+        elif info.options.replicas:
+            self.regions[number] = self.make_checkpointed(info)
         elif info.options.consistency == "bounded":
             self.regions[number] = BoundedRegion(self, info)
         else:
@@ -73,6 +79,8 @@ class Engine(EngineBase):
         self.fence.regions.pop(number, None)
         if region is not None:
             region.requester.end_all(Status.CLOSED)
+            self.on_dropped(number)
+            self._drain()
             self.fence.advance()
 
     def node_lost(self, node: int, now: int) -> None:

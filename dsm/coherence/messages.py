@@ -74,7 +74,8 @@ class Flag(IntFlag):
     WRITE = 1
     #: The requester has a copy of these pages.
     HAVE = 2
-    #: The pages are untouched, so the receiver fills its frames itself.
+    #: The pages are untouched, so the receiver fills its frames itself.  In a `FETCH`: send the pages from
+    #: an archive.
     FRESH = 4
     #: Belongs to an `AHEAD`.  The data is not confirmed, and is void if an invalidation overtakes it.
     SPECULATIVE = 8
@@ -99,6 +100,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
+    #: Other `DATA` of a region with checkpoints: at least the stamp of its pages.
     value: int = 0
 
 
@@ -260,6 +262,37 @@ class WhenSafe(msgspec.Struct, frozen=True):
     then: Callable[[], None]
 
 
+class ReadFrames(msgspec.Struct, frozen=True):
+    """Copy these frames without tearing a word, and pass one copy for each page to `then` in `Engine.run`."""
+
+    region: int
+    runs: Runs
+    then: Callable[[list[bytes]], None]
+
+
+class WriteFrames(msgspec.Struct, frozen=True, gc=False):
+    """Write restored contents into the frames from `page` on.  A `Raise` follows."""
+
+    region: int
+    page: int
+    contents: bytes
+
+
+class SendContents(msgspec.Struct, frozen=True, gc=False):
+    """Send a `DATA` message whose payload does not come from the frames, in order with `Send`."""
+
+    node: int
+    message: Message
+    contents: bytes
+
+
+class SendNotice(msgspec.Struct, frozen=True, gc=False):
+    """Send an encoded `dsm.wire.checkpoints.PageNotice`, in order with `Send`."""
+
+    node: int
+    payload: bytes
+
+
 Effect = (
     Send
     | SendPages
@@ -270,6 +303,10 @@ Effect = (
     | SetExpiry
     | Wake
     | Discard
+    | ReadFrames
+    | WriteFrames
+    | SendContents
+    | SendNotice
     | Twin
     | SendDiff
     | Apply

@@ -96,6 +96,9 @@ class Requester:
 
     __slots__ = ("bulks", "region", "requests", "waiting")
 
+    #: The access that workers get when a page becomes EXCLUSIVE.
+    exclusive_level = _LEVEL_WRITE
+
     def __init__(self, region: RegionBase) -> None:
         self.region = region
         #: Request number -> pages in flight.
@@ -213,7 +216,7 @@ class Requester:
             if flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
             mark = region.take_mark(page, count)
-            level = _LEVEL_WRITE if write else _LEVEL_READ
+            level = self.exclusive_level if write else _LEVEL_READ
             region.effects.append(Raise(region.number, page, count, level, mark))
             self.serve_waiters(page, count)
         if flags & _CONFIRM_FLAG:

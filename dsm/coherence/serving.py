@@ -410,7 +410,7 @@ def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, p
 class Holder:
     """Sends or drops the pages of this node when a directory requests it."""
 
-    __slots__ = ("deadline", "directory", "lowering", "pending", "region", "requester")
+    __slots__ = ("deadline", "directory", "lowering", "pending", "region", "requester", "stamp")
 
     #: States in which this node's copy can replace a page whose owner died.
     surviving = _READABLE
@@ -426,6 +426,8 @@ class Holder:
         self.lowering: dict[int, Revocation] = {}
         #: When to retry revocations that are waiting for a hold time; None if there are none.
         self.deadline: int | None = None
+        #: The `value` of DATA messages; 0 without replicas.
+        self.stamp = 0
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a holder."""
@@ -560,7 +562,7 @@ class Holder:
         is_unconfirmed = flags & _SPECULATIVE or region.placement.directory(page) == region.node
         if not is_unconfirmed:
             flags |= _CONFIRM_FLAG
-        data = Message(_DATA, region.number, page, count, asked.request, asked.node, flags)
+        data = Message(_DATA, region.number, page, count, asked.request, asked.node, flags, self.stamp)
         region.effects.append(SendPages(asked.node, data))
         if is_unconfirmed and not flags & _SPECULATIVE:
             self.directory.sent(page, count)

@@ -24,6 +24,7 @@ from dsm._native import (
     OP_TOUCHED,
     Board,
 )
+from dsm.checkpoints.service import CheckpointService
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
     Discard,
@@ -32,11 +33,15 @@ from dsm.coherence.messages import (
     Lower,
     Message,
     Raise,
+    ReadFrames,
     Send,
+    SendContents,
+    SendNotice,
     SendPages,
     SetExpiry,
     Wake,
     WhenSafe,
+    WriteFrames,
 )
 from dsm.companies.replicator import Replicator
 from dsm.errors import LimitError, Status, WireError
@@ -48,7 +53,8 @@ from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.payloads import Payloads
 from dsm.types import RegionInfo
-from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
+from dsm.wire.checkpoints import NOTICE_KIND
+from dsm.wire.header import Family, Fields, pack, pack_coherence, unpack_coherence
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
@@ -97,6 +103,10 @@ class PageDriver:
         self.engine = Engine(node, patience)
         self.engine.leader = replicator.leader
         self.replicator = replicator
+        self.checkpoints = CheckpointService(self.engine, replicator, self.run)
+        self._unreported = self.checkpoints.recovery.awaited
+        #: Callbacks of `when_saved` that are due.
+        self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(board, self._lowered)
         self.frames: dict[int, Frames] = {}
         self.backups = BackupPages(self.frames)
@@ -130,12 +140,17 @@ class PageDriver:
             Wake: self._wake,
             Discard: self._discard,
             WhenSafe: self._when_safe,
+            ReadFrames: self._read_frames,
+            WriteFrames: self._write_frames,
+            SendContents: lambda effect: self._send_data(effect.node, effect.message, effect.contents),
+            SendNotice: self._send_notice,
         }
         #: Called with each complete DIFF message, its payload and the frames of its region.
         self.on_diff: Callable[[Message, memoryview, Frames], None]
         #: Called with the number of each region that was dropped.
         self.on_dropped: Callable[[int], None]
         inbox.families[Family.COHERENCE] = self.message
+        inbox.families[Family.CHECKPOINTS] = lambda link, _, data: self.checkpoints.receive(link.node, data)
         inbox.pages = self.pages
         inbox.received = self.received
 
@@ -246,6 +261,8 @@ class PageDriver:
 
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
+        if self._unreported and self.checkpoints.is_stale(link.node, fields[8]):
+            return
         message = self._checked(link, fields)
         kind = message.kind
         if kind == _DATA:
@@ -386,6 +403,8 @@ class PageDriver:
             self._performing = False
         if self._payloads.arriving:
             self._payloads.divert()
+        while self._saved:
+            self._saved.pop(0)()
 
     def _send(self, effect: Send) -> None:
         link = self.links.get(effect.node)
@@ -397,11 +416,13 @@ class PageDriver:
     def _send_pages(self, effect: SendPages) -> None:
         message = effect.message
         frames = self.frames[message.region]
-        link = self.links.get(effect.node)
+        read = frames.copy if effect.live else frames.view
+        self._send_data(effect.node, message, read(message.page, message.count))
+
+    def _send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
+        link = self.links.get(node)
         if link is None:
             return
-        read = frames.copy if effect.live else frames.view
-        payload = read(message.page, message.count)
         link.send(pack_coherence(message, self.epoch, len(payload)), payload)
         link.flush()
         self.pages_out += message.count
@@ -452,6 +473,32 @@ class PageDriver:
         """Run a step of replication in the engine, and carry out its effects."""
         self.engine.run(step, time.monotonic_ns())
         self.perform()
+
+    # -- checkpoints -------------------------------------------------------------------------------------
+
+    def when_saved(self, then: Callable[[], None]) -> None:
+        """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
+        self.run(lambda: self.checkpoints.checkpointer.save(lambda: self._saved.append(then)))
+
+    def _read_frames(self, effect: ReadFrames) -> None:
+        frames = self.frames[effect.region]
+        size = frames.page_size
+        copies = (frames.copy(page, count) for page, count in effect.runs.tolist())
+        contents = [bytes(copy[at : at + size]) for copy in copies for at in range(0, len(copy), size)]
+        self.run(lambda: effect.then(contents))
+
+    def _write_frames(self, effect: WriteFrames) -> None:
+        frames = self.frames[effect.region]
+        (frames.store if frames.live else frames.write)(effect.page, memoryview(effect.contents))
+
+    def _send_notice(self, effect: SendNotice) -> None:
+        link = self.links.get(effect.node)
+        if link is not None:
+            node, length = self.engine.node, len(effect.payload)
+            link.send(
+                pack(Family.CHECKPOINTS, NOTICE_KIND, 0, node, self.epoch, length, 0, 0, 0, 0, 0),
+                effect.payload,
+            )
 
     # -- memory ------------------------------------------------------------------------------------------
 

@@ -104,7 +104,12 @@ class RegionRequests:
             else:
                 session.refuse(number, reply)
 
-        self._coordinator.ask(session.worker, body, changed)
+        frames = self._pages.frames.get(body.region) if isinstance(body, control.RegionReady) else None
+        if frames and frames.region.options.replicas and frames.region.options.use != "block":
+            # The initial contents must survive their creator.  A heap's block has none.
+            self._pages.when_saved(lambda: self._coordinator.ask(session.worker, body, changed))
+        else:
+            self._coordinator.ask(session.worker, body, changed)
 
     def _close(self, session: WorkerSession, number: int, body: control.CloseRegion) -> None:
         self._pages.access.unmap_region(body.region, session.worker)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dsm.checkpoints.region import CheckpointedRegion
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
@@ -86,7 +87,7 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
             return f"it answers a request from node {node}"
         if wrong := _answer_to_request(region, message):
             return wrong
-    elif node == region.node:
+    elif node == region.node and not (isinstance(region, CheckpointedRegion) and message.flags & Flag.FRESH):
         return "it revokes pages from this node on behalf of this node"
     if kind != _DATA and placement.directory(page) != sender:
         return f"node {sender} is not the directory node of page {page}"

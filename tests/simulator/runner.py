@@ -16,10 +16,16 @@ import msgspec
 from dsm.coherence.states import BOUNDED_ONLY, RELEASE_ONLY, TRANSITIONS, State
 from dsm.errors import InternalError
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
+from simulator.checkpoints import (
+    BOUNDED_CHECKPOINT_PARTS,
+    CHECKPOINT_PARTS,
+    BoundedCheckpointCluster,
+    CheckpointCluster,
+)
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.mutants import Mutants, bounded, companies, pages, release, sequential
+from simulator.mutants import Mutants, bounded, checkpoints, companies, pages, release, sequential
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
@@ -52,6 +58,16 @@ MODELS = {
         bounded.mutant,
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
+    ),
+    "checkpoints": Model(
+        CheckpointCluster, CHECKPOINT_PARTS, checkpoints.mutant, 4_000, frozenset(TRANSITIONS)
+    ),
+    "bounded_checkpoints": Model(
+        BoundedCheckpointCluster,
+        BOUNDED_CHECKPOINT_PARTS,
+        checkpoints.bounded_mutant,
+        4_000,
+        frozenset(TRANSITIONS),
     ),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),

@@ -11,6 +11,7 @@ the next round is sure to include their writes.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 from dsm.coherence.base import EngineBase
@@ -49,6 +50,9 @@ class Fence:
         self._current: list[Ticket] = []
         self._target: Time = ()
         self._is_advancing = False
+        #: ``checkpoint(then)`` saves the dirty pages of other regions with replicas; None if there are none.
+        self.checkpoint: Callable[[Callable[[], None]], None] | None = None
+        self._is_saving = False
 
     @property
     def is_idle(self) -> bool:
@@ -83,7 +87,7 @@ class Fence:
         try:
             while True:
                 if self._current:
-                    if any(region.is_busy for region in self.regions.values()):
+                    if self._is_saving or any(region.is_busy for region in self.regions.values()):
                         return
                     self._finish()
                 if not self._queue:
@@ -101,6 +105,9 @@ class Fence:
         if is_release:
             for region in self.regions.values():
                 region.begin_round()
+            if self.checkpoint:  # ordering rule 36
+                self._is_saving = True
+                self.checkpoint(self._saved)
             return
         self._target = ()
         for ticket in self._current:
@@ -118,6 +125,10 @@ class Fence:
             runs = union(interval.pages[number] for interval in intervals if number in interval.pages)
             if len(runs):
                 region.acquirer.invalidate(runs)
+
+    def _saved(self) -> None:
+        self._is_saving = False
+        self.advance()
 
     def _finish(self) -> None:
         current, self._current = self._current, []

@@ -1,0 +1,67 @@
+"""A `bounded` region with replicas.
+
+The owner copies a requested page at once, but sends the copy only after a later checkpoint is safe.  So a
+reader never sees a value that the owner's death could undo.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dsm.checkpoints.region import CheckpointedRegion
+from dsm.checkpoints.roles import CheckpointedDirectory, CheckpointedHolder, CheckpointedRequester
+from dsm.coherence.bounded import BoundedDirectory, BoundedHolder, BoundedRegion, BoundedRequester
+from dsm.coherence.messages import Flag, Message, ReadFrames, SendContents, SetExpiry
+
+_WRITE = int(Flag.WRITE)
+#: The expiry of an owner's page.  While it is clean, it is read-only and so looks like a copy to workers.
+NEVER = 1 << 62
+
+
+class CheckpointedBoundedRequester(CheckpointedRequester, BoundedRequester):
+    """A requester whose own pages never expire."""
+
+    region: CheckpointedBoundedRegion
+
+    def install(self, message: Message) -> None:
+        """Install pages or copies."""
+        if message.flags & _WRITE:
+            for page, count in self.live_runs(message):
+                self.region.effects.append(SetExpiry(message.region, page, count, NEVER))
+        super().install(message)
+
+    def _advance_clock(self, message: Message) -> None:
+        if message.flags & _WRITE:  # a copy carries the time of its request instead
+            super()._advance_clock(message)
+
+
+class CheckpointedBoundedDirectory(CheckpointedDirectory, BoundedDirectory):
+    """A directory of owners that restores pages from archives."""
+
+
+class CheckpointedBoundedHolder(CheckpointedHolder, BoundedHolder):
+    """A holder that delays copies of dirty pages (ordering rule 36)."""
+
+    def _send_copy(self, data: Message) -> None:
+        region = self.region
+        if region.checkpointer.is_safe(region, data.page, data.count):
+            super()._send_copy(data)
+            return
+
+        def copied(contents: list[bytes]) -> None:
+            send = SendContents(data.node, data, b"".join(contents))
+            region.checkpointer.save(lambda: region.effects.append(send))
+
+        region.effects.append(
+            ReadFrames(region.number, np.array([[data.page, data.count]], np.int64), copied)
+        )
+
+
+class CheckpointedBoundedRegion(CheckpointedRegion, BoundedRegion):
+    """One region with replicas under `bounded` consistency."""
+
+    requester_class = CheckpointedBoundedRequester
+    directory_class = CheckpointedBoundedDirectory
+    holder_class = CheckpointedBoundedHolder
+
+    requester: CheckpointedBoundedRequester

@@ -1,0 +1,104 @@
+"""Connects checkpoints, archives and recovery to a node's engine and replicator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from dsm.checkpoints.archive import ArchivedRegion, Archives
+from dsm.checkpoints.bounded import CheckpointedBoundedRegion
+from dsm.checkpoints.recovery import Recovery
+from dsm.checkpoints.region import CheckpointedRegion
+from dsm.checkpoints.rounds import Checkpointer
+from dsm.checkpoints.stamps import pack_runs, unpack_runs
+from dsm.coherence.engine import Engine
+from dsm.coherence.messages import SendNotice
+from dsm.coherence.release.runs import Pages
+from dsm.companies.replicator import Replicator
+from dsm.errors import WireError
+from dsm.types import RegionInfo
+from dsm.wire import checkpoints as wire
+from dsm.wire.companies import Topic
+
+
+class CheckpointService:
+    """The `sequential` and `bounded` regions with replicas on one node.
+
+    Parameters
+    ----------
+    engine, replicator
+        The service registers itself with both.
+    run
+        Calls `Engine.run` with a step, and carries out the effects.
+    """
+
+    def __init__(
+        self, engine: Engine, replicator: Replicator, run: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self._engine = engine
+        self._run = run
+        self.regions: dict[int, CheckpointedRegion] = {}
+        self.archives = Archives(replicator)
+        self.checkpointer = Checkpointer(engine, self.archives, self._supersede)
+        self.recovery = Recovery(engine, replicator, self.regions, self._send)
+        self._handlers: dict[type, Callable[[int, Any], None]] = {
+            wire.Holdings: self.recovery.add_holdings,
+            wire.HoldingsEnd: self.recovery.end_holdings,
+            wire.Superseded: self._free,
+        }
+        engine.make_checkpointed = self._add_region
+        engine.on_dropped = self._drop_region
+        replicator.register(Topic.SEQUENTIAL_PAGES, self.archives)
+        replicator.on_enabled.append(lambda: run(self.recovery.join))
+        replicator.on_new_leader.insert(0, lambda company: run(self.recovery.begin))
+
+    def _add_region(self, info: RegionInfo) -> CheckpointedRegion:
+        kind = CheckpointedBoundedRegion if info.options.consistency == "bounded" else CheckpointedRegion
+        region = kind(self._engine, info, self.checkpointer, self.archives, self.recovery.report)
+        region.is_paused = bool(self.recovery.awaited)
+        self.regions[info.region] = region
+        step = region.placement.chunk_pages
+        self.archives.regions[info.region] = ArchivedRegion(info.pages, info.options.page_size, step)
+        self._engine.fence.checkpoint = self.checkpointer.save
+        return region
+
+    def _drop_region(self, number: int) -> None:
+        region = self.regions.pop(number, None)
+        if region is None:
+            return
+        region.is_dropped = True
+        del self.archives.regions[number]
+        if not self.regions:
+            self._engine.fence.checkpoint = None
+        self.checkpointer.drop_region(region)
+        self.recovery.report()
+
+    def is_stale(self, sender: int, region: int) -> bool:
+        """Return whether a coherence message belongs to an abandoned transfer (ordering rule 39)."""
+        return sender in self.recovery.awaited and region in self.regions
+
+    def receive(self, sender: int, payload: bytes | memoryview) -> None:
+        """Handle another node's notice; raise `WireError` if it is malformed."""
+        try:
+            notice = wire.decode_notice(payload)
+        except msgspec.MsgspecError as error:
+            raise WireError(f"malformed notice about pages: {error}") from None
+        self._run(lambda: self._handlers[type(notice)](sender, notice))
+
+    def _send(self, node: int, notice: wire.PageNotice) -> None:
+        if node == self._engine.node:
+            self._handlers[type(notice)](node, notice)
+        else:
+            self._engine.effects.append(SendNotice(node, wire.encode(notice)))
+
+    def _supersede(self, region: int, pages: Pages) -> None:
+        stamps = self.archives.regions[region].of(self._engine.node).stamps
+        for runs in pack_runs(pages, stamps[pages]):
+            for node in self.recovery.nodes:
+                self._send(node, wire.Superseded(region, runs))
+
+    def _free(self, _sender: int, notice: wire.Superseded) -> None:
+        if region := self.regions.get(notice.region):
+            self.archives.free_older(notice.region, *unpack_runs(notice.runs, region.table.pages))

@@ -1,0 +1,74 @@
+"""The changes that a leader makes to its archive of pages, and the notices between nodes."""
+
+from __future__ import annotations
+
+from typing import Annotated, TypeAlias
+
+import msgspec
+
+#: The only kind of message in the family CHECKPOINTS.  Its payload is a `PageNotice`.
+NOTICE_KIND = 1
+
+_Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class StagePages(msgspec.Struct, array_like=True, tag=1):
+    """A part of a checkpoint.  It has no effect until `EndCheckpoint`."""
+
+    region: int
+    pages: list[_Number]
+    contents: list[bytes]
+
+
+class EndCheckpoint(msgspec.Struct, array_like=True, tag=2):
+    """Store all staged pages with this stamp, or discard them if the stamp is 0."""
+
+    stamp: _Number
+
+
+class StorePages(msgspec.Struct, array_like=True, tag=3):
+    """Pages of earlier checkpoints, for a new backup."""
+
+    region: int
+    pages: list[_Number]
+    contents: list[bytes]
+    stamps: list[_Number]
+
+
+class FreePages(msgspec.Struct, array_like=True, tag=4):
+    """Delete pages, because another company has newer contents."""
+
+    region: int
+    pages: list[_Number]
+
+
+class Holdings(msgspec.Struct, array_like=True, tag=1):
+    """To a directory node after a death: pages that the sender can supply."""
+
+    #: The number of deaths that the sender knows of.
+    deaths: int
+    region: int
+    #: Rows of three little-endian i64: page, count, stamp.  Stamp 0 means that the sender has a valid frame.
+    runs: bytes
+
+
+class HoldingsEnd(msgspec.Struct, array_like=True, tag=2):
+    """The sender has reported everything.  Its later coherence messages are valid again."""
+
+    deaths: int
+
+
+class Superseded(msgspec.Struct, array_like=True, tag=3):
+    """These pages are safe in the sender's company, so contents with lower stamps are obsolete."""
+
+    region: int
+    #: As in `Holdings`.
+    runs: bytes
+
+
+ArchiveChange: TypeAlias = StagePages | EndCheckpoint | StorePages | FreePages
+PageNotice: TypeAlias = Holdings | HoldingsEnd | Superseded
+
+encode = msgspec.msgpack.encode
+decode_change = msgspec.msgpack.Decoder(ArchiveChange).decode
+decode_notice = msgspec.msgpack.Decoder(PageNotice).decode
