@@ -31,6 +31,7 @@ from dsm.coherence.messages import (
 )
 from dsm.coherence.release.runs import pages_of
 from dsm.coherence.states import State
+from dsm.coherence.table import LOST
 from dsm.types import RegionInfo
 from simulator.bounded import (
     BOUNDED_PARTS,
@@ -82,6 +83,10 @@ class WriteHistory(Losses):
         self.counts[node] += 1
         self._writes[new] = NumberedWrite(node, self.counts[node], old, is_pinned)
         self._values[place].add(new)
+
+    def was_written(self, number: int, page: int) -> bool:
+        """Whether any word of a page has been written."""
+        return any(self._values.get((number, page, word)) for word in range(WORDS))
 
     def must_keep(self, node: int, number: int) -> None:
         """Require that a node's writes up to `number` survive."""
@@ -329,6 +334,15 @@ class CrashesInCheckpoints(FaultsAndReleases):
         cluster.nodes[-1].dies_in_checkpoint = True
 
 
+class OnlyNodeZeroSurvives(FaultsAndReleases):
+    """All other nodes crash at once."""
+
+    def plan(self, cluster: Any) -> None:
+        """Schedule the crashes."""
+        for node in cluster.nodes[1:]:
+            cluster.world.after(10 * self.span, node.crash)
+
+
 class CheckpointCluster(SimulatedCluster):
     """A simulated cluster whose regions have replicas."""
 
@@ -374,11 +388,32 @@ class CheckpointCluster(SimulatedCluster):
             if entry is not None and (entry[1] != holders or (holders and not holders >> entry[0] & 1)):
                 states = {node: State(each.table.state[page]).name for node, each in regions.items()}
                 raise Violation(f"r{number} p{page}: the directory has {entry}, but the nodes have {states}")
+            self._check_saved(number, page, regions, holders, entry)
         for company in self.membership.roster.companies:
             archives = [regions[node].archives.regions[number].of(company.number) for node in company.chain]
             for archive in archives[1:]:
                 if archive.contents != archives[0].contents or (archive.stamps != archives[0].stamps).any():
                     raise Violation(f"r{number}: the archives of company {company.number} differ")
+
+    def _check_saved(
+        self, number: int, page: int, regions: dict, holders: int, entry: tuple[int, int] | None
+    ) -> None:
+        """Check that the newest checkpoint of a page is current, unless the page is dirty or lost."""
+        if entry is None or entry[0] >= LOST - 1 or (holders and self.membership.lost_companies):
+            return
+        if holders and not regions[entry[0]].checkpointer.is_safe(regions[entry[0]], page, 1):
+            return
+        if not self.losses.was_written(number, page):
+            return
+        fill = self.nodes[0].regions[number].fill
+        saved = [
+            (archive.stamps[page], _PAGE.unpack(archive.contents[page]))
+            for region in regions.values()
+            for archive in region.archives.led(number).values()
+            if page in archive.contents
+        ]
+        for word, value in enumerate(max(saved)[1] if saved else [fill] * WORDS):
+            self.losses.is_current((number, page, word), value, fill)
 
 
 class BoundedCheckpointCluster(CheckpointCluster, BoundedCluster):

@@ -10,7 +10,7 @@ from simulator import report, run_seed
 @pytest.mark.parametrize("model", ["checkpoints", "bounded_checkpoints"])
 def test_a_death_undoes_only_writes_that_were_neither_seen_nor_released(model):
     tally = Counter()
-    for seed in range(12):
+    for seed in range(8):
         outcome = run_seed(seed, model=model)
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)

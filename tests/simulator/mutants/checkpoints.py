@@ -10,7 +10,7 @@ from dsm.coherence.bounded import BoundedHolder
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.serving import Holder
 from dsm.wire.checkpoints import EndCheckpoint
-from simulator.checkpoints import CrashesInCheckpoints, FaultsAndReleases
+from simulator.checkpoints import CrashesInCheckpoints, FaultsAndReleases, OnlyNodeZeroSurvives
 from simulator.mutants import Mutants
 
 mutant = Mutants()
@@ -54,7 +54,7 @@ def clock_stays_behind(advance_clock, requester, message):
     """A node ignores the stamps of the pages that it receives."""
 
 
-@mutant(38, breaks=CheckpointedRegion._lose, faults=FaultsAndReleases)
+@mutant(38, breaks=CheckpointedRegion._lose, faults=OnlyNodeZeroSurvives)
 def older_checkpoint_is_served(lose, region, company):
     """After the loss of a company, its pages are restored from other companies."""
 
