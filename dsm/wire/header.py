@@ -48,8 +48,8 @@ class Family(IntEnum):
     SYNC = 2
     METADATA = 3
     CHAIN = 4
+    CHECKPOINTS = 5
     DEPOT = 6
-    CHECKPOINTS = 6
 
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
