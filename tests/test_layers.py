@@ -5,6 +5,7 @@ Reads the imports with `ast`, also those inside functions and under TYPE_CHECKIN
 
 import ast
 import sys
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,7 @@ FLOORS = {
     "dsm.wire": 1,
     "dsm.coherence": 1,
     "dsm.companies": 1,
+    "dsm.checkpoints": 1,
     "dsm.sync": 1,
     "dsm.memory": 1,
     "dsm.depot": 1,
@@ -73,6 +75,12 @@ SIDEWAYS = {
     "dsm.properties": ("dsm.errors", "dsm.limits", "dsm.types", "dsm.units"),
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
+    "dsm.checkpoints": (
+        "dsm.coherence.*",
+        "dsm.companies.replicator",
+        "dsm.wire.checkpoints",
+        "dsm.wire.companies",
+    ),
     "dsm.companies": ("dsm.wire.companies",),
     "dsm.sync": (
         "dsm.companies.replicator",
@@ -146,7 +154,8 @@ def _wrong(module, imported):
     ]
     if any(_within(imported, name) for name in hidden):
         return f"{module} must not know {imported}"
-    if home == other or FLOORS[other] < FLOORS[home] or imported in SIDEWAYS.get(home, ()):
+    is_known = any(fnmatch(imported, pattern) for pattern in SIDEWAYS.get(home, ()))
+    if home == other or FLOORS[other] < FLOORS[home] or is_known:
         return None
     return f"{module} (floor {FLOORS[home]}) imports {imported} (floor {FLOORS[other]})"
 

@@ -9,6 +9,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
+from dsm.testing.cluster import Worker
 from helpers.companies import kill_node, wait_protected
 
 #: Six blocks of the directory, and more than the window of a chain.
@@ -66,17 +67,19 @@ def write_pinned(node):
         for value in (4, 5):
             data[:5000] = value
             node.release()
-    node.from_array(np.full(5000, 8), name="last", replicas=1)
+    node.from_array("last", np.full(5000, 8), replicas=1)
 
 
 def test_pinned_and_initial_contents_survive_on_a_node_that_joined_later():
-    with Cluster(1) as cluster:
-        first = cluster.workers[0]
+    with Cluster(1, 2) as cluster:
+        first, second = cluster.workers
         first.call(create, "sequential", 1)
         first.call(write, 1)
-        cluster.add_node()
+        second.kill()
+        second.process.wait(60)
+        cluster.workers.append(Worker(cluster.add_node().socket, 1, 2, None))
         wait_protected(cluster)
-        cluster.workers[1].call(write_pinned)
+        cluster.workers[-1].call(write_pinned)
         kill_node(cluster, 1)
         assert first.call(values) == [1, 5, 7]
         assert first.call(values, "last") == [8]

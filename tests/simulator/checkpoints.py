@@ -159,6 +159,9 @@ class NumberingThread(Thread):
             if value is not None:
                 is_pinned = node.is_unprotected(region.number, page)
                 node.losses.wrote(node.number, (region.number, page, word), old, frame[word], is_pinned)
+                if region.pins.get(page):  # pins are short, so they would rarely span a checkpoint by chance
+                    node.post((node.release_memory, None))
+                    operation.think += self.world.random.randrange(200_000)
 
 
 class NumberingBoundedThread(NumberingThread, BoundedThread):

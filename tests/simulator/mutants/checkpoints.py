@@ -23,7 +23,7 @@ def sent_before_saved(lowered, holder, token):
     Holder.lowered(holder, token)
 
 
-@bounded_mutant(36, breaks=CheckpointedBoundedHolder._send_copy, faults=FaultsAndReleases)
+@bounded_mutant(36, breaks=CheckpointedBoundedHolder._send_copy, faults=OnlyNodeZeroSurvives)
 def copied_before_saved(send_copy, holder, data):
     """A reader gets a copy of a dirty page without a checkpoint."""
     BoundedHolder._send_copy(holder, data)
