@@ -37,6 +37,8 @@ from dsm.interpreter import PACKAGE_ROOT
 MANAGER_ARGUMENTS: tuple[str, ...] = ("-P", "-m", "dsm.manager")
 #: Seconds within which a private manager must start, even on a busy machine with a slow disk.
 START_TIMEOUT_S = 30.0
+#: Exit status of a manager whose node an administrator has drained.
+DRAINED_STATUS = 76
 #: How much of a private manager's error output a message quotes.
 _QUOTED_BYTES = 4000
 #: Variables that say which job and cluster a process belongs to.  A new manager must not inherit them.

@@ -78,6 +78,8 @@ class JobOptions:
     on_failure: str = "stop"
     #: When to print the rank before each line: ``"auto"`` (only on a terminal), ``"always"`` or ``"never"``.
     prefix: str = "auto"
+    #: The cluster's secret; None for a random one.
+    secret: str | None = None
 
 
 def run(options: JobOptions) -> int:
@@ -104,7 +106,13 @@ class _ProgramRun:
         log.redirect(lambda line: self._stderr.write(self, line.encode("utf-8", "backslashreplace")))
         command = [*manager_command(), "--ranks", str(options.ranks)]
         self._managers = ManagerGroup(
-            self._loop, self._stderr, command, options.nodes, self._manager_failed, self._reported
+            self._loop,
+            self._stderr,
+            command,
+            options.nodes,
+            self._manager_failed,
+            self._reported,
+            options.secret,
         )
         self._losses = NodeLosses(deal_ranks(options.ranks, options.nodes))
         #: Failed workers whose node may be about to die.

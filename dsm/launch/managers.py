@@ -149,6 +149,8 @@ class ManagerGroup:
         is None if its process could not be started.
     reported
         Called with each report about companies, if there are several nodes.
+    secret
+        The cluster's secret; None for a random one.
     """
 
     def __init__(
@@ -159,6 +161,7 @@ class ManagerGroup:
         nodes: int,
         failed: Callable[[LaunchedManager | None, str], None],
         reported: Callable[[RosterReport], None],
+        secret: str | None = None,
     ) -> None:
         self._loop = loop
         self._sink = sink
@@ -171,7 +174,7 @@ class ManagerGroup:
         self._unread = b""
         loop.watch(self._reports, lambda _: self.read_reports())
         # A single node does not accept connections from other nodes, so it needs no secret.
-        self._environment = manager_environment(make_secret() if nodes > 1 else None)
+        self._environment = manager_environment(secret or (make_secret() if nodes > 1 else None))
         self._managers: list[LaunchedManager] = []
         self._relays: list[Relay] = []
         self._ending = False

@@ -22,7 +22,7 @@ from dsm.launch.managers import END_S, READY_S, LaunchedManager
 from dsm.launch.options import add_shared_options, apply_shared_options
 from dsm.launch.signals import Signals
 from dsm.loop import Loop
-from dsm.manager_process import manager_command, manager_environment
+from dsm.manager_process import DRAINED_STATUS, manager_command, manager_environment
 from dsm.units import show_bytes
 from dsm.wire.secret import create_secret_file, load_secret
 from dsm.wire.status import ClusterStatus
@@ -273,6 +273,9 @@ class _Foreground:
         with self._signals:
             self._loop.call_later(READY_S, self._check_ready)
             self._loop.run_until(manager.has_ended)
+        if manager.status == DRAINED_STATUS:
+            print(f"dsm node: node {manager.node} was drained and has left the cluster", file=sys.stderr)
+            self._status = 0
         if self._status is None:
             print(f"dsm node: the manager ended with {manager.describe_end()}", file=sys.stderr)
             self._status = manager.status or 1

@@ -11,6 +11,7 @@ from dsm import config, limits, log
 from dsm.errors import UsageError
 from dsm.launch import job
 from dsm.launch.options import add_shared_options, apply_shared_options
+from dsm.wire.secret import create_secret_file, load_secret
 
 _EPILOG = """\
 examples:
@@ -47,6 +48,11 @@ def _parser() -> argparse.ArgumentParser:
         "--timeout", type=float, metavar="S", help="stop everything after S seconds and exit with 124"
     )
     add_shared_options(parser)
+    parser.add_argument(
+        "--secret-file",
+        metavar="F",
+        help="use the secret in F, which is created if missing; `dsm dashboard` needs it to administer",
+    )
     parser.add_argument(
         "--on-failure",
         choices=("stop", "continue"),
@@ -121,6 +127,16 @@ def _check_node(parser: argparse.ArgumentParser) -> None:
         )
 
 
+def _read_secret(path: str) -> str:
+    path = os.path.expanduser(path)
+    if not os.path.exists(path):
+        create_secret_file(path)
+    secret = load_secret({"DSM_SECRET_FILE": path})
+    if b"\0" in secret:
+        raise UsageError(f"the secret in {path} is not text. Pass the name of a new file to create one")
+    return os.fsdecode(secret)
+
+
 def main(arguments: Sequence[str]) -> int:
     """Run ``dsm run``; return its exit status."""
     parser = _parser()
@@ -130,6 +146,7 @@ def main(arguments: Sequence[str]) -> int:
     _check(parser, options)
     try:
         log.configure(os.environ)
+        secret = _read_secret(options.secret_file) if options.secret_file else None
     except UsageError as error:
         parser.error(str(error))
     log.identify("run")
@@ -142,5 +159,6 @@ def main(arguments: Sequence[str]) -> int:
             timeout_s=options.timeout,
             on_failure=options.on_failure,
             prefix=options.prefix,
+            secret=secret,
         )
     )

@@ -22,7 +22,7 @@ from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.rankscripts import RankScripts
 from dsm.manager.resources import shortage
-from dsm.manager_process import Ready, RosterReport, error_line, ready_line
+from dsm.manager_process import DRAINED_STATUS, Ready, RosterReport, error_line, ready_line
 from dsm.parent import continue_on_parent_death
 from dsm.wire.companies import NO_LEADER
 from dsm.wire.secret import load_secret
@@ -164,7 +164,8 @@ def main(argv: list[str]) -> int:
         name = "@" + listener.getsockname()[1:].decode()
     _allow_descriptors()
     try:
-        secret = load_secret(os.environ) if options.listen or options.join else None
+        has_secret = options.listen or options.join or os.environ.get("DSM_SECRET")
+        secret = load_secret(os.environ) if has_secret else None
         manager = Manager(name, secret, options.ranks, listener)
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
@@ -190,7 +191,7 @@ def main(argv: list[str]) -> int:
     except Exception as error:
         _report_internal(manager, error)
         return 1
-    return 0
+    return DRAINED_STATUS if manager.administration.drained else 0
 
 
 def _refuse(ready_fd: int | None, error: Exception, status: int) -> int:

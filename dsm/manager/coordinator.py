@@ -16,7 +16,7 @@ from typing import Any, get_args
 
 from msgspec.structs import replace
 
-from dsm.errors import DSMError, Status, UsageError, status_of
+from dsm.errors import DSMError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.answers import Answer, AnswerBook
@@ -27,8 +27,9 @@ from dsm.manager.membership import Membership
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.ranks import JobRanks
 from dsm.manager.rpc import Announcer
+from dsm.memory.leasetoken import show_id
 from dsm.types import RegionInfo, RegionOptions
-from dsm.wire import control, heaps, mappedleases
+from dsm.wire import administration, control, heaps, mappedleases
 from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
 
@@ -106,6 +107,10 @@ class Coordinator:
             meta.RankDied: self._rank_died,
             meta.WorkerGone: self._worker_gone,
             meta.BackupsFilled: self._backups_filled,
+            administration.AddBackup: self._add_backup,
+            administration.RemoveBackup: self._remove_backup,
+            administration.DrainNode: self._drain,
+            administration.EndLease: self._end_lease,
             meta.ListNamed: self._list_named,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
@@ -245,6 +250,30 @@ class Coordinator:
 
     def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
         answer(control.WorkerCount(len(self.ranks.workers), self.ranks.dead()))
+
+    # -- administration ----------------------------------------------------------------------------------
+
+    def _add_backup(self, _worker: WorkerId, body: administration.AddBackup, answer: Answer) -> None:
+        self.companies.add_backup(body.company, body.node)
+        answer(meta.Finished())
+
+    def _remove_backup(self, _worker: WorkerId, body: administration.RemoveBackup, answer: Answer) -> None:
+        self.companies.remove_backup(body.company, body.node)
+        answer(meta.Finished())
+
+    def _drain(self, _worker: WorkerId, body: administration.DrainNode, answer: Answer) -> None:
+        if body.node == self._members.node and not self._members.etcd:
+            raise UsageError(
+                f"cannot drain node {body.node}: it has the only copy of the metadata. Start the cluster "
+                "with its metadata in etcd"
+            )
+        self.companies.drain(body.node, lambda: answer(meta.Finished()))
+
+    def _end_lease(self, _worker: WorkerId, body: administration.EndLease, answer: Answer) -> None:
+        region = next((row.region for row in self.leases.rows() if show_id(row.id) == body.id), None)
+        if region is None:
+            raise UnknownNameError(f"no mapped lease has the id {body.id!r}. `dsm status` lists them")
+        self._destroy(region, lambda: answer(meta.Finished()))
 
     # -- regions -----------------------------------------------------------------------------------------
 

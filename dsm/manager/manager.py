@@ -31,6 +31,7 @@ from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SP
 from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
+from dsm.manager.administration import AdminRequests
 from dsm.manager.companies import connect_replicator
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.depot import DepotDriver, depot_key
@@ -44,6 +45,7 @@ from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.movabledepot import MovableDepot
 from dsm.manager.objectstreams import ObjectStream
+from dsm.manager.observation import ObservationRequests
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.manager.pagetable import PageTableRequests
@@ -100,7 +102,7 @@ class Manager:
         self._ranks = ranks
         inbox = self._inbox = Inbox()
         limited = self._limited = LimitedLog(log.logger.warning, self.loop.call_later)
-        secret = secret or os.urandom(32)
+        secret = self._secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
         self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
         self._joining = Joining(self.loop, secret, self.members, inbox)
@@ -149,7 +151,7 @@ class Manager:
                 self.pages.node_lost(dead)
             for region in welcome.regions:
                 self.pages.add_region(region)
-        StatusRequests(
+        status = StatusRequests(
             self.sessions,
             self.board,
             self.members,
@@ -160,6 +162,16 @@ class Manager:
             lambda: self.coordinator,
             self.depot.objects if self.depot else None,
             self._ranks,
+        )
+        ObservationRequests(
+            self.sessions,
+            self.board,
+            self.members,
+            self.loop.call_later,
+            self.pages,
+            self._heaps,
+            status,
+            self._statistics,
         )
         self._acceptor.start()
         self.sessions.accept_workers(cluster_address(self.members.cluster.hex()))
@@ -199,6 +211,9 @@ class Manager:
         PageTableRequests(self.sessions, self.members, call_later, self.pages)
         self._leases = LeaseRequests(self.sessions, self._client, regions, self.pages)
         self._heaps = HeapRequests(self.sessions, self.members, call_later, self._client, self.pages)
+        self.administration = AdminRequests(
+            self._secret, self.sessions, self.pages, self.members, call_later, self._client, self.stop
+        )
         regions.on_block = self._heaps.block_created
         if log.logger.isEnabledFor(logging.DEBUG):
             trace(self.pages, self._inbox)
@@ -351,6 +366,7 @@ class Manager:
         self.pages.node_lost(node)
         self.sync.remove_node(node)
         self._heaps.node_lost(node)
+        self.administration.forwarded.node_lost(node)
         if self.depot is not None:
             self.depot.node_lost(node)
 

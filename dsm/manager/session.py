@@ -35,9 +35,18 @@ from dsm.loop import HANGUP, IN, OUT, Loop
 from dsm.manager.resources import shortage
 from dsm.manager_process import listen_at, peer_of
 from dsm.wire import control
+from dsm.wire.administration import Administer
+from dsm.wire.observation import Observe
 
 #: Requests that need no attached worker.  The command-line tools use them.
-_BEFORE_ATTACH = (control.Attach, control.GetStatus, control.GetPages, control.FindAncestor)
+_BEFORE_ATTACH = (
+    control.Attach,
+    control.GetStatus,
+    control.GetPages,
+    Observe,
+    Administer,
+    control.FindAncestor,
+)
 
 
 #: ``handler(session, number, body)`` answers request `number` once, immediately or later, or raises

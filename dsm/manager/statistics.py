@@ -42,6 +42,10 @@ class StatisticsRequests:
         self._past = _sum([self._past, self._board.statistics(worker)])
 
     def _answer(self, session: WorkerSession, number: int, _body: control.GetStatistics) -> None:
+        session.answer(number, control.NodeCounters(*self.counters()))
+
+    def counters(self) -> Counters:
+        """Return this node's counters."""
         pages = self._pages
         traffic = self._members.traffic()
         values = {
@@ -57,7 +61,7 @@ class StatisticsRequests:
         }
         live = [self._board.statistics(worker) for worker in self._sessions.workers]
         counters, latency = _sum([self._past, *live])
-        session.answer(number, control.NodeCounters(values | counters, latency))
+        return values | counters, latency
 
 
 def _sum(parts: Iterable[Counters]) -> Counters:

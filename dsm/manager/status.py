@@ -159,8 +159,8 @@ class StatusRequests:
 
         self._fanout.ask(members.nodes, None, gathered)
 
-    def node_status(self) -> NodeStatus:
-        """Return the status of this node."""
+    def node_status(self, count_pages: bool = True) -> NodeStatus:
+        """Return the status of this node.  Counting its pages is the expensive part."""
         members = self._members
         state, cpu_s, _ = process_state(os.getpid())
         part = _Part(self._sessions, self._board, self._pages, self._pins, self._sync, self._coordinator())
@@ -180,7 +180,7 @@ class StatusRequests:
             etcd=members.etcd,
             etcd_trouble=members.etcd_trouble(),
             workers=part.limited(part.workers()),
-            regions=part.limited(part.regions()),
+            regions=part.limited(part.regions(COUNTED_PAGES if count_pages else 0)),
             pins=part.limited(part.pins()),
             transactions=part.limited(part.transactions()),
             demands=part.limited(part.demands()),
@@ -313,9 +313,8 @@ class _Part:
 
     # -- pages -------------------------------------------------------------------------------------------
 
-    def regions(self) -> Iterable[RegionStatus]:
-        """Yield every region, with the number of pages on this node."""
-        left = COUNTED_PAGES
+    def regions(self, left: int) -> Iterable[RegionStatus]:
+        """Yield every region, with the number of pages on this node.  Count at most `left` pages."""
         for number, kept in sorted(self._engine.regions.items()):
             region = self._pages.frames[number].region
             left -= region.pages

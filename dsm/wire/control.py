@@ -16,6 +16,8 @@ import msgspec
 
 from dsm.types import RegionInfo, RegionOptions, SyncObject
 from dsm.wire import heaps, mappedleases
+from dsm.wire.administration import Administer, Administered
+from dsm.wire.observation import Observe
 from dsm.wire.status import SilentNode
 
 
@@ -213,7 +215,7 @@ class GetStatus(msgspec.Struct, frozen=True, tag=True):
 
 
 class StatusReply(msgspec.Struct, frozen=True, tag=True):
-    """The memory file contains a `dsm.wire.status.ClusterStatus`, as `nbytes` bytes of MessagePack."""
+    """The memory file contains a `ClusterStatus` or an `Observation`, as `nbytes` bytes of MessagePack."""
 
     nbytes: int
 
@@ -268,11 +270,12 @@ Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
     | LocateNode | Retire | mappedleases.Request | heaps.WorkerRequest
+    | Observe | Administer
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
     | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress
-    | mappedleases.Reply | heaps.WorkerReply
+    | mappedleases.Reply | heaps.WorkerReply | Administered
 )  # fmt: skip
 
 

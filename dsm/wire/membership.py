@@ -13,6 +13,7 @@ import msgspec
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
+from dsm.wire.administration import Administered, CoordinatorAction, NodeAction
 from dsm.wire.companies import Roster
 from dsm.wire.control import (
     CountWorkers,
@@ -27,6 +28,7 @@ from dsm.wire.control import (
     WorkerCount,
 )
 from dsm.wire.heaps import DestroyHeap, FindHeap, FoundHeap, OpenHeap, PoolReply, PoolRequest
+from dsm.wire.observation import ObservationPart, ObservationQuestion
 from dsm.wire.status import NodeStatus
 
 
@@ -74,6 +76,14 @@ class MetaKind(IntEnum):
     ASK_PAGES = 22
     #: The answer: `PageTablePart`.
     PAGES = 23
+    #: Node to node: a question from the dashboard.  `ObservationQuestion`, answered by OBSERVATION.
+    ASK_OBSERVATION = 24
+    #: The answer: `ObservationPart`.
+    OBSERVATION = 25
+    #: Node to node: an administrative request for the receiver.  `NodeAction`, answered by ACTION.
+    ASK_ACTION = 26
+    #: The answer: `Administered` or `Failed`.
+    ACTION = 27
     #: Coordinator to members: destroy the heap in the header's region field; acknowledged.
     HEAP_DROP = 30
     #: Node to node: a request about the receiver's pool of a heap.  `PoolRequest`, answered by HEAP with the
@@ -219,7 +229,7 @@ class PageTablePart(msgspec.Struct, frozen=True):
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
-    | ReleaseRank | RankDied | BackupsFilled
+    | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
@@ -267,6 +277,10 @@ PAYLOADS: dict[int, object] = {
     MetaKind.STATUS: NodeStatus,
     MetaKind.ASK_PAGES: PageTableQuestion,
     MetaKind.PAGES: PageTablePart,
+    MetaKind.ASK_OBSERVATION: ObservationQuestion,
+    MetaKind.OBSERVATION: ObservationPart,
+    MetaKind.ASK_ACTION: NodeAction,
+    MetaKind.ACTION: Administered | Failed,
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
