@@ -41,7 +41,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories dashboard fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -110,6 +110,9 @@ chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_E
 
 histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
+
+dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
+	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)
 
 fuzz: $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py

@@ -53,6 +53,7 @@ FLOORS = {
     "dsm.server": 5,
     "dsm.bench": 5,
     "dsm.testing": 5,
+    "dsm.dashboard": 5.5,
     "dsm.__main__": 6,
 }
 #: What a package must not import although it lies below: it must not know of it.

@@ -30,6 +30,7 @@ VERBS = {
     "leases": ("dsm.cli.leases:LEASES", "list the leases of a lease server"),
     "bench": ("dsm.bench", "measure how fast dsm is, compared with the best that this machine can do"),
     "status": ("dsm.cli.status", "show the clusters on this machine and why a job is stuck"),
+    "dashboard": ("dsm.dashboard.command", "watch and administer a cluster in a web browser"),
     "pages": ("dsm.cli.sql:PAGES_VERB", "show the pages of an array: their owners, copies and faults"),
     "sql": ("dsm.cli.sql:SQL_VERB", "query pages, regions, nodes, workers, locks and barriers with SQL"),
     "doctor": ("dsm.cli.doctor", "check this machine and its settings, and suggest fixes"),

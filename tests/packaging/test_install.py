@@ -111,6 +111,7 @@ def test_wheel(sources, python, tmp_path):
     assert b".dynsym" in sections, "the names of sections were not found"
     assert not sections & {b".debug_info", b".symtab"}, "the shim contains debug data"
     assert "dsm/py.typed" in names
+    assert {"dsm/dashboard/static/index.html", "dsm/dashboard/static/main.js"} <= set(names)
     assert not [
         name for name in names if name.endswith((".c", ".h")) or name.startswith(("tests", "examples"))
     ]

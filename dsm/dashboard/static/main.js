@@ -1,0 +1,84 @@
+// Polls the server while the page is visible, and shows the state of the cluster.
+
+import { setUpAdministration } from "./admin.js";
+import { byId, clock, duration, element, pill, plural, request } from "./common.js";
+import { redrawMaps, updateMaps } from "./maps.js";
+import { updatePanels } from "./panels.js";
+
+let view, isPaused = false;
+
+const isLive = (state) => state === "running" || state === "degraded";
+const lastSeen = () => view?.time ? ` This is its state at ${clock(view.time)}.` : "";
+
+const NOTICES = {
+  waiting: () => ["Waiting for a cluster. Start a job on this machine, for example with: dsm run -n 4 --nodes 2 program.py"],
+  ended: () => [`The job has ended, or has no node left on this machine.${lastSeen()}`],
+  unreachable: () => [`The cluster's nodes on this machine do not answer.${lastSeen()}`],
+  disconnected: () => [`Cannot see the cluster, because dsm dashboard does not answer.${lastSeen()}`],
+  degraded() {
+    const list = (text, items, state, key) => {
+      const found = items.filter((it) => it.state === state).map((it) => it[key]);
+      return found.length ? [`${text}: ${found.join(", ")}.`] : [];
+    };
+    return [[
+      ...list("Lost nodes", view.peers, "dead", "node"),
+      ...list("Nodes that do not answer", view.peers, "silent", "node"),
+      ...list("Companies that have lost their data", view.companies, "lost", "company"),
+      ...list("Companies that are filling a backup", view.companies, "filling", "company"),
+      ...list("Companies with too few backups", view.companies, "exposed", "company"),
+    ].join(" ")];
+  },
+};
+
+function showState(state) {
+  document.title = `dsm · ${state}`;
+  if (document.body.dataset.state !== state || !byId("state").firstChild) byId("state").replaceChildren(pill(state));
+  document.body.dataset.state = state;
+  document.body.classList.toggle("stale", !isLive(state) && !isPaused);
+  byId("administer").disabled = !isLive(state);
+  const notices = [...NOTICES[state]?.() ?? [], ...view?.diagnosis.slice(0, 4) ?? []];
+  if (view?.left_out) notices.push(`The lists leave out ${plural(view.left_out, "item")}.`);
+  if (byId("notice").textContent !== notices.join("")) byId("notice").replaceChildren(...notices.map((it) => element("p", it)));
+}
+
+async function update() {
+  const latest = await request("api/cluster").catch(() => null);
+  if (isPaused) return;
+  view = latest ?? view;
+  showState(latest?.state ?? "disconnected");
+  if (!latest?.cluster) return;
+  byId("identity").textContent = `cluster ${view.cluster.slice(0, 12)} · epoch ${view.term} · up ${duration(view.uptime_s)}`;
+  updatePanels(view);
+  await updateMaps(view, isLive(view.state));
+}
+
+async function poll() {
+  try {
+    if (!document.hidden && !isPaused) await update();
+  } finally {
+    setTimeout(poll, 1000 * (view?.interval_s ?? 1));
+  }
+}
+
+const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+
+function applyTheme() {
+  const chosen = localStorage.getItem("theme");
+  document.documentElement.classList.toggle("dark", chosen ? chosen === "dark" : prefersDark.matches);
+  redrawMaps();
+}
+
+prefersDark.onchange = applyTheme;
+byId("theme").onclick = () => {
+  localStorage.setItem("theme", document.documentElement.classList.contains("dark") ? "light" : "dark");
+  applyTheme();
+};
+byId("pause").onclick = () => {
+  isPaused = !isPaused;
+  byId("pause").textContent = isPaused ? "Resume" : "Pause";
+  if (isPaused) showState("paused");
+  else update();
+};
+setUpAdministration(() => view);
+applyTheme();
+poll();

@@ -1,0 +1,151 @@
+// The totals and tables.  Each panel turns an overview of the cluster into the contents of one element.
+
+import { button, byId, bytes, chip, clock, colour, duration, element, number, pill, plural, regionName, sum } from "./common.js";
+import { showPage } from "./maps.js";
+
+const HISTORY = 60, MAX_ROWS = 100, MAX_LINKS = 6;
+let history = [];
+
+// `columns` maps headings to functions of a row.  A heading that starts with # marks a column of numbers.
+function table(rows, columns, empty) {
+  if (!rows.length) return empty ? [element("p.muted", empty)] : [];
+  const line = (tag, content) => element("tr", Object.keys(columns).map((it) => element(it[0] === "#" ? `${tag}.number` : tag, content(it))));
+  const lines = rows.slice(0, MAX_ROWS).map((row) => line("td", (heading) => columns[heading](row)));
+  const more = rows.length > MAX_ROWS ? element("p.muted", `${number(rows.length - MAX_ROWS)} more are in the JSON.`) : "";
+  return [element("table", line("th", (heading) => heading.replace("#", "")), lines), more];
+}
+
+function trend(values, stroke, top = Math.max(...values)) {
+  const width = 180, height = 44;
+  const canvas = Object.assign(element("canvas.trend"), { width, height });
+  const context = Object.assign(canvas.getContext("2d"), { strokeStyle: stroke, fillStyle: stroke, lineWidth: 3, lineJoin: "round" });
+  if (values.length < 2) return canvas;
+  values.forEach((value, index) => context.lineTo(index / (values.length - 1) * width, height - 2 - value / (top || 1) * (height - 4)));
+  context.stroke();
+  context.lineTo(width, height);
+  context.lineTo(0, height);
+  context.globalAlpha = 0.15;
+  context.fill();
+  return canvas;
+}
+
+const faults = (peer) => (peer?.rates.faults_read ?? 0) + (peer?.rates.faults_write ?? 0);
+const chips = (nodes) => nodes.map((node) => chip(node));
+const parties = (list) => list.map((it) => chip(it.node, `rank ${it.rank ?? "?"} (${duration(it.since_s)})`));
+
+function sources(lines) {
+  if (!lines.length) return element("span.muted", "No Python line is known.");
+  return [...groups(lines, (it) => `${it.file}:${it.line}`)].map(([title, same]) => {
+    const place = element("span.muted", `${title.split("/").at(-1)} ${same.some((it) => it.write) ? "writes" : "reads"} `);
+    return Object.assign(element("div", place, element("code", same[0].text)), { title });
+  });
+}
+
+function groups(items, keyOf) {
+  const found = new Map();
+  for (const item of items) found.set(keyOf(item), [...found.get(keyOf(item)) ?? [], item]);
+  return found;
+}
+
+const PANELS = {
+  totals(view) {
+    const tile = (title, value, format) => element(
+      "section", element("div.muted", title),
+      element("div.bar", element("strong.grow", format(sum(view.peers, value))), trend(history.map((it) => sum(it.peers, value)), colour(0))),
+    );
+    const expected = view.peers.filter((it) => it.state !== "left").length;
+    return [
+      tile("Nodes alive", (it) => ["alive", "draining"].includes(it.state), (count) => `${count} of ${expected}`),
+      tile("Workers", (it) => it.workers.length, number),
+      tile("Faults per second", faults, number),
+      tile("Traffic per second", (it) => it.rates.message_bytes_out, bytes),
+      tile("Memory in use", (it) => it.memory_bytes, bytes),
+    ];
+  },
+
+  peers(view) {
+    const top = Math.max(...history.flatMap((it) => it.peers.map(faults)));
+    return table(view.peers, {
+      Node: (it) => Object.assign(chip(it.node, it.is_leader ? `${it.node} coordinator` : it.node), { title: `${it.address} pid ${it.pid}` }),
+      State: (it) => pill(it.state),
+      "#Workers": (it) => it.workers.length,
+      "#Faults/s": (it) => number(faults(it)),
+      "": (it) => trend(history.map((past) => faults(past.peers.find((peer) => peer.node === it.node))), colour(it.node), top),
+      "#Memory": (it) => bytes(it.memory_bytes),
+    });
+  },
+
+  companies: (view) => table(view.companies, {
+    Company: (it) => it.company,
+    State: (it) => pill(it.state),
+    Leader: (it) => it.leader === null ? "none" : chip(it.leader),
+    Backups: (it) => [chips(it.backups), it.filling.map((node) => chip(node, `${node} (filling)`))],
+    "#Term": (it) => it.term,
+  }, "This cluster has no backups. To survive the loss of a node, run with --replicas 1."),
+
+  bouncing(view) {
+    const regions = new Map(view.regions.map((it) => [it.region, it]));
+    const rows = groups(view.bouncing.filter((it) => regions.has(it.region)), (it) => it.region);
+    const link = (it) => button(String(it.page), `Show page ${it.page}`, () => showPage(regions.get(it.region), it.page), "button.link");
+    return table([...rows.values()], {
+      Array: (pages) => regionName(regions.get(pages[0].region)),
+      Pages: (pages) => [pages.slice(0, MAX_LINKS).map(link), pages.length > MAX_LINKS ? `+${pages.length - MAX_LINKS}` : ""],
+      Nodes: (pages) => chips([...new Set(pages.flatMap((it) => it.nodes))].sort((a, b) => a - b)),
+      "#Faults/s": (pages) => number(Math.ceil(sum(pages, (it) => it.faults_per_s))),
+      Source: (pages) => sources(pages.flatMap((it) => it.lines)),
+    }, "No page is bouncing between nodes.");
+  },
+
+  locks(view) {
+    // A short list keeps its order, so that rows do not jump.
+    const activity = (it) => view.locks.length > 10 ? 2 * it.waiters.length + it.holders.length : 0;
+    const detail = (it) => ({ barrier: ` of ${it.value}`, atomic: ` = ${it.value}`, semaphore: `, ${it.value} free`, event: it.value ? ", set" : "" })[it.kind] ?? "";
+    return table([...view.locks].sort((a, b) => activity(b) - activity(a)), {
+      Name: (it) => [it.name, element("div.muted", it.kind, detail(it)), it.damaged ? pill(it.kind === "barrier" ? "broken" : "owner died") : ""],
+      "Held by": (it) => parties(it.holders),
+      Waiting: (it) => parties(it.waiters),
+    }, "No locks or barriers.");
+  },
+
+  heaps: (view) => table(view.heaps, {
+    Heap: (it) => it.name,
+    Kind: (it) => it.kind,
+    "#Live": (it) => plural(it.blocks, "block"),
+    "#Used": (it) => bytes(it.used_bytes),
+    "#Managed": (it) => bytes(it.managed_bytes),
+  }),
+
+  leases: (view) => table(view.leases, {
+    Lease: (it) => element("code", it.id),
+    Node: (it) => chip(it.taken_on),
+    "#Size": (it) => bytes(it.nbytes),
+    "#Ends in": (it) => duration(it.expires_in_s),
+  }),
+
+  pools: (view) => table(view.pools, {
+    Pool: (it) => it.name,
+    "#Objects": (it) => number(it.objects),
+    "#Allocated": (it) => bytes(it.allocated),
+    "#Peak": (it) => bytes(it.peak),
+  }),
+
+  types: (view) => table(view.types, {
+    Type: (it) => it.tag || "untagged",
+    Registered: (it) => it.registered ? "yes" : "no",
+    "#Objects": (it) => number(it.objects),
+    "#Size": (it) => bytes(it.nbytes),
+  }),
+
+  events: (view) => table([...view.events].reverse(), { Time: (it) => clock(it.time), Event: (it) => it.text }),
+};
+
+export function updatePanels(view) {
+  const { cluster, time, peers } = view;
+  if (history.at(-1)?.time === time) return;
+  history = [...history.filter((it) => it.cluster === cluster), { cluster, time, peers }].slice(-HISTORY);
+  const selection = getSelection();
+  for (const [id, panel] of Object.entries(PANELS)) {
+    const isBeingCopied = !selection.isCollapsed && byId(id).contains(selection.anchorNode);
+    if (!isBeingCopied) byId(id).replaceChildren(...panel(view));
+  }
+}
