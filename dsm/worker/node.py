@@ -746,7 +746,7 @@ class Node(PageCalls, ObjectCalls):
 
         The memory is zeroed, and its pages contain no other data.  Any worker in the cluster can map the
         lease if it has the lease's token.  The lease continues to exist after this process exits, until it
-        expires.  If this node dies, the lease is lost.
+        expires.  If this node dies, the lease is lost, unless the cluster has replicas.
 
         Parameters
         ----------

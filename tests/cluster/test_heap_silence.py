@@ -60,10 +60,10 @@ def _check_while_it_stops(node, name, pid):
     with pytest.MonkeyPatch.context() as patched:
         check = heapdebug.check
 
-        def stop_first(heap, silent):
+        def stop_first(*arguments):
             os.kill(pid, signal.SIGSTOP)
             wait_until(lambda: process_state(pid)[0] == "T")
-            return check(heap, silent)
+            return check(*arguments)
 
         patched.setattr(heapdebug, "check", stop_first)
         return programs.check(node, name)
