@@ -5,6 +5,7 @@ import re
 import pytest
 
 from helpers import documentation
+from helpers.takeovermutants import takeovers
 from simulator.runner import MODELS
 
 PAGE = documentation.ROOT / "docs" / "internals" / "ordering.md"
@@ -14,6 +15,7 @@ RULES = {
     int(number): text
     for number, text in re.findall(r"^## Rule (\d+): (.*?)(?=^## |\Z)", PAGE.read_text(), re.M | re.S)
 }
+MUTANTS = {name: model.mutants for name, model in MODELS.items()} | {"takeovers": takeovers}
 every_rule = pytest.mark.parametrize("number", RULES)
 
 
@@ -45,8 +47,8 @@ def test_the_page_lists_the_mutants_of_a_rule(number):
     listed = re.findall(r"`(\w+): ([\w-]+)`", RULES[number])
     declared = [
         (model, name)
-        for model in MODELS
-        for name, mutant in MODELS[model].mutants.items()
+        for model in MUTANTS
+        for name, mutant in MUTANTS[model].items()
         if number in mutant.rules
     ]
     assert listed

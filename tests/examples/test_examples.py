@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from helpers.etcd import needs_etcd
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
@@ -45,6 +47,7 @@ OPTIONS = {
     "matmul": {"--size": (1, 333), "--page-size": (4096, 2097152), "--no-prefetch": (False, True)},
     "pool": {"--size": (1, 75), "--rows": (1, 20), "--workers": (1, 3)},
     "sort": {"--keys": (3, 100_003), "--page-size": (4096, 65536)},
+    "survive": {"--size": (3, 40), "--steps": (1, 6)},
     "terrain": {"--size": (4, 333), "--sweeps": (1, 6)},
     "tsp": {"--cities": (3, 32)},
 }
@@ -251,6 +254,19 @@ def test_the_gene_pool_survives_a_worker_that_is_killed_during_an_edit(tmp_path)
     assert (tmp_path / "gene_pool.png").read_bytes().startswith(PNG)
 
 
+@pytest.mark.parametrize(
+    ("victim", "metadata", "model"),
+    [(1, "embedded", "sequential"), pytest.param(0, "etcd", "release", marks=needs_etcd)],
+)
+def test_the_plate_survives_a_killed_node(victim, metadata, model, tmp_path):
+    job = arguments({"-n": 3, "--nodes": 3, "--replicas": 1, "--metadata": metadata, "--timeout": 80})
+    options = arguments({"--size": 40, "--steps": 80, "--kill": victim, "--consistency": model})
+    command = [sys.executable, "-m", "dsm", "run", *job, EXAMPLES / "survive.py", *options, "--check"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=90)
+    assert done.returncode == 75, done.stderr
+    assert "workers left: 2" in done.stdout and CHECKED.search(done.stdout), done.stdout
+
+
 def test_the_queue_needs_two_workers(tmp_path):
     assert "dsm run -n 2" in run(["python", EXAMPLES / "bounded_queue.py"], tmp_path, status=1)
 
@@ -271,6 +287,7 @@ BROKEN = {
     "matmul": "matmul = np.matmul; np.matmul = lambda a, b, out: matmul(a, b + 1, out=out)",
     "pool": "it.np.bincount = lambda *a, **k: bincount(*a, **k) + (os.getpid() != mine)",
     "sort": "it.np.concatenate = lambda parts: concatenate(parts[::-1])[::-1] + 1",
+    "survive": "it.together = lambda node, work, *a: work is it.spread or work(0, 1, *a)",
     "tsp": "it.split = lambda road, rule, price, best: (None, [])",
 }
 
