@@ -41,6 +41,9 @@ _SILENT_TICKS = 8
 _CONTESTED_TICKS = 100
 #: How often a node that misses no member checks etcd.
 _IDLE_TICKS = 10
+#: A minority that cannot reach etcd for this long assumes that it has been expelled.
+_ISOLATED_TICKS = 200
+_ISOLATED = "it can reach neither etcd nor half of the nodes"
 _EXPELLED = "the other nodes have declared it dead"
 _EXPIRED = "a node was lost while etcd had no metadata for this cluster, because its keys had expired"
 
@@ -91,6 +94,8 @@ class Election:
         #: The lost links of each node, as last read from etcd.
         self._reports: dict[int, set[int]] = {}
         self._ticks = 0
+        #: For how many ticks this node has been in a minority without an answer from etcd.
+        self._isolated = 0
         #: For how many ticks of this ballot etcd has kept answering with this node's report.
         self._waited = 0
         self._is_surveying = self._is_outdated = self._is_claiming = self._has_expired = False
@@ -133,6 +138,10 @@ class Election:
     def tick(self) -> None:
         """Advance the time by `TICK_S`."""
         self._ticks += 1
+        if 2 * len(self._reachable) < len(self._members - self.left):
+            self._isolated += 1
+            if self._isolated > _ISOLATED_TICKS:
+                self._effects.shut_down(_ISOLATED)
         if self._is_surveying:
             return
         if self._missing and self._is_reported:
@@ -167,6 +176,7 @@ class Election:
         if entries is None:
             self._waited = 0
         elif self._is_member(head_of(entries)):
+            self._isolated = 0
             reports = below(REPORTS, entries).items()
             self._reports = {int(node): msgspec.json.decode(lost, type=set[int]) for node, lost in reports}
             for node in sorted(self._reachable):

@@ -1,6 +1,7 @@
 """What every metadata store must do; run against each implementation."""
 
 import struct
+from contextlib import closing
 
 import msgspec
 import pytest
@@ -19,16 +20,50 @@ from dsm.errors import (
 )
 from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES
 from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.etcd import EtcdStore
+from dsm.manager.metadata.journal import EtcdJournal
 from dsm.manager.metadata.store import MemberRecord, MetadataStore
 from dsm.types import FENCE, ArrayLayout, HeapOptions, RegionOptions
+from simulator.metadata.etcd import SimulatedEtcd
 
 MEMBERS = (0, 1)
 GRID = RegionOptions(128, "grid", layout=ArrayLayout((4, 4), '"<f8"'))
 
 
+class Successors:
+    """Passes each call to a new `EtcdStore`, which knows only what its predecessors wrote."""
+
+    def __init__(self, **options):
+        self._options = options
+        self._etcd = SimulatedEtcd()
+
+    def _send(self, request, then):
+        then(self._etcd.execute(request))
+
+    def __getattr__(self, name):
+        def call(*arguments, **options):
+            writes = []
+            journal = EtcdJournal(self._send, writes.append, self._etcd.keys, pytest.fail)
+            with closing(EtcdStore(journal, **self._options)) as store:
+                try:
+                    return getattr(store, name)(*arguments, **options)
+                finally:
+                    writes.pop()()
+
+        return call
+
+    def close(self):
+        self._etcd.keys.clear()
+
+
+@pytest.fixture(params=[EmbeddedStore, Successors], ids=["embedded", "etcd"])
+def create(request):
+    return request.param
+
+
 @pytest.fixture
-def store():
-    made: MetadataStore = EmbeddedStore()
+def store(create):
+    made: MetadataStore = create()
     made.add_member("127.0.0.1:1000")
     made.add_member("127.0.0.1:1001")
     yield made
@@ -347,8 +382,8 @@ class TestRanks:
     def test_in_order_of_attach(self, store):
         assert [store.take_rank() for _ in range(3)] == [(0, 1), (1, 2), (2, 3)]
 
-    def test_a_launchers_ranks_and_size(self):
-        store = EmbeddedStore(ranks=3)
+    def test_a_launchers_ranks_and_size(self, create):
+        store = create(ranks=3)
         assert store.take_rank(2) == (2, 3)
         assert store.take_rank(2) == (2, 3), "a child process inherits the rank of its parent"
         assert [store.take_rank()[0] for _ in range(3)] == [0, 1, 3]
@@ -362,8 +397,8 @@ class TestRanks:
             store.take_rank(rank)
 
 
-def test_addresses_run_out_with_figures():
-    store = EmbeddedStore(address_low=ADDRESS_LOW, address_high=ADDRESS_LOW + 5 * ADDRESS_ALIGNMENT)
+def test_addresses_run_out_with_figures(create):
+    store = create(address_low=ADDRESS_LOW, address_high=ADDRESS_LOW + 5 * ADDRESS_ALIGNMENT)
     store.create_region(RegionOptions(1), MEMBERS)
     with pytest.raises(
         LimitError, match=f"{2 * ADDRESS_ALIGNMENT} bytes .* only {ADDRESS_ALIGNMENT} are left"

@@ -1,0 +1,1 @@
+"""Simulates the real coordinator, election and etcd store, with unreliable nodes, links and etcd."""
