@@ -11,8 +11,10 @@ import errno
 import json
 import os
 import re
+import shutil
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +22,12 @@ from dsm import config, inspection, limits
 from dsm.cli import machine
 from dsm.cli.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
+from dsm.etcd import EtcdClient
 from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
 #: The trial ignores these variables, because other checks report invalid values.
-_SETTINGS = ("DSM_NODE", "DSM_PRIVATE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES")
+_SETTINGS = ("DSM_NODE", "DSM_PRIVATE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES", "DSM_METADATA")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -77,6 +80,7 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
         "log": log,
         "timeout": page_timeout,
         "leases": lease_bytes,
+        "metadata": metadata,
         "node": node,
         "trial": _trial,
     }
@@ -131,6 +135,26 @@ def lease_bytes() -> Iterator[Finding]:
         return
     size = "without a limit" if limit is None else f"up to {show_bytes(limit)} in total"
     yield Finding(OK, f"mapped leases of a cluster: {size} (DSM_LEASE_BYTES of its first node)")
+
+
+def metadata() -> Iterator[Finding]:
+    """Check DSM_METADATA, and that the etcd that it asks for is installed or answers."""
+    try:
+        store = config.metadata(os.environ)
+        if "://" in store:
+            with closing(EtcdClient(store)) as client:
+                client.check()
+    except DSMError as error:
+        yield Finding(BAD, str(error), "unset DSM_METADATA")
+        return
+    if "://" in store:
+        yield Finding(OK, f"etcd answers at {store} (DSM_METADATA)")
+    elif shutil.which("etcd"):
+        yield Finding(OK, "etcd is installed; with --metadata etcd, a job can outlive node 0")
+    elif store == "etcd":
+        yield Finding(BAD, "DSM_METADATA is etcd, but etcd is not installed", "apt-get install etcd-server")
+    else:
+        yield Finding(OK, "etcd is not installed; only --metadata etcd needs it")
 
 
 def secret() -> Iterator[Finding]:

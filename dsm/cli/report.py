@@ -177,6 +177,7 @@ def scrub(text: str) -> str:
     """Return `text` without secrets, and with USER, HOST, ADDRESS and ~ in place of private names."""
     for secret in _secrets():
         text = text.replace(secret, "(secret)")
+    text = re.sub(r"etcd://[^\s']*\w", "etcd://ADDRESS", text)
     home = os.path.expanduser("~")  # stays "~" if the user has no home directory
     if len(home) > 1:
         text = text.replace(home, "~").replace(str(Path(home)), "~")

@@ -25,7 +25,8 @@ from simulator.checkpoints import (
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
-from simulator.mutants import Mutants, bounded, checkpoints, companies, pages, release, sequential
+from simulator.metadata.cluster import MetadataCluster
+from simulator.mutants import Mutants, bounded, checkpoints, companies, metadata, pages, release, sequential
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
@@ -40,7 +41,7 @@ REPORT_LINES = 60
 class Model(NamedTuple):
     """How one consistency model is simulated."""
 
-    cluster: type[SimulatedCluster | PagesCluster | CompaniesCluster]
+    cluster: type[SimulatedCluster | PagesCluster | CompaniesCluster | MetadataCluster]
     parts: Parts
     mutants: Mutants
     #: A seed runs further rounds until it has had this many events.
@@ -70,6 +71,7 @@ MODELS = {
         frozenset(TRANSITIONS),
     ),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
+    "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Which seeds have failures.

@@ -21,6 +21,7 @@ EVENTS = {
     "bounded_checkpoints": dict(min_events=1500, max_events=200_000),
     "bounded": dict(min_events=1500, max_events=200_000),
     "companies": dict(min_events=1000, max_events=60_000),
+    "metadata": dict(min_events=1500),
     "pages": dict(min_events=300, max_events=20_000),
 }
 #: The errors of a check, in the simulator or the engine.  Any other exception proves nothing.
