@@ -65,5 +65,6 @@ class ObjectTimes:
         return self._times, self._for_all
 
     def restore(self, times: dict[int, Time], for_all: Time) -> None:
-        """Replace all times with saved ones."""
-        self._times, self._for_all = times, for_all
+        """Add saved times."""
+        self._times |= times
+        self._for_all = for_all

@@ -217,7 +217,7 @@ class SyncHome:
         return states, dict(self._missing), self._lost or ()
 
     def restore(self, saved: SavedHome) -> None:
-        """Make an empty home equal to a saved one."""
+        """Add saved objects, in the order of their creation."""
         states, self._missing, self._lost = saved
         for info, state in states:
             self.create(info)

@@ -18,6 +18,9 @@ from dsm.types import SyncObject
 from dsm.vector_time import ObjectTimes, Time
 from dsm.wire.calls import NO_RANK, RELEASING, SyncKind
 
+#: The number of objects in one piece of a snapshot.
+PIECE_OBJECTS = 2000
+
 
 class HomeCall(msgspec.Struct, array_like=True, tag=0, gc=False):
     """A message from a node to the home of an object."""
@@ -98,13 +101,20 @@ class SyncMachine:
             NodeOutlived: lambda outlived, now: home.outlived(outlived.node, outlived.worker),
         }
 
-    def save(self) -> bytes:
-        """Return the whole state."""
-        return msgspec.msgpack.encode((self.home.save(), self.times.save(), self._callers, self._dead))
+    def save(self) -> list[bytes]:
+        """Return the whole state, in pieces that are quick to load."""
+        (states, *ranks), (times, for_all) = self.home.save(), self.times.save()
+        pieces = []
+        for start in range(0, len(states) or 1, PIECE_OBJECTS):
+            some = states[start : start + PIECE_OBJECTS]
+            their_times = {info.object: times[info.object] for info, _ in some if info.object in times}
+            piece = (some, *ranks), (their_times, for_all), self._callers, self._dead
+            pieces.append(msgspec.msgpack.encode(piece))
+        return pieces
 
-    def restore(self, saved: bytes) -> None:
-        """Load the result of `save` into a new machine."""
-        home, times, self._callers, self._dead = _decode(saved)
+    def restore(self, piece: bytes) -> None:
+        """Load the next piece from `save` into a new machine."""
+        home, times, self._callers, self._dead = _decode(piece)
         self.home.restore(home)
         self.times.restore(*times)
 

@@ -17,7 +17,6 @@ import msgspec
 
 from dsm.companies.replicator import Replicator
 from dsm.errors import InternalError, WireError
-from dsm.limits import FILL_STEP_BYTES
 from dsm.sync.home import SyncHome
 from dsm.sync.machine import HomeCall, Input, NumberedReply, SyncMachine
 from dsm.sync.state import Description
@@ -57,7 +56,7 @@ class ReplicatedHomes:
         self.led: dict[int, SyncMachine] = {}
         self._copies: dict[int, SyncMachine] = {}
         #: Incomplete snapshots, and the inputs that follow them.
-        self._arriving: dict[int, tuple[list[bytes], list[tuple[Input, int]]]] = {}
+        self._arriving: dict[int, tuple[SyncMachine, list[tuple[Input, int]]]] = {}
         #: A machine keeps its founder's clock.  This is how far that clock is ahead of this node's.
         self._ahead: dict[int, int] = {}
         #: Safe replies.  Delivering one can cause further calls, whose replies must not overtake the rest.
@@ -105,10 +104,9 @@ class ReplicatedHomes:
 
     def snapshot(self, company: int) -> Iterator[bytes]:
         """Yield the company's current state in pieces."""
-        saved = self.led[company].save()
-        for start in range(0, len(saved), FILL_STEP_BYTES):
-            end = start + FILL_STEP_BYTES
-            yield _encode((_SnapshotPiece(saved[start:end], end >= len(saved)), self._now(company)))
+        pieces = self.led[company].save()
+        for count, piece in enumerate(pieces, 1):
+            yield _encode((_SnapshotPiece(piece, count == len(pieces)), self._now(company)))
 
     # -- backups -----------------------------------------------------------------------------------------
 
@@ -127,12 +125,11 @@ class ReplicatedHomes:
             raise WireError(f"invalid change to the objects of company {company}: {error}") from None
 
     def _add_piece(self, company: int, piece: _SnapshotPiece) -> None:
-        pieces, inputs = self._arriving.setdefault(company, ([], []))
-        pieces.append(piece.data)
+        machine, inputs = self._arriving.setdefault(company, (SyncMachine(SyncHome(), ObjectTimes()), []))
+        machine.restore(piece.data)
         if piece.is_last:
             del self._arriving[company]
-            machine = self._copies[company] = SyncMachine(SyncHome(), ObjectTimes())
-            machine.restore(b"".join(pieces))
+            self._copies[company] = machine
             for given, now in inputs:
                 machine.execute(given, now)
 

@@ -360,9 +360,9 @@ def _contents(machine):
 def run_takeovers(seed: int) -> TakeoverCluster:
     """Run one seed; raise `Violation` if a rule does not hold."""
     cluster = TakeoverCluster(seed)
-    step = cluster.random.choice((200, 1 << 20))
+    step = cluster.random.choice((100, 1 << 20))
     with (
-        mock.patch("dsm.sync.replicated.FILL_STEP_BYTES", step),
+        mock.patch("dsm.sync.machine.PIECE_OBJECTS", 2),
         mock.patch("dsm.companies.replicator.FILL_STEP_BYTES", step),
     ):
         try:
