@@ -26,6 +26,7 @@ READY_S = 30.0
 END_S = 2.0
 #: Maximum length of a ready line.
 _READY_BYTES = 1 << 16
+_PREFIX = b"manager of node %d: "
 _LOCAL = "127.0.0.1:0"
 
 
@@ -176,7 +177,7 @@ class ManagerGroup:
         # A single node does not accept connections from other nodes, so it needs no secret.
         self._environment = manager_environment(secret or (make_secret() if nodes > 1 else None))
         self._managers: list[LaunchedManager] = []
-        self._relays: list[Relay] = []
+        self._relays: dict[Relay, LaunchedManager] = {}
         self._ending = False
         self._etcd: PrivateEtcd | None = None
 
@@ -222,13 +223,17 @@ class ManagerGroup:
             self._failed(None, f"cannot start the manager of node {number}: {error.strerror}")
             return
         self._managers.append(manager)
-        prefix = b"manager of node %d: " % number
-        self._relays += [Relay(self._loop, fd, self._sink, prefix) for fd in manager.outputs]
+        self._relays |= {
+            Relay(self._loop, fd, self._sink, _PREFIX % number): manager for fd in manager.outputs
+        }
         self._loop.watch(manager.pidfd, lambda _: self._ended(manager))
 
     def _ready(self, manager: LaunchedManager) -> None:
         if not manager.error:
             logger.info("node %d is process %d, %s", manager.node, manager.pid, manager.socket)
+            for relay, source in self._relays.items():
+                if source is manager:  # nodes may join in another order than they were started
+                    relay.prefix = _PREFIX % manager.node
             if self.ready:
                 self._managers.sort(key=lambda manager: manager.node)
             return

@@ -158,7 +158,7 @@ class Relay:
         self._loop = loop
         self._fd = fd
         self._sink = sink
-        self._prefix = prefix
+        self.prefix = prefix
         self._line = bytearray()
         self._prompt_pending = False
         self._muted = False
@@ -212,7 +212,7 @@ class Relay:
         lines = bytes(self._line[:end])
         del self._line[:end]
         if not self._muted:
-            self._sink.write(self, lines, self._prefix)
+            self._sink.write(self, lines, self.prefix)
 
     def _show_prompt(self) -> None:
         self._prompt_pending = False

@@ -82,7 +82,7 @@ def test_the_error_for_another_version_names_both():
     ("family", "kind"),
     [
         (0, 1),
-        (4, 1),
+        (99, 1),
         (255, 255),
         (1, 0),
         (1, 31),
@@ -90,7 +90,7 @@ def test_the_error_for_another_version_names_both():
         (2, 0),
         (2, 16),
         (2, 31),
-        (2, 47),
+        (2, 55),
         (2, 55),
         (3, 0),
         (3, 255),
