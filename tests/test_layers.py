@@ -180,10 +180,11 @@ def test_imports_go_downward(module):
 
 
 def test_the_simulator_drives_the_pure_protocol_alone():
+    """The metadata model is the exception: it runs the manager's coordinator on simulated links."""
     above = {
         f"{path.name}: {imported}"
         for path in (ROOT / "tests" / "simulator").glob("**/*.py")
-        if not path.name.startswith("test_")
+        if not path.name.startswith("test_") and "metadata" not in (path.stem, path.parent.name)
         for _, imported in _imports(path, "")
         if _within(imported, "dsm") and FLOORS[_home(imported)] > 1
     }
@@ -196,7 +197,11 @@ def test_neighbours_that_are_known_know_floor_0_only():
         assert all(FLOORS[_home(other)] == 0 for other in ours)
 
 
-@pytest.mark.parametrize("module", [name for name in MODULES if FLOORS[_home(name)] <= 1])
+@pytest.mark.parametrize(
+    "module",
+    [name for name in MODULES if FLOORS[_home(name)] <= 1]
+    + ["dsm.manager.metadata.election", "dsm.manager.metadata.journal"],
+)
 def test_the_protocol_is_pure(module):
     found = {name.partition(".")[0] for _, name in _imports(MODULES[module], module)}
     assert not found & IMPURE

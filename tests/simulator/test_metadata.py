@@ -14,3 +14,7 @@ def test_nothing_is_decided_twice_and_no_decision_is_lost():
     assert {"takeover", "crash", "pause", "partition", "link cut", "answer lost", "keys expired"} <= set(
         tally
     )
+
+
+def test_a_seed_determines_the_run():
+    assert run_seed(3, model="metadata").digest == run_seed(3, model="metadata").digest

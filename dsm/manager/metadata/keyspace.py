@@ -79,8 +79,9 @@ class Keyspace:
         """Start the threads.  The loop calls `on_report` whenever a node may have reported a lost link."""
         self._client.close()
         self._loop.watch(self._bell.fileno(), self._deliver)
-        for target in (partial(self._watch, on_report), *[self._serve] * _SENDERS):
-            threading.Thread(target=target, name="dsm-etcd", daemon=True).start()
+        threading.Thread(target=self._watch, args=(on_report,), name="dsm-etcd-watch", daemon=True).start()
+        for _ in range(_SENDERS):
+            threading.Thread(target=self._serve, name="dsm-etcd", daemon=True).start()
 
     def send(self, request: EtcdRequest, then: _Answered) -> None:
         """Send a request in the background; see `SendToEtcd`."""
