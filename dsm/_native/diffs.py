@@ -23,6 +23,8 @@ Runs: TypeAlias = npt.NDArray[np.int64]
 ENTRY_MAX: int = lib.dsm_entry_max()
 #: Size of the smallest entry.
 _ENTRY_MIN = 16
+#: The state of a page that has a twin (``twin.c``).
+_LIVE = 1
 
 
 def address_of(buffer: memoryview) -> int:
@@ -67,6 +69,10 @@ class TwinTable:
         """Return whether every page of the runs has a twin."""
         code = lib.dsm_twin_check(self._states, self._pages, words(runs), len(runs))
         return code != -errno.ENOENT and check(code, "check twins") == 0
+
+    def exist(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return whether each of `pages` has a twin."""
+        return np.equal(np.frombuffer(ffi.buffer(self._states), np.uint8)[pages], _LIVE)
 
     def end(self, runs: Runs) -> int:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""

@@ -8,6 +8,7 @@ the same run.
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
+`replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
 `memory`      blocks of a heap, and leases over the network, against Redis
 `pages`       versioned pages, against Redis
@@ -36,6 +37,7 @@ ROWS = {
     **dict.fromkeys(("save", "syscalls"), "files"),
     "jacobi": "jacobi",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
+    "replicas": "replicas",
     "watched": "watched",
     "pages": "pages",
     "get": "objects",

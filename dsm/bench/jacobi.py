@@ -37,7 +37,7 @@ def _jacobi(progress: Progress) -> Iterator[BenchRow]:
     with Cluster(nodes=_RANKS) as cluster:
         for number in rounds("jacobi", progress):
             for model in models:
-                results[model].append(_run_shared(cluster, f"{model} {number}", model))
+                results[model].append(run_shared(cluster, f"{model} {number}", model))
             if mpirun is not None:
                 results["mpi"].append(_run_mpi(mpirun, huge_pages=True))
                 results["mpi, small pages"].append(_run_mpi(mpirun, huge_pages=False))
@@ -97,7 +97,8 @@ def _run_mpi(mpirun: str, huge_pages: bool) -> HaloResult:
     return msgspec.json.decode(done.stdout.splitlines()[-1], type=HaloResult)
 
 
-def _run_shared(cluster: Cluster, name: str, model: str) -> HaloResult:
+def run_shared(cluster: Cluster, name: str, model: str) -> HaloResult:
+    """Run the dsm version once, under a consistency model."""
     processes = [manager.pid for manager in cluster.managers] + [worker.pid for worker in cluster.workers]
     cluster.all(_prepare, name, model, _SIZE)
     before = sum(map(_processor_seconds, processes))

@@ -43,6 +43,8 @@ class EngineBase(abc.ABC):
         self.now = 0
         #: Number of calls to `Engine.age`.
         self.ages = 0
+        #: The members of the current epoch, including this node.
+        self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.
         self.dead: set[int] = set()
         #: Returns the node that serves a company.  The driver sets it to `Replicator.leader`.

@@ -20,7 +20,7 @@ from typing import TypeAlias
 
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
-from dsm.coherence.messages import Effect, Kind, Message, Runs
+from dsm.coherence.messages import DiffPart, Effect, Kind, Message, Runs
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import Rows
@@ -64,7 +64,7 @@ class Engine(EngineBase):
         """Start managing the pages of a region."""
         number = info.region
         if info.options.consistency == "release":
-            self.regions[number] = self.fence.regions[number] = ReleaseRegion(self, info, self.fence.advance)
+            self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
             self.regions[number] = self.make_checkpointed(info)
         elif info.options.consistency == "bounded":
@@ -76,7 +76,7 @@ class Engine(EngineBase):
         """Forget a destroyed region.  Waits end with `CLOSED`, and late messages are ignored."""
         region = self.regions.pop(number, None)
         self.held_back.discard(number)
-        self.fence.regions.pop(number, None)
+        self.fence.drop_region(number)
         if region is not None:
             region.requester.end_all(Status.CLOSED)
             self.on_dropped(number)
@@ -239,11 +239,10 @@ class Engine(EngineBase):
             if self.inbox or self._to_resume:
                 self._drain()
 
-    def diffed(self, region: int, request: int, changed: Runs, parts: int, now: int) -> None:
+    def diffed(self, region: int, request: int, changed: Runs, parts: list[DiffPart], now: int) -> None:
         """Continue after a `SendDiff`.  `changed` lists the pages that differed from their twins.
 
-        `parts` is the sum of the page counts of its `DIFF` messages.  A page that is split between two
-        messages counts twice.
+        `parts` are its payloads, which the engine keeps until they are stored.
         """
         self.now = now
         found = self.regions.get(region)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, IntFlag
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 import numpy as np
@@ -19,6 +19,8 @@ from dsm.vector_time import Time
 #: Runs of pages as an array of shape (n, 2).  Each row is (page, count).  The rows are in ascending order,
 #: with gaps between the runs.
 Runs: TypeAlias = npt.NDArray[np.int64]
+#: The pages that one payload of a diff changes, and that payload.
+DiffPart: TypeAlias = tuple[Runs, object]
 
 
 class Kind(IntEnum):
@@ -65,6 +67,15 @@ class Kind(IntEnum):
     DROP = 17
     #: Old H or arbiter to a requester: the home of these pages is node `value`.
     MOVED = 18
+    #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
+    #: requested their home.
+    REFUSED = 19
+    #: New H to other nodes, without replicas: I am the home of these pages.
+    REHOMED = 20
+    #: Old H to R, with replicas: the next answer gives you the title `value` to these pages.
+    TITLE = 21
+    #: New H to old H: my backups have these pages under the title `value`.
+    TAKEN = 22
 
 
 class Flag(IntFlag):
@@ -102,6 +113,15 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
     #: Other `DATA` of a region with checkpoints: at least the stamp of its pages.
     value: int = 0
+
+
+class TitleReport(msgspec.Struct, frozen=True):
+    """A message of a census.  A node's first one without rows ends its report; the second means "ready"."""
+
+    census: int
+    region: int = 0
+    #: Title, company, page, count.
+    rows: list[tuple[int, int, int, int]] = []
 
 
 class Level(IntEnum):
@@ -211,7 +231,7 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
-    If `node` is this node, nothing is sent, because the frames are already the master copies.
+    If `node` is this node, nothing is sent.
 
     The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
     With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
@@ -226,15 +246,15 @@ class SendDiff(msgspec.Struct, frozen=True, gc=False):
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
-    """Apply the payload of a `DIFF` to these pages, writing only the bytes that changed."""
+    """Apply the payload of a `DIFF` to these pages and their twins, writing only the bytes that changed."""
 
     region: int
     runs: Runs
     payload: object
 
 
-class Forward(msgspec.Struct, frozen=True, gc=False):
-    """Forward the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
+class ResendDiff(msgspec.Struct, frozen=True, gc=False):
+    """Send the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
 
     node: int
     message: Message
@@ -253,6 +273,13 @@ class Acquired(msgspec.Struct, frozen=True, gc=False):
     """The acquire `ticket` is complete: this node's workers can no longer read stale values."""
 
     ticket: int
+
+
+class Replicate(msgspec.Struct, frozen=True):
+    """Call `action` with the `PageMemory` of a replicated `release` region."""
+
+    region: int
+    action: Callable[[Any], None]
 
 
 class WhenSafe(msgspec.Struct, frozen=True):
@@ -310,7 +337,8 @@ Effect = (
     | Twin
     | SendDiff
     | Apply
-    | Forward
+    | ResendDiff
+    | Replicate
     | Released
     | Acquired
     | WhenSafe

@@ -1,4 +1,4 @@
-"""Stores the pages that this node keeps as a backup, under every consistency model.
+"""Stores the pages of `release` regions that this node keeps as a backup.
 
 All of them are in one sparse memory file.  Each pair of a company and a region gets a *shelf*: a range of the
 file that is as large as the region.  Workers never map the file.  After a takeover, a page stays on its shelf

@@ -53,6 +53,7 @@ from dsm.manager.pins import RangeCalls
 from dsm.manager.rankscripts import RankScripts
 from dsm.manager.regions import RegionRequests
 from dsm.manager.release import ReleaseDriver
+from dsm.manager.releasebackups import connect_census
 from dsm.manager.rpc import CoordinatorClient
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.manager.statistics import StatisticsRequests
@@ -194,6 +195,7 @@ class Manager:
         self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)
+        self._census = connect_census(self.members, self.pages, release, call_later)
         ordering = Ordering(self.pages.engine.fence, release)
         self.sync = Sync(
             node,
@@ -360,6 +362,8 @@ class Manager:
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
         self.on_epoch()
+        epoch, nodes, roster = self.members.epoch, tuple(self.members.nodes), self.members.roster
+        self.pages.run(partial(self._census.take_epoch, epoch, nodes, roster.replicas > 0))
         self.replicator.update(self.members.roster)
 
     def _node_lost(self, node: int) -> None:

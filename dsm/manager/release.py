@@ -12,22 +12,20 @@ from collections.abc import Callable
 from dsm.coherence.messages import (
     Acquired,
     Apply,
-    Forward,
-    Kind,
+    DiffPart,
     LowerRuns,
     Message,
     Released,
+    ResendDiff,
     SendDiff,
     Twin,
 )
-from dsm.coherence.release.runs import count_of
+from dsm.coherence.release.flushes import diff_header
 from dsm.manager.frames import Frames
 from dsm.manager.pages import PageDriver
 from dsm.manager.twins import Twins
 from dsm.vector_time import Time
 from dsm.wire.header import pack_coherence
-
-_DIFF = int(Kind.DIFF)
 
 
 class ReleaseDriver:
@@ -52,7 +50,7 @@ class ReleaseDriver:
                 Twin: self._twin,
                 SendDiff: self._diff,
                 Apply: self._apply,
-                Forward: self._forward,
+                ResendDiff: self._resend,
                 Released: self._released,
                 Acquired: self._acquired,
             }
@@ -98,7 +96,8 @@ class ReleaseDriver:
         if twins is not None:
             twins.close()
 
-    def _twins_of(self, region: int) -> Twins:
+    def twins_of(self, region: int) -> Twins:
+        """Return the twins of a region."""
         twins = self._twins.get(region)
         if twins is None:
             twins = self._twins[region] = Twins(self._pages.frames[region])
@@ -110,33 +109,33 @@ class ReleaseDriver:
         self._pages.access.lower_runs(effect.region, effect.runs, effect.level, effect.token)
 
     def _twin(self, effect: Twin) -> None:
-        self._twins_of(effect.region).make(effect.page, effect.count)
+        self.twins_of(effect.region).make(effect.page, effect.count)
 
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
-        payloads, changed = self._twins_of(effect.region).diff(effect.runs, effect.keep)
+        payloads, changed = self.twins_of(effect.region).diff(effect.runs, effect.keep)
         node = pages.engine.node
-        parts = 0
-        for payload in payloads if effect.node != node else ():
-            runs = frames.named(payload)
-            parts += count_of(runs)
-            low, high = int(runs[0, 0]), int(runs[-1].sum())
-            message = Message(_DIFF, effect.region, low, high - low, effect.request, node)
-            self._send(effect.node, message, payload)
+        is_needed = effect.node != node or frames.region.options.replicas
+        parts: list[DiffPart] = [(frames.named(payload), payload) for payload in payloads if is_needed]
+        for runs, payload in parts if effect.node != node else ():
+            self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
         pages.engine.diffed(effect.region, effect.request, changed, parts, time.monotonic_ns())
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)
         self._pages.frames[effect.region].apply(effect.payload, effect.runs)
+        if effect.region in self._twins:
+            self._twins[effect.region].patch(effect.payload, effect.runs)
 
-    def _forward(self, effect: Forward) -> None:
+    def _resend(self, effect: ResendDiff) -> None:
         assert isinstance(effect.payload, memoryview)
         message = effect.message
         payload = self._pages.frames[message.region].forwarded(effect.payload, effect.runs)
-        self._send(effect.node, message, memoryview(payload))
+        self.send(effect.node, message, memoryview(payload))
 
-    def _send(self, node: int, message: Message, payload: memoryview) -> None:
+    def send(self, node: int, message: Message, payload: memoryview) -> None:
+        """Send a message with a payload at once."""
         link = self._pages.links.get(node)
         if link is not None:
             link.send(pack_coherence(message, self._pages.epoch, len(payload)), payload)

@@ -16,6 +16,7 @@ import numpy as np
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
+from dsm.coherence.release.runs import equal_runs, pages_of, runs_of
 from dsm.errors import InternalError, LimitError
 from dsm.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.manager.frames import Frames
@@ -42,6 +43,7 @@ class Twins:
         self._frames = frames
         self._map: mmap.mmap | None = None
         self._table: diffs.TwinTable | None = None
+        self._target: diffs.PatchTarget | None = None
         #: Upper bound for the memory of dropped twins; never more than `KEPT_BYTES`.
         self._kept = 0
         #: A large buffer that the next payload can reuse.
@@ -115,6 +117,47 @@ class Twins:
             self._drop(table, runs)
         return payloads, comparison.changed
 
+    def patch(self, payload: memoryview, runs: Runs) -> None:
+        """Apply another node's diff to existing twins, so that they differ only by this node's writes."""
+        table, frames = self._table, self._frames
+        if table is None:
+            return
+        pages = pages_of(runs)
+        pages = pages[table.exist(pages)]
+        if len(pages):
+            if self._target is None:
+                self._target = diffs.PatchTarget(table.twins, -1, frames.region.pages, frames.page_size)
+            self._target.patch(payload, runs_of(pages))
+
+    def settled(self, page: int, count: int) -> bytearray:
+        """Return a copy of pages without their unflushed writes."""
+        return bytearray().join(twin or self._frames.view(*run) for run, twin in self._split(page, count))
+
+    def merge(self, page: int, data: bytes) -> None:
+        """Replace the contents of pages, except for their unflushed writes.  Workers may have access."""
+        frames = self._frames
+        size = frames.page_size
+        for (low, count), twin in self._split(page, len(data) // size):
+            part = memoryview(data)[(low - page) * size : (low - page + count) * size]
+            if twin is None:
+                frames.write(low, part)
+                continue
+            frame, old, new = (
+                np.frombuffer(each, np.uint8) for each in (frames.view(low, count), twin, part)
+            )
+            np.copyto(frame, new, where=(new != old) & (frame == old))  # ordering rule 9
+            old[:] = new
+
+    def _split(self, page: int, count: int) -> list[tuple[tuple[int, int], memoryview | None]]:
+        """Split a range into runs (page, count), each with its twins or None."""
+        if self._table is None or self._map is None:
+            return [((page, count), None)]
+        pages, size, twins = np.arange(page, page + count), self._frames.page_size, memoryview(self._map)
+        return [
+            ((low, number), twins[low * size : (low + number) * size] if exist else None)
+            for exist, low, number in equal_runs(pages, self._table.exist(pages))
+        ]
+
     def drop(self, runs: Runs) -> None:
         """Drop the twins of these pages, if they have any."""
         if self._table is not None:
@@ -122,7 +165,7 @@ class Twins:
 
     def close(self) -> None:
         """Free all memory."""
-        self._table = self._spare = None
+        self._table = self._target = self._spare = None
         if self._map is not None:
             self._map.close()
             self._map = None

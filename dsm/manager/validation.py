@@ -31,7 +31,7 @@ _CONFIRM, _DATA, _INVALIDATED, _ABSENT, _LOST = (
 _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
     int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED)
 )
-_HOME = int(Flag.HOME)
+_HOME, _REFUSED = int(Flag.HOME), int(Kind.REFUSED)
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
 #: Answers from holders and requesters to a directory node.
@@ -39,7 +39,9 @@ _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.
 #: Answers to a requester.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
 #: Answers from a home under release consistency.
-_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED))
+_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED))
+#: Messages about moved homes, in regions without and with replicas.
+_ABOUT_MOVES = (int(Kind.REHOMED),), (int(Kind.TITLE), int(Kind.TAKEN))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
@@ -56,16 +58,16 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
-    if kind in (_DIFF, _DROP):
+    if kind in (_DIFF, _DROP) or kind in _ABOUT_MOVES[region.replica is not None]:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind in _FROM_HOME:
         if node != region.node and kind != _LOST:  # LOST names the node that died
             return f"it answers a request from node {node}"
         if kind in (_DATA, _GRANT) and not message.flags & _HOME and message.value > MAX_NODES:
             return f"it names node {message.value - 1} as the home of page {page}"
-        if kind == _MOVED and message.value >= MAX_NODES:
+        if kind in (_MOVED, _REFUSED) and message.value >= MAX_NODES:
             return f"it names node {message.value} as the home of page {page}"
-        if kind == _DIFFED or (kind == _MOVED and message.value == region.node):
+        if kind in (_DIFFED, _REFUSED) or (kind == _MOVED and message.value == region.node):
             return None
         return _answer_to_request(region, message)
     return "the region's consistency model does not use such messages"

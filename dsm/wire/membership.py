@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from dsm.coherence.messages import TitleReport
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
@@ -84,6 +85,8 @@ class MetaKind(IntEnum):
     ASK_ACTION = 26
     #: The answer: `Administered` or `Failed`.
     ACTION = 27
+    #: Node to all others, with replicas: `TitleReport`.
+    TITLES = 28
     #: Coordinator to members: destroy the heap in the header's region field; acknowledged.
     HEAP_DROP = 30
     #: Node to node: a request about the receiver's pool of a heap.  `PoolRequest`, answered by HEAP with the
@@ -281,6 +284,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.OBSERVATION: ObservationPart,
     MetaKind.ASK_ACTION: NodeAction,
     MetaKind.ACTION: Administered | Failed,
+    MetaKind.TITLES: TitleReport,
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,

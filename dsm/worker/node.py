@@ -263,6 +263,8 @@ class Node(PageCalls, ObjectCalls):
                 if target.nbytes > region.page_size:
                     self.prefetch(target, write=True)
                 target[...] = source
+                if region._info.options.replicas and options.consistency == "release":
+                    self.release()  # the contents must survive this node
                 self._regions.mark_ready(region)
             except BaseException:
                 region.destroy()

@@ -112,7 +112,8 @@ def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, caps
 SMALL = """
 import importlib, sys
 from dsm.bench import ROWS, basic, files, jacobi, memory, objects, pages, programs, release, rows, watched
-rows.ROUNDS = 1
+from dsm.bench import replicas
+rows.ROUNDS, replicas._RELEASES = 1, 2
 basic._FAULT_BYTES, basic._SCAN_BYTES = 1 << 20, 8 << 20
 basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
 files._SAVE_BYTES, files._CALLS = 1 << 20, 10

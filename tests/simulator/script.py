@@ -46,9 +46,18 @@ from collections.abc import Callable
 import numpy as np
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Forward, Kind, Lower, LowerRuns, Message, Runs, Send, SendDiff, SendPages
+from dsm.coherence.messages import (
+    Kind,
+    Lower,
+    LowerRuns,
+    Message,
+    ResendDiff,
+    Runs,
+    Send,
+    SendDiff,
+    SendPages,
+)
 from dsm.coherence.release.intervals import Log
-from dsm.coherence.release.runs import count_of
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
 from dsm.errors import DSMError
@@ -152,6 +161,7 @@ class Script:
         region = RegionInfo(REGION, chosen, ADDRESS_LOW, tuple(range(count)))
         for node in range(count):
             engine = Engine(node, int(options["patience"]))
+            engine.nodes = region.members
             engine.add_region(region)
             engine.regions[REGION].table.taken = self.coverage
             self.engines.append(engine)
@@ -333,7 +343,7 @@ class ReleaseScript(Script):
             for effect in effects:
                 if isinstance(effect, LowerRuns):
                     self.lowering[engine.node].append(effect.token)
-                elif isinstance(effect, Forward):
+                elif isinstance(effect, ResendDiff):
                     self._send_diff(engine.node, effect.node, effect.message, effect.runs)
                 elif isinstance(effect, SendDiff):
                     self._diff(engine, effect)
@@ -342,12 +352,12 @@ class ReleaseScript(Script):
     def _diff(self, engine: Engine, effect: SendDiff) -> None:
         if engine.node in self.unchanged:
             self.unchanged.discard(engine.node)
-            engine.diffed(effect.region, effect.request, _NO_RUNS, 0, self.now)
+            engine.diffed(effect.region, effect.request, _NO_RUNS, [], self.now)
             return
         low, high = int(effect.runs[0, 0]), int(effect.runs[-1].sum())
         message = Message(int(Kind.DIFF), effect.region, low, high - low, effect.request, engine.node)
         self._send_diff(engine.node, effect.node, message, effect.runs)
-        engine.diffed(effect.region, effect.request, effect.runs, count_of(effect.runs), self.now)
+        engine.diffed(effect.region, effect.request, effect.runs, [(effect.runs, None)], self.now)
 
     def _send_diff(self, sender: int, receiver: int, message: Message, runs: Runs) -> None:
         self.diffs[id(message)] = message, runs

@@ -15,7 +15,6 @@ from dsm.coherence.messages import (
     Effect,
     Fill,
     Flag,
-    Forward,
     Kind,
     Level,
     Lower,
@@ -23,6 +22,7 @@ from dsm.coherence.messages import (
     Message,
     Raise,
     Released,
+    ResendDiff,
     Runs,
     Send,
     SendDiff,
@@ -173,8 +173,8 @@ def effect_text(effect: object) -> str:
             return f"Diff to n{node}: r{region} {runs_text(runs)} #{request}{tail}"
         case Apply(region, runs):
             return f"Apply r{region} {runs_text(runs)}"
-        case Forward(node, message, runs):
-            return f"Forward to n{node}: {message_text(message)}, {runs_text(runs)}"
+        case ResendDiff(node, message, runs):
+            return f"Resend to n{node}: {message_text(message)}, {runs_text(runs)}"
         case Released(ticket, time):
             return f"Released ticket {ticket}, time {time_text(time)}"
         case Acquired(ticket):

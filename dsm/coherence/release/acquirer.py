@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dsm.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Runs
+from dsm.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Raise, Runs
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
@@ -35,7 +35,16 @@ _AHEAD, _DROP = int(Kind.AHEAD), int(Kind.DROP)
 class Acquirer:
     """The copies of one region that this node is invalidating."""
 
-    __slots__ = ("_patterns", "_pinned", "_requester", "_writer", "flushing", "lowering", "region")
+    __slots__ = (
+        "_patterns",
+        "_pinned",
+        "_requester",
+        "_writer",
+        "distrusted",
+        "flushing",
+        "lowering",
+        "region",
+    )
 
     def __init__(
         self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer, patterns: AccessPatterns
@@ -50,6 +59,8 @@ class Acquirer:
         self.flushing: dict[int, Pages] = {}
         #: Pages to invalidate once they are no longer pinned.
         self._pinned: Pages | None = None
+        #: Copies from before the death of a node, which the next acquire drops unless they are pinned.
+        self.distrusted: Pages | None = None
 
     @property
     def is_busy(self) -> bool:
@@ -66,6 +77,10 @@ class Acquirer:
         region = self.region
         table = region.table
         pages = np.flatnonzero(table.states) if runs is None else pages_of(below(runs, table.pages))
+        if self.distrusted is not None:
+            pinned = region.pinned(self.distrusted)
+            pages = np.union1d(pages, self.distrusted[~pinned])
+            self.distrusted = self.distrusted[pinned] if pinned.any() else None
         pages = pages[~region.placement.mine(pages)]
         if not len(pages):
             return
@@ -77,7 +92,7 @@ class Acquirer:
         if len(in_flight):
             self._requester.void_pages(in_flight)
             self._requester.serve_pages(in_flight)
-        if len(unused):
+        if len(unused) and not region.placement.phase:
             self._leave_copysets(unused)
 
     def _revoke(self, pages: Pages) -> None:
@@ -114,6 +129,8 @@ class Acquirer:
 
     def _drop(self, pages: Pages) -> None:
         region = self.region
+        if region.replica:
+            self._keep_taken_over(pages)
         # Keep pages whose home has moved here in the meantime, because its data arrived with the home.
         pages = pages[np.isin(region.table.states[pages], _INVALIDATED)]
         region.table.transition_pages("invalidated", pages)
@@ -122,6 +139,17 @@ class Acquirer:
         self._requester.serve_pages(pages)
         for page, count in self._patterns.refetch(pages):
             self._requester.post(_AHEAD, "ask-ahead", page, count, 0)
+
+    def _keep_taken_over(self, pages: Pages) -> None:
+        """Make pages readable again that became master copies while they were being invalidated."""
+        region = self.region
+        kept = pages[region.placement.mine(pages) & (region.table.states[pages] == State.INVALIDATING)]
+        for page, count in runs_of(kept).tolist():
+            region.table.transition("invalidated", page, count)
+            region.table.transition("receive", page, count)
+            region.effects.append(Raise(region.number, page, count, int(Level.READ)))
+            region.engine.resume_later(region)  # requests may be waiting for them
+        self._requester.serve_pages(kept)
 
     def unpinned(self) -> None:
         """Invalidate the copies that could not be dropped because of a pin."""

@@ -7,15 +7,18 @@ import numpy.typing as npt
 
 from dsm.coherence.base import RegionBase
 from dsm.coherence.release.homes import Homes
+from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.runs import Pages
 
 
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ()
+    __slots__ = ("replica",)
 
     placement: Homes
+    #: None if the region has no replicas.
+    replica: RegionReplica | None
 
     def pinned(self, pages: Pages, write: bool = False) -> npt.NDArray[np.bool_]:
         """Return whether each of `pages` is pinned or, with `write`, pinned for writing."""

@@ -14,12 +14,19 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+import numpy as np
+
 from dsm.coherence.base import EngineBase
 from dsm.coherence.messages import Acquired, Released
+from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.intervals import Interval, Log
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import union
-from dsm.vector_time import Time, at, covers, join
+from dsm.types import RegionInfo
+from dsm.vector_time import Time, at, join
+
+#: The number of a ticket that no call is waiting for.
+_INTERNAL = -1
 
 
 class Ticket(NamedTuple):
@@ -53,6 +60,35 @@ class Fence:
         #: ``checkpoint(then)`` saves the dirty pages of other regions with replicas; None if there are none.
         self.checkpoint: Callable[[Callable[[], None]], None] | None = None
         self._is_saving = False
+        self._phase = Phase.RUNNING
+
+    def add_region(self, info: RegionInfo) -> ReleaseRegion:
+        """Create a region.  It takes part in a census that is in progress."""
+        region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance)
+        if region.replica:
+            region.placement.phase = self._phase
+        return region
+
+    def drop_region(self, number: int) -> None:
+        """Forget a region, if it uses release consistency."""
+        region = self.regions.pop(number, None)
+        if region and region.replica:
+            region.replica.is_dropped = True
+
+    def enter(self, phase: Phase) -> None:
+        """Move all replicated regions to a phase of the census."""
+        self._phase = phase
+        for region in self.regions.values():
+            if region.replica:
+                region.placement.phase = phase
+
+    def distrust_copies(self) -> None:
+        """Drop all copies of replicated pages, because a node has died (ordering rule 35)."""
+        for region in self.regions.values():
+            if region.replica:
+                region.acquirer.distrusted = np.flatnonzero(region.table.states)
+        self._queue.append(Ticket(_INTERNAL, ()))
+        self._run()
 
     @property
     def is_idle(self) -> bool:
@@ -113,8 +149,6 @@ class Fence:
         for ticket in self._current:
             assert ticket.time is not None
             self._target = join(self._target, ticket.time)
-        if covers(self.time, self._target):
-            return
         if not self.log.is_complete(self.time, self._target):  # ordering rule 14
             for region in self.regions.values():
                 region.acquirer.invalidate(None)
@@ -123,7 +157,7 @@ class Fence:
         intervals = self.log.since(self.time, self._target)
         for number, region in self.regions.items():
             runs = union(interval.pages[number] for interval in intervals if number in interval.pages)
-            if len(runs):
+            if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
 
     def _saved(self) -> None:
@@ -138,7 +172,7 @@ class Fence:
             effects += [Released(ticket.number, self.time) for ticket in current]
         else:
             self.time = join(self.time, self._target)
-            effects += [Acquired(ticket.number) for ticket in current]
+            effects += [Acquired(ticket.number) for ticket in current if ticket.number != _INTERNAL]
 
     def _close_interval(self) -> None:
         changed = {number: region.writer.end_round() for number, region in self.regions.items()}

@@ -9,11 +9,14 @@ each interval faults, so the home notices the write without a twin.
 Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
 read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
 while workers are writing to other bytes (ordering rule 9).
+
+A replicated region has no private pages, so nothing depends on its copysets (see `replica`).
 """
 
 from __future__ import annotations
 
 import itertools
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +26,6 @@ from dsm.coherence.messages import (
     Apply,
     Fill,
     Flag,
-    Forward,
     Kind,
     Level,
     Lower,
@@ -33,16 +35,18 @@ from dsm.coherence.messages import (
     SendPages,
 )
 from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import NONE, Pages, count_of, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import PENDING, State
 
 _INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), int(State.DOWNGRADING)
+_INVALIDATING = int(State.INVALIDATING)
 _PENDING = frozenset(int(state) for state in PENDING)
 _HOME, _FRESH = int(Flag.HOME), int(Flag.FRESH)
-_GRANT, _DATA, _LOST, _MOVED, _DIFF, _DIFFED = (
-    int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.DIFF, Kind.DIFFED)
+_GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
+    int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
 )
 _READ_LEVEL = int(Level.READ)
 
@@ -57,7 +61,7 @@ def _part_of(message: Message, page: int, count: int) -> Message:
 class Home:
     """This node in its role as the home of pages in one region."""
 
-    __slots__ = ("_forwarded", "lowering", "queue", "region", "requester", "writer")
+    __slots__ = ("lowering", "queue", "region", "requester", "writer")
 
     def __init__(self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer) -> None:
         self.region = region
@@ -67,9 +71,6 @@ class Home:
         self.queue: dict[int, list[Message]] = {}
         #: Token of a `Lower` -> pages (first, count) to which workers are losing write access for a request.
         self.lowering: dict[int, tuple[int, int]] = {}
-        #: Number of a forwarded diff -> (the node to which it was sent, the original message, number of
-        #: unacknowledged pages).
-        self._forwarded: dict[int, tuple[int, Message, int]] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a home; `DIFF` comes through `Engine.diff_arrived`."""
@@ -121,6 +122,14 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
+        replica = self.region.replica
+        if replica:
+            replica.restore(np.arange(page, page + count))
+            is_move = message.flags & _HOME and message.node != self.region.node
+            if is_move and not replica.offer(
+                page, count, partial(self.request, _part_of(message, page, count))
+            ):
+                return
         states = self.region.table.states
         cuts = np.flatnonzero(np.diff(states[page : page + count])) + 1 if count > 1 else ()
         edges = [0, *(int(cut) for cut in cuts), count]
@@ -139,7 +148,7 @@ class Home:
             if pinned.all():
                 self._serve_pinned(message, page, count)
                 return
-        if state == _EXCLUSIVE:
+        if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
             must_lower = table.copysets[page : page + count] == 0
             if message.flags & _HOME:
                 must_lower[:] = True
@@ -150,7 +159,7 @@ class Home:
                 self._lower(page, count)
                 self._enqueue(message, page, count)
                 return
-        elif state == _DOWNGRADING:
+        elif state in (_DOWNGRADING, _INVALIDATING):
             self._enqueue(message, page, count)
             return
         self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
@@ -227,6 +236,8 @@ class Home:
         self.writer.home_moved(page, count)
         for low, pages in table.directory_runs(page, count):
             copyset = (table.copyset[low] | own) & ~(1 << requester)
+            if region.replica and region.placement.is_mine(low):
+                region.replica.give(message, low, pages, fresh)
             region.placement.set(low, pages, requester)
             table.copysets[low : low + pages] = 0
             if not fresh:
@@ -240,6 +251,8 @@ class Home:
         answer = Message(kind, region.number, page, count, message.request, requester, flags, value)
         if fresh:
             region.send(requester, answer)
+        elif region.replica:
+            region.replica.send(requester, answer)
         else:
             region.effects.append(SendPages(requester, answer))
 
@@ -253,15 +266,21 @@ class Home:
     # -- diffs ---------------------------------------------------------------------------------------------
 
     def patch(self, message: Message, runs: Runs, payload: object) -> None:
-        """Store a diff.  If some of its pages have a new home, forward their changes to that node."""
+        """Store a diff, but refuse the changes to pages whose home is another node."""
         region = self.region
+        if region.placement.phase is Phase.COLLECTING:
+            return
         parts = dict(region.placement.split(runs))
         mine = parts.pop(region.node, NONE)
         for home, part in parts.items():
-            self._forward(home, message, part, payload)
+            self._refuse(home, message, part)
         if not len(mine):
             return
         pages = pages_of(mine)
+        replica = region.replica
+        if replica:  # ordering rule 32
+            replica.restore(pages)
+            replica.record_diff(mine, payload, replica.until_census(partial(self._acknowledge, message)))
         fresh = self._fill_fresh(pages)
         region.table.copysets[pages] |= np.uint64(1 << message.node)
         region.effects.append(Apply(region.number, mine, payload))
@@ -269,7 +288,8 @@ class Home:
         for page, count in fresh:
             region.effects.append(Raise(region.number, page, count, _READ_LEVEL))
             self.requester.serve_waiters(page, count)
-        self._acknowledge(message, count_of(mine))
+        if not replica:
+            self._acknowledge(message, count_of(mine))
 
     def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:
         """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
@@ -284,16 +304,11 @@ class Home:
             table.transition("receive", page, count)
         return fresh
 
-    def _forward(self, home: int, message: Message, runs: Runs, payload: object) -> None:
-        region = self.region
-        if home in region.engine.dead:
-            self._acknowledge(message, count_of(runs))
-            return
-        number = region.engine.next_request()
-        self._forwarded[number] = home, message, count_of(runs)
-        low, high = int(runs[0, 0]), int(runs[-1].sum())
-        header = Message(_DIFF, region.number, low, high - low, number, region.node)
-        region.effects.append(Forward(home, header, runs, payload))
+    def _refuse(self, home: int, diff: Message, runs: Runs) -> None:
+        for page, count in runs.tolist():
+            flags = _HOME if self.requester.is_pulling(page, count) else 0
+            refusal = Message(_REFUSED, diff.region, page, count, diff.request, diff.node, flags, home)
+            self.region.send(diff.node, refusal)
 
     def _acknowledge(self, diff: Message, pages: int) -> None:
         """Tell the writer how many of its pages are stored."""
@@ -301,30 +316,12 @@ class Home:
         done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, 0, pages)
         self.region.send(writer, done)
 
-    def forward_stored(self, message: Message) -> bool:
-        """Acknowledge a forwarded diff once it is stored; return False if this diff was not forwarded."""
-        forwarded = self._forwarded.get(message.request)
-        if forwarded is None:
-            return False
-        home, diff, left = forwarded
-        if left > message.value:
-            self._forwarded[message.request] = home, diff, left - message.value
-        else:
-            del self._forwarded[message.request]
-        self._acknowledge(diff, message.value)
-        return True
-
     # -- when a node dies ----------------------------------------------------------------------------------
 
     def node_lost(self, node: int) -> None:
-        """Forget the copies and requests of a dead node, and acknowledge the diffs forwarded to it."""
+        """Forget the copies and requests of a dead node."""
         self.region.table.forget_holder(node)
         for page, parts in list(self.queue.items()):
             self.queue[page] = [part for part in parts if part.node != node]
             if not self.queue[page]:
                 del self.queue[page]
-        for number, (home, diff, left) in list(self._forwarded.items()):
-            if node in (home, diff.node):
-                del self._forwarded[number]
-            if node == home and diff.node != node:
-                self._acknowledge(diff, left)

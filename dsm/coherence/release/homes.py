@@ -6,9 +6,14 @@ rule 16).
 
 A home can move to another node.  The old home of a page remembers the new one.  Each such pointer leads to a
 node that became the home later, so following the pointers always leads to the current home.
+
+Pointers name nodes, not companies.  In a replicated region, a census sets them afresh after each death.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from enum import IntEnum
 
 import numpy as np
 import numpy.typing as npt
@@ -20,14 +25,41 @@ from dsm.limits import CLAIM_BYTES
 from dsm.types import RegionInfo
 
 
+class Phase(IntEnum):
+    """The phases of a census (see `census`).  A region without replicas is always running."""
+
+    RUNNING = 0
+    COLLECTING = 1
+    SERVING = 2
+
+
+_COLLECTING = Phase.COLLECTING
+
+
 class Homes(Placement):
     """Homes of the pages of one region, as one node knows them."""
 
-    __slots__ = ("_claim_pages", "_first_touch", "_homes", "home", "node")
+    __slots__ = (
+        "_claim_pages",
+        "_first_touch",
+        "_homes",
+        "_region",
+        "founders",
+        "home",
+        "node",
+        "on_claimed",
+        "phase",
+    )
 
     def __init__(self, node: int, region: RegionInfo) -> None:
         super().__init__(region)
         self.node = node
+        self._region = region
+        #: The first home or arbiter of each page, as a company.
+        self.founders = Placement(region)
+        self.phase = Phase.RUNNING
+        #: Called with (page, count) when this node becomes the first home of untouched pages.
+        self.on_claimed: Callable[[int, int], None] = lambda page, count: None
         self._first_touch = region.options.home == "first-touch" and len(region.members) > 1
         self._claim_pages = max(1, CLAIM_BYTES // region.options.page_size)
         #: 1 + the home of each page, or 0 if the placement determines it.
@@ -36,6 +68,8 @@ class Homes(Placement):
 
     def directory(self, page: int) -> int:
         """Return the node to ask about a page: its home, or a node that can forward the request."""
+        if self.phase is _COLLECTING:  # the pointer may name a dead node, but the page is not lost
+            return self.node
         home = self.home[page]
         return home - 1 if home else super().directory(page)
 
@@ -53,7 +87,8 @@ class Homes(Placement):
     def claim_here(self, page: int) -> bool:
         """Return whether this node is the home of a page.  An arbiter claims an unclaimed page for itself."""
         if self.is_unclaimed(page):
-            self.claim(page, 1, self.node)
+            for low, count in self.claim(page, 1, self.node):
+                self.on_claimed(low, count)
             return True
         return self.is_mine(page)
 
@@ -94,6 +129,29 @@ class Homes(Placement):
     def set(self, page: int, count: int, home: int) -> None:
         """Record the home of some pages."""
         self._homes[page : page + count] = home + 1
+
+    def set_each(self, pages: Pages, homes: Pages | int) -> None:
+        """Record the home of each of `pages`."""
+        self._homes[pages] = homes + 1
+
+    def claimed(self) -> Pages:
+        """Return the pages that are known to have been claimed by a first touch."""
+        return np.flatnonzero(self._homes if self._first_touch else ())
+
+    def reset(self, leader: Callable[[int], int], dead: Collection[int]) -> int | None:
+        """Forget all pointers, and replace the first homes with the leaders of their companies.
+
+        Returns a lost company that may have held pages of the region, or None.
+        """
+        members, rule = self._region.members, self._region.options.home
+        since = (node for node in dead if node in members or node > max(members))
+        lost = min((company for company in since if leader(company) in dead), default=None)
+        # A dead arbiter may have assigned pages to the lost company, so they must not count as untouched.
+        self._members = members if self._first_touch and lost is not None else tuple(map(leader, members))
+        self._rule = leader(rule) if isinstance(rule, int) else rule
+        self._homes = np.zeros(len(self._homes), np.uint8)
+        self.home = memoryview(self._homes.data)
+        return lost
 
     def claim(self, page: int, count: int, home: int) -> list[tuple[int, int]]:
         """Make a node the home of the unclaimed pages in all blocks of a range, and return these pages."""

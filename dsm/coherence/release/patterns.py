@@ -62,6 +62,8 @@ class AccessPatterns:
         region = self.region
         again = pages[(region.table.states[pages] == _INVALID) & ~self.unused[pages]][: self._max_refetch]
         self.unused[pages] = False
+        if region.replica:
+            again = again[~region.placement.mine(again) & (not region.placement.phase)]
         for page, count in runs_of(again).tolist():
             for first, number in region.placement.requests(page, count):
                 if region.placement.directory(first) not in region.engine.dead:

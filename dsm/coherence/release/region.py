@@ -11,6 +11,7 @@ that is being invalidated.  `home` explains the states of a page on its home nod
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 
@@ -19,17 +20,19 @@ from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.acquirer import Acquirer
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.home import Home
-from dsm.coherence.release.homes import Homes
+from dsm.coherence.release.homes import Homes, Phase
 from dsm.coherence.release.patterns import AccessPatterns
+from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.writer import Writer
-from dsm.coherence.rows import Rows, members
+from dsm.coherence.rows import UNKNOWN, Rows, members
 from dsm.coherence.states import READABLE, State
 from dsm.limits import READ_AHEAD_MAX_BYTES
 from dsm.types import RegionInfo
 
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
-_DIFF, _DIFFED, _MOVED = int(Kind.DIFF), int(Kind.DIFFED), int(Kind.MOVED)
+#: Kinds of messages that may cover any number of pages.
+_UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
 
 
 class ReleaseRegion(ReleaseBase):
@@ -51,13 +54,21 @@ class ReleaseRegion(ReleaseBase):
         # Allow a large window for writes, because making too many pages writable costs other nodes nothing.
         super().__init__(engine, info, Homes(engine.node, info), READ_AHEAD_MAX_BYTES)
         self._advance_fence = advance_fence
+        self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
         patterns = AccessPatterns(self, info.options.page_size)
         self.writer = Writer(self, patterns, self._diff_stored)
         self.requester = ReleaseRequester(self, self.writer, patterns)
         self.home = Home(self, self.requester, self.writer)
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
-        self.handlers = self.requester.handlers() | self.home.handlers() | {Kind.DIFFED: self._diffed}
-        if info.members == (engine.node,) and not info.options.fill:
+        self.handlers = self.requester.handlers() | self.home.handlers()
+        self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
+        self.handlers[Kind.REFUSED] = self.writer.flushes.refused
+        if self.replica:
+            self.placement.reset(engine.leader, engine.dead)
+            self.placement.on_claimed = self.replica.claim
+            handlers = self.handlers | self.replica.handlers()
+            self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
+        elif info.members == (engine.node,) and not info.options.fill:
             self.table.states[:] = State.EXCLUSIVE  # private from the start
             self.raise_all()
 
@@ -70,6 +81,9 @@ class ReleaseRegion(ReleaseBase):
     @property
     def is_busy(self) -> bool:
         """True while a release or acquire is waiting for this region."""
+        # The backups get the writes to pages that the home is lowering only afterwards.
+        if self.replica and (self.placement.phase or self.home.lowering):
+            return True
         return self.writer.is_busy or self.acquirer.is_busy
 
     def lowered(self, token: int) -> None:
@@ -84,9 +98,9 @@ class ReleaseRegion(ReleaseBase):
             self.home.lowered(token)
         self._advance_fence()
 
-    def _diffed(self, message: Message) -> None:
-        if not self.home.forward_stored(message):
-            self.writer.acknowledged(message)
+    def _unless_stale(self, handler: Callable[[Message], None], message: Message) -> None:
+        if self.placement.phase is not Phase.COLLECTING:  # ordering rule 34
+            handler(message)
 
     def _diff_stored(self, request: int) -> None:
         self.acquirer.flushed(request)
@@ -108,9 +122,11 @@ class ReleaseRegion(ReleaseBase):
         """Do nothing, because `release` regions have no hold times."""
 
     def node_lost(self, node: int) -> None:
-        """Recover from the death of a node."""
-        self.requester.directory_lost(node)
-        self.writer.node_lost(node)
+        """Recover from the death of a node.  With replicas, the census does most of this."""
+        if not self.replica:
+            self.requester.announce_homes()
+            self.requester.directory_lost(node)
+            self.writer.flushes.repeat(node)
         self.home.node_lost(node)
 
     # -- checks and reports --------------------------------------------------------------------------------
@@ -119,7 +135,7 @@ class ReleaseRegion(ReleaseBase):
         """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:
             return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
-        if message.kind not in (_DIFF, _DIFFED, _MOVED) and message.count > self.placement.chunk_pages:
+        if message.kind not in _UNLIMITED and message.count > self.placement.chunk_pages:
             return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
         if message.flags & ~_KNOWN_FLAGS:
             return f"unknown flags {message.flags:#x}"
@@ -135,6 +151,13 @@ class ReleaseRegion(ReleaseBase):
         rows = super().rows(page, count)
         mine = self.placement.mine(np.arange(page, page + count))
         touched = rows["state"] != State.INVALID
+        for holding in self.replica.led() if self.replica else ():
+            touched |= holding.shelved[page : page + count]
+        if self.placement.phase is Phase.COLLECTING:
+            for company in self.engine.dead:
+                if self.engine.leader(company) != company:
+                    rows["owner"][rows["home"] == company] = UNKNOWN
+                    rows["home"][rows["home"] == company] = self.engine.leader(company)
         rows["owner"][mine & touched] = self.node
         rows["copyset"][mine] = (members(self.table.copysets[page : page + count]) + touched)[mine]
         unclaimed = ~mine & (rows["home"] == self.node)

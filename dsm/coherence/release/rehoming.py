@@ -70,6 +70,8 @@ class RehomeRequests:
 
     def advance(self) -> None:
         """Resume the rehoming requests that are waiting for a reply or for a diff to be acknowledged."""
+        if self.region.placement.phase:
+            return
         for each in list(self.active):
             if each.requests is None:
                 if self._writer.flushes:

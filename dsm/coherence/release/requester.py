@@ -6,7 +6,8 @@ It differs from `dsm.coherence.requester` as follows:
 * An acquire voids the data in flight for a page that a write notice names (ordering rule 5): the data may
   have left the home before the write arrived there.  The exception is an answer that also makes this node the
   page's home, because its data cannot be stale.
-* A request may be passed on from an old home to the current one.
+* A request may be passed on from an old home to the current one.  A new home announces itself to the
+  first home, and to all nodes after a death, because the dead node may have been on the path to it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from dsm.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.rehoming import RehomeRequests
-from dsm.coherence.release.runs import Pages, run_around
+from dsm.coherence.release.runs import Pages, run_around, runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.requester import Request, Requester
 from dsm.coherence.states import State
@@ -37,7 +38,7 @@ _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 class ReleaseRequester(Requester):
     """Fetches the pages of one `release` region for this node's workers."""
 
-    __slots__ = ("_forwarded_by", "_patterns", "_writer", "in_copyset", "pulls", "rehomings")
+    __slots__ = ("_forwarded_by", "_patterns", "_pulled", "_writer", "in_copyset", "pulls", "rehomings")
 
     region: ReleaseBase
 
@@ -49,13 +50,20 @@ class ReleaseRequester(Requester):
         self.in_copyset = np.zeros(region.table.pages, np.bool_)
         #: Numbers of the unanswered requests for homes.
         self.pulls: set[int] = set()
+        #: True for pages whose home this node has ever requested.
+        self._pulled = np.zeros(region.table.pages, np.bool_)
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
         #: Number of a request that was passed on -> nodes that passed it on or received it.
         self._forwarded_by: dict[int, set[int]] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the home's answers; `DATA` comes through `Engine.received`."""
-        return {Kind.GRANT: self.install, Kind.LOST: self.lost, Kind.MOVED: self.moved}
+        return {
+            Kind.GRANT: self.install,
+            Kind.LOST: self.lost,
+            Kind.MOVED: self.moved,
+            Kind.REHOMED: self.rehomed,
+        }
 
     # -- from a fault to a request -------------------------------------------------------------------------
 
@@ -77,6 +85,10 @@ class ReleaseRequester(Requester):
         region = self.region
         table = region.table
         end = page + count
+        if region.replica:
+            if region.placement.phase:
+                return
+            self._restore(page, end)
         while page < end:
             state = table.state[page]
             if state not in (_INVALID, _SHARED) or (state == _SHARED and not write):
@@ -104,24 +116,41 @@ class ReleaseRequester(Requester):
     def ask_ahead(self, start: int, count: int, write: bool) -> None:
         """Fetch the next window of a sequential stream, or make it writable.
 
-        A write stream skips pages whose home is this node, so they stay untracked.
+        A write stream skips pages whose home is this node, so they stay untracked, unless the region is
+        replicated.
         """
+        region = self.region
+        if region.replica:
+            if region.placement.phase:
+                return
+            self._restore(start, start + count)
         if write:
-            region = self.region
             table = region.table
             for page, pages in table.missing_runs(start, min(start + count, table.pages), True):
-                if not region.placement.is_mine(page):
+                if region.replica or not region.placement.is_mine(page):
                     self.ask(page, pages, True)
             return
         super().ask_ahead(start, count, write)
 
     def pull(self, page: int, count: int) -> None:
         """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""
+        self._pulled[page : page + count] = True
         before = self.region.engine.last_request
         self.post(_GET, "ask-write", page, count, _WRITE | _HOME)
         self.pulls.update(range(before + 1, self.region.engine.last_request + 1))
 
+    def is_pulling(self, page: int, count: int) -> bool:
+        """Return whether the home of one of these pages may be on its way to this node."""
+        return any(self.requests[n].awaits(each) for n in self.pulls for each in range(page, page + count))
+
     # -- pages that need no request ------------------------------------------------------------------------
+
+    def _restore(self, page: int, end: int) -> None:
+        """Move pages that this node has taken over into their frames, in whole blocks."""
+        region = self.region
+        first, last = region.placement.block(page)[0], region.placement.block(end - 1)[1]
+        if region.replica and region.replica.restore(np.arange(first, last)):
+            self.serve_waiters(first, last - first)
 
     def _open(self, page: int, count: int) -> None:
         """Make SHARED pages writable."""
@@ -158,8 +187,11 @@ class ReleaseRequester(Requester):
         low, high = run_around(fresh, page - first)
         start, count = first + low, high - low
         region.effects.append(Fill(region.number, start, count))
-        table.transition("claim", start, count)
-        region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL))
+        writable = write or not region.replica
+        table.transition("claim" if writable else "receive", start, count)
+        if write and region.replica:
+            self._writer.made_writable(start, count)
+        region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
         while region.take_mark(start, count) >= 0:  # these pages were not read ahead
             pass
         self.serve_waiters(start, count)
@@ -176,6 +208,8 @@ class ReleaseRequester(Requester):
         write = message.flags & _WRITE
         runs = self.live_runs(message)
         self._close(message.request, request, message.page, message.count)
+        if message.flags & _HOME and region.replica:
+            region.replica.take(message, bool(message.flags & _FRESH))
         for page, count in runs:
             if message.flags & _HOME:
                 self._become_home(page, count, message.value)
@@ -196,11 +230,29 @@ class ReleaseRequester(Requester):
 
     def _become_home(self, page: int, count: int, copyset: int) -> None:
         region = self.region
+        first = region.placement.founders.directory(page)
+        if not region.replica and region.placement.directory(page) not in (first, region.node):
+            self._announce(first, page, count)
         region.placement.set(page, count, region.node)
         alive = copyset & ~(1 << region.node)
         for node in region.engine.dead:
             alive &= ~(1 << node)
         region.table.copysets[page : page + count] = alive
+
+    def _announce(self, node: int, page: int, count: int) -> None:
+        region = self.region
+        if node != region.node and node not in region.engine.dead:
+            region.send(node, Message(Kind.REHOMED, region.number, page, count, 0, region.node))
+
+    def rehomed(self, message: Message) -> None:
+        """Record a new home, except for pages whose home this node may have had more recently."""
+        placement = self.region.placement
+        pages = np.arange(message.page, message.page + message.count)
+        pages = pages[~self._pulled[pages] & (placement.directories(pages) != self.region.node)]
+        for number, request in self.requests.items():
+            asked = pages[(pages >= request.page) & (pages < request.page + request.count)]
+            self._forwarded_by.setdefault(number, set()).update(placement.directories(asked).tolist())
+        placement.set_each(pages, message.node)
 
     def _raise(self, page: int, count: int, level: int) -> None:
         """Let workers use pages, starting a new `Raise` at each read-ahead mark."""
@@ -231,6 +283,7 @@ class ReleaseRequester(Requester):
         page, count = message.page, message.count
         if home == region.node:
             region.placement.set(page, count, home)
+            region.placement.on_claimed(page, count)
         elif message.request in self.requests:
             passed_by = self._forwarded_by.setdefault(message.request, set())
             passed_by.add(home)
@@ -293,6 +346,23 @@ class ReleaseRequester(Requester):
         """Abandon pages after another node has reported that their home is dead."""
         super().lost(message)
         self.rehomings.advance()
+
+    def abandon_all(self) -> None:
+        """Cancel all requests for a census.  Faults, prefetches, pins and rehomings keep waiting."""
+        for number, request in list(self.requests.items()):
+            for page, count in request.open_runs(request.page, request.count):
+                self._close(number, request, page, count)
+                self.region.table.transition("abandon", page, count)
+        self.region.marks.clear()
+        for each in self.rehomings.active:
+            each.requests = None
+
+    def announce_homes(self) -> None:
+        """Tell all nodes which homes have moved to this node."""
+        pages = np.flatnonzero(self._pulled)
+        for page, count in runs_of(pages[self.region.placement.mine(pages)]).tolist():
+            for node in self.region.engine.nodes:
+                self._announce(node, page, count)
 
     def directory_lost(self, node: int) -> None:
         """Abandon the requests to a dead home, and repeat those that it may have failed to pass on."""

@@ -6,6 +6,7 @@ All functions work on whole arrays, never page by page.  `dsm.coherence.messages
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -35,9 +36,25 @@ def runs_of(pages: Pages) -> Runs:
     """Convert ascending page numbers to runs."""
     if not len(pages):
         return NONE
+    if pages[-1] - pages[0] == len(pages) - 1:
+        return np.array([[pages[0], len(pages)]], np.int64)
     starts = np.flatnonzero(np.diff(pages, prepend=pages[0] - 2) != 1)
     counts = np.diff(starts, append=len(pages))
     return np.stack((pages[starts], counts), axis=1)
+
+
+def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, int]]:
+    """Split ascending pages into runs with equal `values`, as (value, page, count)."""
+    if not len(pages):
+        return []
+    starts = np.flatnonzero(np.concatenate(([True], (np.diff(pages) != 1) | (values[1:] != values[:-1]))))
+    counts = np.diff(starts, append=len(pages))
+    return list(zip(values[starts].tolist(), pages[starts].tolist(), counts.tolist(), strict=True))
+
+
+def common(runs: Runs, pages: Pages) -> Runs:
+    """Return the part of `runs` that is also in `pages`."""
+    return runs_of(np.intersect1d(pages_of(runs), pages, assume_unique=True))
 
 
 def run_around(holds: npt.NDArray[np.bool_], at: int) -> tuple[int, int]:

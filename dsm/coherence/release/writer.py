@@ -12,16 +12,20 @@ rule 6).
 
 Pages that a program has pinned for writing stay writable.  Their diff is computed from one snapshot, which
 becomes the new twin.
+
+In a replicated region, the home makes twins of all pages it writes, and sends the diffs to its backups.
+Pages that it writes repeatedly *linger*: they stay writable like pinned pages, which saves their faults.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from dsm.coherence.messages import Level, LowerRuns, Message, Runs, SendDiff, Twin
+from dsm.coherence.messages import DiffPart, Level, LowerRuns, Runs, SendDiff, Twin
 from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.flushes import Flush, Flushes
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.runs import NONE, Pages, pages_of, runs_of, union
 from dsm.coherence.states import State
@@ -31,23 +35,8 @@ _EXCLUSIVE, _DOWNGRADING = int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
 #: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
-
-
-class Flush:
-    """The diffs of a set of pages, in flight to one home.
-
-    If this node is the home, it compares the pages with their twins but sends nothing.
-    """
-
-    __slots__ = ("home", "in_round", "left", "pages")
-
-    def __init__(self, home: int, pages: Pages, in_round: bool) -> None:
-        self.home = home
-        self.pages = pages
-        #: True if the flush belongs to the interval that is closing, False if it belongs to the open one.
-        self.in_round = in_round
-        #: Number of pages that the home has not acknowledged yet.
-        self.left = len(pages)
+#: Maximum number of rounds for which an unchanged page lingers.
+_MAX_LINGER = 8
 
 
 class Writer:
@@ -66,7 +55,8 @@ class Writer:
     __slots__ = (
         "_changed",
         "_closing",
-        "_on_stored",
+        "_idle",
+        "_opened",
         "_patterns",
         "_twinned",
         "_written",
@@ -81,19 +71,22 @@ class Writer:
     ) -> None:
         self.region = region
         self._patterns = patterns
-        self._on_stored = on_stored
         #: Tracked pages that became writable since the last round began, as runs in any order.
         self._written: list[tuple[int, int]] = []
         #: Pages known to have changed in the open interval, and in the one that is closing.
         self._changed: list[Runs] = []
         self._closing: list[Runs] = []
         #: True for pages whose home is this node but that have a twin, because they became writable as part
-        #: of a batch.
+        #: of a batch.  With replicas, true for all pages that have a twin.
         self._twinned = np.zeros(region.table.pages, np.bool_)
+        #: With replicas: how often each page has become writable, and the rounds since then or since its last
+        #: change.  The more often a page has become writable, the longer it lingers.
+        self._opened = np.zeros(region.table.pages if region.replica else 0, np.uint8)
+        self._idle = np.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
         #: Diffs in flight, by number.
-        self.flushes: dict[int, Flush] = {}
+        self.flushes = Flushes(region, on_stored)
         #: Number of consecutive releases in which only this node has changed each page.
         self.streaks = np.zeros(region.table.pages, np.uint8)
 
@@ -116,6 +109,14 @@ class Writer:
     def made_writable(self, page: int, count: int) -> None:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
+        if region.replica:  # ordering rule 32
+            span = slice(page, page + count)
+            self._twinned[span] = True
+            self._opened[span] = np.minimum(self._opened[span], _MAX_LINGER) + 1
+            self._idle[span] = 0
+            region.effects.append(Twin(region.number, page, count))
+            self.track(page, count)
+            return
         if count == 1:
             if not region.placement.is_mine(page):
                 region.effects.append(Twin(region.number, page, 1))
@@ -172,6 +173,9 @@ class Writer:
         private = mine & (table.copysets[pages] == 0) & ~self._twinned[pages]
         live = (table.states[pages] == _EXCLUSIVE) & ~private
         pinned = live & region.pinned(pages, write=True)
+        if region.replica:
+            self._idle[pages] += 1
+            pinned |= live & mine & (self._idle[pages] < self._opened[pages])
         self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
         lowered = pages[live & ~pinned]
         if not len(lowered):
@@ -209,13 +213,14 @@ class Writer:
             for home, runs in region.placement.split(runs_of(pages)):
                 number = region.engine.next_request()
                 flush = self.flushes[number] = Flush(home, pages_of(runs), in_round)
-                region.effects.append(SendDiff(home, region.number, runs, number, keep))
+                receiver = region.node if region.placement.phase else home  # a census delays the diff
+                region.effects.append(SendDiff(receiver, region.number, runs, number, keep))
                 sent.append((number, flush.pages))
             if not keep:
                 self._twinned[pages] = False
         return sent
 
-    def diffed(self, request: int, changed: Runs, parts: int) -> None:
+    def diffed(self, request: int, changed: Runs, parts: Sequence[DiffPart]) -> None:
         """Record which pages of a flush have changed.  Only these need write notices and acknowledgements."""
         flush = self.flushes.get(request)
         if flush is None:
@@ -227,21 +232,9 @@ class Writer:
             self.streaks[pages] = np.minimum(streaks, 254) + 1
             self.region.table.versions.each(pages)
             (self._closing if flush.in_round else self._changed).append(changed)
-        flush.left = parts
-        if not parts or flush.home in self.region.engine.dead:
-            self._end(request)
-
-    def acknowledged(self, message: Message) -> None:
-        """Record that a home has stored a diff, or a part of it."""
-        flush = self.flushes.get(message.request)
-        if flush is not None:
-            flush.left -= message.value
-            if flush.left <= 0:
-                self._end(message.request)
-
-    def _end(self, request: int) -> None:
-        del self.flushes[request]
-        self._on_stored(request)
+            if self.region.replica:
+                self._idle[pages] = 0
+        self.flushes.sent(request, pages, parts)
 
     def end_round(self) -> Runs:
         """Return the pages that changed during the interval that has just closed."""
@@ -249,12 +242,6 @@ class Writer:
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------
-
-    def node_lost(self, node: int) -> None:
-        """Stop waiting for the acknowledgements of a dead home."""
-        for request, flush in list(self.flushes.items()):
-            if flush.home == node:
-                self._end(request)
 
     def home_moved(self, page: int, count: int) -> None:
         """Keep write notices in the open interval for written pages whose home is moving to another node."""

@@ -7,10 +7,14 @@ from msgspec import structs
 
 from dsm.coherence.messages import Apply, Flag, Raise, Twin
 from dsm.coherence.release.acquirer import Acquirer
+from dsm.coherence.release.census import Census
 from dsm.coherence.release.fence import Fence, Ticket
+from dsm.coherence.release.flushes import Flushes
+from dsm.coherence.release.holdings import GONE
 from dsm.coherence.release.home import Home
 from dsm.coherence.release.intervals import Log
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import count_of, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
@@ -18,8 +22,10 @@ from dsm.coherence.states import State
 from dsm.sync.lock import LockState
 from dsm.vector_time import join
 from dsm.wire.calls import Op
+from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
-from simulator.release.cluster import OnePage, SlowSteps
+from simulator.release.backups import SimulatedPageMemory
+from simulator.release.cluster import BackedShape, OnePage, SlowSteps
 from simulator.release.frames import TwinningNode, changes_of
 from simulator.release.lending import LendingNode
 from simulator.release.node import TimedNode
@@ -80,6 +86,31 @@ class Locking(ReleaseStyle):
         style.write_chance = 0.7
         style.weights = (1, 0, 0, 0, 0)
         return style
+
+
+class HomeCrashes(AlwaysFaults):
+    """Nodes crash while the programs are busy."""
+
+    choices = ((1, 0, 0),)
+
+    def plan(self, cluster):
+        self._crash(cluster, self.random.randrange(2 * self.span))
+
+
+class LaggingBackups(AlwaysFaults):
+    """A leader's messages stop reaching its backup, and later the leader crashes."""
+
+    def plan(self, cluster):
+        chains = [each.chain for each in cluster.membership.roster.companies if each.leader > 0]
+        if chains:
+            cluster.world.after(
+                self.random.randrange(self.span), self._lag, (cluster, self.random.choice(chains))
+            )
+
+    def _lag(self, what):
+        cluster, chain = what
+        cluster.network.link(*chain[:2]).cut = True
+        cluster.world.after(2_000_000, cluster.nodes[chain[0]].crash)
 
 
 # -- rule 1: diff from one snapshot ------------------------------------------------------------------------
@@ -330,23 +361,16 @@ def copyset_forgotten(install, requester, message):
     install(requester, structs.replace(message, value=0) if message.flags & _HOME else message)
 
 
-@mutant(13, breaks=Home._forward, style=Rehoming)
-def forwarded_dropped(forward, home, node, message, runs, payload):
-    """The old home acknowledges a diff and does not forward it."""
+@mutant(13, breaks=Home._refuse, style=Rehoming)
+def refused_acknowledged(refuse, home, node, message, runs):
+    """The old home acknowledges a diff instead of refusing it."""
     home._acknowledge(message, count_of(runs))
 
 
-@mutant(13, breaks=Home._forward, style=Rehoming)
-def forwarded_acknowledged(forward, home, node, message, runs, payload):
-    """The old home acknowledges a diff before the new home has it."""
-    forward(home, node, message, runs, payload)
-    home._acknowledge(message, count_of(runs))
-    home._forwarded.clear()
-
-
-@forwarded_acknowledged.also(Home.forward_stored)
-def _(forward_stored, home, message):
-    return forward_stored(home, message) or message.request not in home.writer.flushes
+@mutant(13, breaks=Flushes._retry, style=Rehoming, faults=HomeCrashes)
+def diff_dies_with_receiver(retry, flushes, number):
+    """A writer does not repeat a diff whose receiver has died."""
+    flushes._continue(number)
 
 
 @mutant(13, breaks=Home.patch, style=Rehoming)
@@ -389,3 +413,76 @@ def time_said_early(acquire, fence, ticket, time, now):
     """A release includes the time of an acquire that is not complete."""
     fence.time = join(fence.time, time)
     acquire(fence, ticket, time, now)
+
+
+# -- rule 32: complete a release only when the backups have its diffs --------------------------------------
+
+_CRASHES = dict(shape=BackedShape, faults=HomeCrashes)
+_LAGS = dict(shape=BackedShape, faults=LaggingBackups)
+
+
+@mutant(32, breaks=RegionReplica.record_diff, style=Locking, **_LAGS)
+def acknowledged_before_safe(record_diff, replica, runs, payload, then):
+    """A home acknowledges a diff that its backups may not have."""
+    record_diff(replica, runs, payload, lambda pages: None)
+    then(count_of(runs))
+
+
+@mutant(32, breaks=Flushes._back_up, **_CRASHES)
+def own_writes_not_backed_up(back_up, flushes, number):
+    """A home does not send its own writes to its backups."""
+    flushes._continue(number)
+
+
+# -- rule 33: keep a page until its next home is safe ------------------------------------------------------
+
+
+@mutant(33, breaks=RegionReplica.give, style=Rehoming, **_CRASHES)
+def deleted_when_given(give, replica, request, page, count, fresh):
+    """The old home deletes a page as soon as it has sent it."""
+    give(replica, request, page, count, fresh)
+    for holding, pages in replica._by_holding(np.arange(page, page + count)):
+        replica.mark(holding, pages, GONE)
+
+
+# -- rule 34: find the homes together, from safe titles ----------------------------------------------------
+
+
+@mutant(34, breaks=ReleaseRequester.abandon_all, style=Rehoming, **_CRASHES)
+def requests_outlive_census(abandon_all, requester):
+    """A node keeps waiting for answers to its requests from before the census."""
+
+
+@mutant(34, breaks=Census._decide, **_CRASHES)
+def resumed_alone(decide, census, steps):
+    """A node repeats its requests before the others are ready."""
+    census._unready = {census._engine.node}
+    decide(census, steps)
+
+
+@resumed_alone.also(Census._when_safe)
+def _(when_safe, census, step):
+    census._later(step)
+
+
+# -- rule 35: merge or drop the copies from before a death -------------------------------------------------
+
+
+@mutant(35, breaks=Fence.distrust_copies, **_LAGS)
+def copies_outlive_death(distrust_copies, fence):
+    """Nodes keep their copies, although write notices have died with a node."""
+
+
+@mutant(35, breaks=Flushes.withdraw, **_LAGS)
+def own_diff_not_merged(withdraw, flushes, pages):
+    """A new leader forgets the diffs that it had sent to the dead one."""
+    withdraw(flushes, pages)
+    return []
+
+
+@mutant(35, breaks=SimulatedPageMemory.merge, style=Crowded, **_LAGS)
+def dirty_copy_overwritten(merge, memory, page, data):
+    """A new leader replaces its dirty copy with the backup."""
+    merge(memory, page, data)
+    for each in range(page, page + len(data) // memory.page_size):
+        memory.region.frames[each][:] = memory.region.twins.get(each, memory.region.frames[each])

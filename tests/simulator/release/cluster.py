@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
 
+from msgspec.structs import replace
+
 from dsm.coherence.release.intervals import Log
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.writer import Writer
@@ -21,6 +23,7 @@ from dsm.wire.calls import Op
 from simulator.cluster import Parts, Shape, SimulatedCluster, name_filled
 from simulator.failures import Losses
 from simulator.node import SimulatedNode
+from simulator.release.backups import check_backups, check_copies
 from simulator.release.failures import LivingTruth, ReleaseLosses
 from simulator.release.lending import LendingNode
 from simulator.release.node import ReleaseThread
@@ -75,8 +78,8 @@ class ReleaseShape(Shape):
     @classmethod
     def draw(cls, random: Random) -> Shape:
         """Draw a shape."""
-        if cls is ReleaseShape and random.random() < 0.1:
-            return OnePage.draw(random)
+        if cls is ReleaseShape and (dice := random.random()) < 0.4:
+            return (OnePage if dice < 0.1 else BackedShape).draw(random)
         nodes = random.choices((1, 2, 3, 4, 5, 6), (3, 30, 30, 20, 10, 7))[0]
         workers = random.choice((1, 2, 2, 3)) if nodes <= 4 else random.choice((1, 2))
         threads = random.choice((1, 1, 1, 2)) if nodes <= 3 else 1
@@ -102,6 +105,20 @@ class ReleaseShape(Shape):
             nbytes=pages * page_size, page_size=page_size, home=home, fill=fill, consistency="release"
         )
         return RegionInfo(number, options, ADDRESS_LOW + (number << 36), members)
+
+
+class BackedShape(ReleaseShape):
+    """Three to five nodes whose regions have one or two replicas."""
+
+    @classmethod
+    def draw(cls, random: Random) -> Shape:
+        """Draw a shape."""
+        shape = cls(random.choice((3, 3, 4, 5)), random.choice((1, 2)), 1, replicas=random.choice((1, 1, 2)))
+        for number in range(1, random.choice((1, 1, 2)) + 1):
+            region = cls.draw_region(random, number, shape.nodes)
+            shape.regions.append(replace(region, options=replace(region.options, replicas=shape.replicas)))
+        shape.steps = random.choice((40, 80, 160)) // (shape.nodes * shape.workers)
+        return shape
 
 
 class OnePage(ReleaseShape):
@@ -163,7 +180,7 @@ def unfinished(region: ReleaseRegion) -> str:
         "acquire that waits for pins": () if acquirer._pinned is None else acquirer._pinned,
         "requests at the home": home.queue,
         "Lower of the home": home.lowering,
-        "forwarded diffs": home._forwarded,
+        "rehomings": requester.rehomings.active,
         "pins": region.pins,
     }
     return name_filled(found)
@@ -189,6 +206,9 @@ def check_region(cluster: ReleaseCluster, region: RegionInfo, *, clean: bool) ->
     """
     for page in range(region.pages):
         _check_page(cluster, region.region, page, clean)
+    if region.options.replicas:
+        check_backups(cluster, region.region)
+        check_copies(cluster, region.region)
 
 
 def _check_page(cluster: ReleaseCluster, number: int, page: int, clean: bool) -> None:
@@ -205,11 +225,13 @@ def _check_page(cluster: ReleaseCluster, number: int, page: int, clean: bool) ->
         return
     frame = home.regions[number].frames[page]
     if home.engine.state(number, page) == State.INVALID:
-        frame = [truth.fill] * truth.words
+        shelves = home.page_memory(number).shelves
+        led = [shelf for company, shelf in shelves.items() if home.engine.leader(company) == home.number]
+        frame = next((shelf[page] for shelf in led if page in shelf), [truth.fill] * truth.words)
     _check_bytes(cluster, truth, page, frame, f"{where}: its home, node {home.number}, has")
     for node in nodes:
         state = node.engine.state(number, page)
-        if node is home or state == State.INVALID:
+        if node is home or state == State.INVALID or not node.workers:
             continue
         here = node.regions[number]
         if state == State.EXCLUSIVE and here.twins[page] != here.frames[page]:
@@ -239,7 +261,7 @@ def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, pa
         is_dirty and node is not home and page not in frames.twins
     ):
         raise Violation(f"{where}: node {node.number} is {state.name}, twin: {page in frames.twins}")
-    if state == State.INVALID or node is home or home is None:
+    if state == State.INVALID or node is home or home is None or node.engine.regions[number].replica:
         return
     copyset = home.engine.regions[number].table.copyset[page]
     if not copyset >> node.number & 1:
@@ -270,6 +292,7 @@ class ReleaseCluster(SimulatedCluster):
         self.homes_move = random.random() < 0.3
         self.log_bounds = random.choice(((2, 10), (5, 1000), (1000, 40), (1000, 100_000)))
         super().__init__(seed, shape or parts.shape.draw(random), parts, keep=keep)
+        self.losses.membership = self.membership
         self.plans = random
         self.style = parts.style.draw(random)
         self._raised: dict[int, int] = {}
@@ -386,13 +409,28 @@ class ReleaseCluster(SimulatedCluster):
         if random.random() < 0.1:
             self._kill_worker(random)
         self.faults.plan(self)
-        deaths = len(self.sync_truth.dead)
+        if self.shape.replicas and self.faults.active and random.random() < 0.2:
+            self.world.after(random.randrange(2 * self.faults.span), self.nodes[0].post, (self._join, None))
+        deaths = len(self.sync_truth.dead), self.losses.gone
         self.world.run(max_events)
         self.check_rest()
         self.losses.rests()
-        if check_all and len(self.sync_truth.dead) == deaths:
+        if check_all and (len(self.sync_truth.dead), self.losses.gone) == deaths:
             for region in self.shape.regions:
                 check_region(self, region, clean=True)
+
+    def _join(self, _: object) -> None:
+        """Add a node without workers, which can become a backup and then a leader."""
+        self.shape.workers = 0
+        self._add_node(len(self.nodes))
+        node = self.nodes[-1]
+        for lost in self.membership.declared:
+            node.lost(lost)
+        node.engine.nodes = ()
+        for region in self.shape.regions:
+            self._map(region, node)
+        self.losses.tally["nodes joined"] += 1
+        self.membership.replan()
 
     def _lives(self, thread: Thread) -> bool:
         return not thread.worker.dead and thread.node in self.membership.survivors()

@@ -13,12 +13,13 @@ import numpy as np
 
 from dsm.coherence.messages import (
     Apply,
+    DiffPart,
     Discard,
     Fill,
-    Forward,
     Kind,
     LowerRuns,
     Message,
+    ResendDiff,
     Runs,
     SendDiff,
     Twin,
@@ -137,7 +138,7 @@ class TwinningNode(SyncNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.actions[Twin] = self.do_twin
-        self.actions[Forward] = self.do_forward
+        self.actions[ResendDiff] = self.do_resend
         self.halves[LowerRuns] = self.begin_lower_runs, self.finish_lower_runs
         self.halves[SendDiff] = self.begin_diff, self.finish_diff
         self.halves[Apply] = self.begin_apply, self.finish_apply
@@ -219,18 +220,19 @@ class TwinningNode(SyncNode):
         """Return the new twin of a page that stays writable: the copy that was compared."""
         return copy
 
-    def _send_changes(self, effect: SendDiff, home: LiveRegion, changes: list[Byte]) -> int:
-        """Send changes in one or more messages, and return the total number of pages in them."""
+    def _send_changes(self, effect: SendDiff, home: LiveRegion, changes: list[Byte]) -> list[DiffPart]:
+        """Split changes into one or more payloads, and send them unless they are for this node."""
         random = self.world.random
-        named = 0
-        if effect.node == self.number:
-            return 0  # the home only wants to know which of its own pages have changed
+        parts = []
         while changes:
             part = len(changes) if random.random() < 0.7 else random.randint(1, len(changes))
             sent, changes = changes[:part], changes[part:]
-            self.send_diff(effect.node, header(effect.region, effect.request, self.number, sent), home, sent)
-            named += len(touched_pages(sent))
-        return named
+            if effect.node != self.number:
+                self.send_diff(
+                    effect.node, header(effect.region, effect.request, self.number, sent), home, sent
+                )
+            parts.append((runs_of(touched_pages(sent)), sent))
+        return parts
 
     def send_diff(self, node: int, message: Message, home: LiveRegion, changes: list[Byte]) -> None:
         """Send a message with changed bytes."""
@@ -240,10 +242,11 @@ class TwinningNode(SyncNode):
             link = self.network.link(self.number, node)
             link.send_transfer(DiffTransfer(link.sender, link.receiver, message, home, changes))
 
-    def do_forward(self, effect: Forward) -> None:
-        """Forward a part of a diff."""
+    def do_resend(self, effect: ResendDiff) -> None:
+        """Send a part of a diff again."""
         home = self.frames_of(effect.message.region, effect)
-        self.losses.forwards(self.number, effect)
+        if self.losses.gone:
+            self.losses.tally["diffs repeated after a death"] += 1
         changes = changes_of(effect.payload, effect.runs)
         self.send_diff(effect.node, effect.message, home, changes)
 
@@ -267,6 +270,8 @@ class TwinningNode(SyncNode):
             if home.frames[page][offset] < 0:
                 raise Violation(f"node {self.number}: {effect} into p{page}, which was never filled")
             home.frames[page][offset] = byte
+            if page in home.twins:
+                home.twins[page][offset] = byte
 
     def _at_rest(self, home: LiveRegion, page: int, why: str) -> None:
         truth = home.truth

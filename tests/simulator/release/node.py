@@ -22,7 +22,7 @@ from dsm.sync.state import Reply
 from dsm.vector_time import ObjectTimes, Time, join
 from dsm.wire.calls import Op
 from simulator.program import REHOME, UNIQUE, Operation, ProgramCall, Touch
-from simulator.release.frames import TwinningNode
+from simulator.release.backups import BackingNode
 from simulator.release.program import TimedCall, acquires, releases
 from simulator.release.truth import Clock, Clocks, ReleaseTruth, joined
 from simulator.sync import RemoteCall, SyncCall, SyncThread
@@ -144,7 +144,7 @@ class Pending(NamedTuple):
     clock: Clock
 
 
-class TimedNode(TwinningNode):
+class TimedNode(BackingNode):
     """A node that is the home of objects with vector times."""
 
     #: Set by the cluster, the same for all nodes.
