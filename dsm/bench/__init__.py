@@ -10,6 +10,7 @@ the same run.
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
 `replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
+`dashboard`   a job while the dashboard watches it
 `memory`      blocks of a heap, and leases over the network, against Redis
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
@@ -39,6 +40,7 @@ ROWS = {
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "replicas": "replicas",
     "watched": "watched",
+    "dashboard": "dashboard",
     "pages": "pages",
     "get": "objects",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),

@@ -41,7 +41,7 @@ class CompanyView(msgspec.Struct):
 
 
 class RegionView(msgspec.Struct):
-    """An array or another region.  `memory_bytes` includes the copies on all nodes."""
+    """An array or another region.  `memory_bytes` includes the copies on all nodes, but no backups."""
 
     region: int
     name: str | None

@@ -52,6 +52,8 @@ class AdminRequests:
         This node's workers and pages.
     members, call_later, coordinator
         For requests to other nodes.
+    release
+        Performs a memory release, then calls its argument.
     stop
         Shuts this node down.
     """
@@ -64,6 +66,7 @@ class AdminRequests:
         members: Membership,
         call_later: Callable[[float, Callable[[], None]], None],
         coordinator: CoordinatorClient,
+        release: Callable[[Callable[[], None]], None],
         stop: Callable[[], None],
     ) -> None:
         self._secret = secret
@@ -72,6 +75,7 @@ class AdminRequests:
         self._members = members
         self._call_later = call_later
         self._coordinator = coordinator
+        self._release = release
         self._stop = stop
         #: True once this node is shutting down because it was drained.
         self.drained = False
@@ -128,7 +132,11 @@ class AdminRequests:
         def replaced(reply: meta.Reply) -> None:
             if isinstance(reply, Failed):
                 report(reply)
-            elif not refused():  # a worker or an array may have been added in the meantime
+            else:
+                self._release(leave)  # workers may have exited without releasing their last writes
+
+        def leave() -> None:
+            if not refused():  # a worker or an array may have been added in the meantime
                 report(wire.Administered(f"node {node} has handed over its data and is shutting down"))
                 self.drained = True
                 self._stop()

@@ -214,7 +214,14 @@ class Manager:
         self._leases = LeaseRequests(self.sessions, self._client, regions, self.pages)
         self._heaps = HeapRequests(self.sessions, self.members, call_later, self._client, self.pages)
         self.administration = AdminRequests(
-            self._secret, self.sessions, self.pages, self.members, call_later, self._client, self.stop
+            self._secret,
+            self.sessions,
+            self.pages,
+            self.members,
+            call_later,
+            self._client,
+            ordering.release_now,
+            self.stop,
         )
         regions.on_block = self._heaps.block_created
         if log.logger.isEnabledFor(logging.DEBUG):

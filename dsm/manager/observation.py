@@ -96,7 +96,7 @@ class ObservationRequests:
             self._members.coordinator,
             *self._statistics.counters(),
             resident={n: os.fstat(it.frames_fd).st_blocks * 512 for n, it in self._pages.frames.items()},
-            backup_bytes=self._pages.backups.resident_bytes,
+            backup_bytes=self._backup_bytes(),
             heaps=self._heaps.pool_counts(),
             samples=[
                 wire.FaultSample(region, page, write, *_program_line(stack))
@@ -106,6 +106,13 @@ class ObservationRequests:
             faults=[self._faults(*each) for each in question.tracked],
             cost_s=time.thread_time() - began,
         )
+
+    def _backup_bytes(self) -> int:
+        regions = self._pages.checkpoints.archives.regions.values()
+        archived = sum(
+            len(it.contents) * each.page_bytes for each in regions for it in each.archives.values()
+        )
+        return archived + self._pages.backups.resident_bytes
 
     def _faults(self, number: int, page: int) -> int:
         region = self._pages.engine.regions.get(number)
@@ -137,7 +144,8 @@ def _representatives(question: wire.MapQuestion, pages: int) -> npt.NDArray[np.i
     """Return one page of each cell.  A fixed place in the cell could show a cyclic array in one colour."""
     cells = np.arange(question.cells, dtype=np.int64)
     within = (cells * 0.6180339887498949 % 1 * question.step).astype(np.int64)
-    return np.minimum(question.page + cells * question.step + within, pages - 1)
+    chosen: npt.NDArray[np.int64] = np.minimum(question.page + cells * question.step + within, pages - 1)
+    return chosen
 
 
 @functools.lru_cache(256)

@@ -121,6 +121,8 @@ jacobi._SIZE, jacobi._SWEEPS = 64, 3
 release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
 pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
 watched._SECONDS = 0.05
+from dsm.bench import dashboard
+dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05
 memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20
 memory._FEW, memory._MANY, memory._CLIENT_S = 2, 4, 0.1
 programs._NODES, programs._PLACEMENTS = (2,), ("0",)
@@ -149,6 +151,8 @@ def unbuilt_clone(tmp_path):
 
 @pytest.mark.parametrize("name", MEASURED)
 def test_every_row_can_be_measured_in_an_unbuilt_clone(name, unbuilt_clone, tmp_path):
+    if name == "dashboard":
+        pytest.importorskip("aiohttp")
     script = tmp_path / "small.py"
     script.write_text(SMALL)
     done = subprocess.run(

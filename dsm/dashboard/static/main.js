@@ -15,6 +15,10 @@ const NOTICES = {
   ended: () => [`The job has ended, or has no node left on this machine.${lastSeen()}`],
   unreachable: () => [`The cluster's nodes on this machine do not answer.${lastSeen()}`],
   disconnected: () => [`Cannot see the cluster, because dsm dashboard does not answer.${lastSeen()}`],
+  running() {
+    const dead = view.peers.filter((it) => it.state === "dead").map((it) => it.node);
+    return dead.length ? [`Lost nodes: ${dead.join(", ")}. Backups have taken over, and all companies are protected again.`] : [];
+  },
   degraded() {
     const list = (text, items, state, key) => {
       const found = items.filter((it) => it.state === state).map((it) => it[key]);

@@ -111,7 +111,8 @@ const keyOf = (region) => `${view.cluster}/${region.region}`;
 
 function arrange() {
   const filter = byId("filter").value;
-  const matches = view.regions.filter((it) => regionName(it).toLowerCase().includes(filter.toLowerCase()));
+  const regions = view.regions.filter((it) => it.use === "array" || filter || byId("all-regions").checked);
+  const matches = regions.filter((it) => regionName(it).toLowerCase().includes(filter.toLowerCase()));
   const priority = (it) => regionName(it) === filter ? 0 : it.use === "array" ? 1 : 2;
   const shown = matches.sort((a, b) => priority(a) - priority(b)).slice(0, MAX_MAPS);
   for (const [key, map] of maps) {
@@ -149,5 +150,5 @@ export function showPage(region, page) {
 
 export const redrawMaps = () => maps.forEach((it) => it.draw());
 
-byId("filter").oninput = arrange;
+byId("filter").oninput = byId("all-regions").onchange = arrange;
 addEventListener("resize", redrawMaps);
