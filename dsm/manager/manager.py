@@ -506,7 +506,7 @@ class Manager:
         self._pins.remove_worker(session.worker)
         self.sync.remove_worker(session.worker, session.rank, died=not session.left)
         if not self.sessions.workers:
-            self.on_empty()
+            self.pages.when_saved(self.on_empty)
 
 
 def _addresses() -> tuple[int, int]:
