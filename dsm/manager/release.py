@@ -12,7 +12,6 @@ from collections.abc import Callable
 from dsm.coherence.messages import (
     Acquired,
     Apply,
-    DiffPart,
     LowerRuns,
     Message,
     Released,
@@ -117,10 +116,10 @@ class ReleaseDriver:
         payloads, changed = self.twins_of(effect.region).diff(effect.runs, effect.keep)
         node = pages.engine.node
         is_needed = effect.node != node or frames.region.options.replicas
-        parts: list[DiffPart] = [(frames.named(payload), payload) for payload in payloads if is_needed]
+        parts = [(frames.named(payload), payload) for payload in payloads if is_needed]
         for runs, payload in parts if effect.node != node else ():
             self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
-        pages.engine.diffed(effect.region, effect.request, changed, parts, time.monotonic_ns())
+        pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)

@@ -29,8 +29,11 @@ def connect_census(
         if node in members.links:
             members.send(members.links[node], MetaKind.TITLES, report)
 
-    memory = partial(ReplicaMemory, pages, release)
-    census = Census(pages.engine, memory, send, lambda step: call_later(0, partial(pages.run, step)))
+    def soon(step: Callable[[], None]) -> None:
+        call_later(0, partial(pages.run, step))
+
+    memory = partial(ReplicaMemory, pages, release, soon)
+    census = Census(pages.engine, memory, send, soon)
     members.on(MetaKind.TITLES, lambda link, _, report: pages.run(partial(census.receive, link.node, report)))
     pages.effects[Replicate] = lambda effect: effect.action(memory(effect.region))
     pages.replicator.register(Topic.RELEASE_PAGES, census)
@@ -40,7 +43,14 @@ def connect_census(
 class ReplicaMemory:
     """The frames, twins and shelves of one region, as a `PageMemory`."""
 
-    def __init__(self, pages: PageDriver, release: ReleaseDriver, region: int) -> None:
+    def __init__(
+        self,
+        pages: PageDriver,
+        release: ReleaseDriver,
+        soon: Callable[[Callable[[], None]], None],
+        region: int,
+    ) -> None:
+        self.soon = soon
         self._pages = pages
         self._release = release
         self._region = region

@@ -8,6 +8,7 @@ home.  With a fixed placement, the first home starts with the title 0.
 from __future__ import annotations
 
 import struct
+from collections.abc import Callable
 from typing import Protocol, TypeAlias
 
 import numpy as np
@@ -55,6 +56,8 @@ class PageMemory(Protocol):
     """The driver's side of one replicated region."""
 
     page_size: int
+    #: Calls `Engine.run` with its argument, after handling other events.
+    soon: Callable[[Callable[[], None]], None]
 
     def shelf(self, company: int) -> PageShelf:
         """Return a company's shelf."""

@@ -105,6 +105,7 @@ class ReleaseRegion(ReleaseBase):
     def _diff_stored(self, request: int) -> None:
         self.acquirer.flushed(request)
         self.requester.rehomings.advance()
+        self.requester.rewind_pins(self.writer.continue_round())
         self._advance_fence()
 
     def resume(self) -> None:

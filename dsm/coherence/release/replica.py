@@ -96,6 +96,10 @@ class RegionReplica:
         censuses = self._censuses
         return lambda *arguments: then(*arguments) if censuses == self._censuses else None
 
+    def soon(self, step: Callable[[], None]) -> None:
+        """Run a step after the driver has handled other events."""
+        self._do(lambda memory: memory.soon(step))
+
     def send(self, node: int, message: Message) -> None:
         """Send the settled contents of pages."""
         self._do(lambda memory: memory.send(node, message))

@@ -38,7 +38,16 @@ _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 class ReleaseRequester(Requester):
     """Fetches the pages of one `release` region for this node's workers."""
 
-    __slots__ = ("_forwarded_by", "_patterns", "_pulled", "_writer", "in_copyset", "pulls", "rehomings")
+    __slots__ = (
+        "_forwarded_by",
+        "_patterns",
+        "_pulled",
+        "_work",
+        "_writer",
+        "in_copyset",
+        "pulls",
+        "rehomings",
+    )
 
     region: ReleaseBase
 
@@ -52,6 +61,8 @@ class ReleaseRequester(Requester):
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
         self._pulled = np.zeros(region.table.pages, np.bool_)
+        #: With replicas: the number of pages asked for since the last pause.
+        self._work = 0
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
         #: Number of a request that was passed on -> nodes that passed it on or received it.
         self._forwarded_by: dict[int, set[int]] = {}
@@ -86,8 +97,11 @@ class ReleaseRequester(Requester):
         table = region.table
         end = page + count
         if region.replica:
-            if region.placement.phase:
+            if region.placement.phase or self._work >= region.bulk_pages:
                 return
+            self._work += count
+            if self._work >= region.bulk_pages:  # a large prefetch of local pages must not block the manager
+                region.replica.soon(self._end_pause)
             self._restore(page, end)
         while page < end:
             state = table.state[page]
@@ -112,6 +126,10 @@ class ReleaseRequester(Requester):
                 event = "ask-write" if write else "ask-read"
                 self.post(_GET, event, page, missing, _WRITE if write else 0)
                 page += missing
+
+    def _end_pause(self) -> None:
+        self._work = 0
+        self.serve_waiters(0, self.region.table.pages)
 
     def ask_ahead(self, start: int, count: int, write: bool) -> None:
         """Fetch the next window of a sequential stream, or make it writable.

@@ -53,6 +53,7 @@ class Writer:
     """
 
     __slots__ = (
+        "_backlog",
         "_changed",
         "_closing",
         "_idle",
@@ -60,6 +61,7 @@ class Writer:
         "_patterns",
         "_twinned",
         "_written",
+        "batch_pages",
         "flushes",
         "lowering",
         "region",
@@ -85,6 +87,10 @@ class Writer:
         self._idle = np.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
+        #: With replicas, a round flushes pages in batches, because a node whose manager stays busy for too
+        #: long is declared dead.  The backlog has the pages of the remaining batches.
+        self.batch_pages = 2 * region.bulk_pages if region.replica else region.table.pages
+        self._backlog = pages_of(NONE)
         #: Diffs in flight, by number.
         self.flushes = Flushes(region, on_stored)
         #: Number of consecutive releases in which only this node has changed each page.
@@ -154,12 +160,21 @@ class Writer:
 
         Once `is_busy` is False again, the interval's writes have reached their homes.
         """
+        self._backlog = pages_of(self._take_written())
+        self._closing, self._changed = self._changed, []
+        return self.continue_round()
+
+    def continue_round(self) -> Runs:
+        """Start the next batch if the last one is stored; return the pages that are losing write access."""
+        runs = NONE
+        while len(self._backlog) and not (self.region.replica and self.is_busy):
+            pages, self._backlog = self._backlog[: self.batch_pages], self._backlog[self.batch_pages :]
+            runs = self._flush_batch(pages)
+        return runs
+
+    def _flush_batch(self, pages: Pages) -> Runs:
         region = self.region
         table = region.table
-        pages = pages_of(self._take_written())
-        self._closing, self._changed = self._changed, []
-        if not len(pages):
-            return NONE
         mine = region.placement.mine(pages)
         # Pages that another node is fetching at this moment are compared only after this round, so they count
         # as changed.
@@ -239,6 +254,8 @@ class Writer:
     def end_round(self) -> Runs:
         """Return the pages that changed during the interval that has just closed."""
         closing, self._closing = self._closing, []
+        if self.region.replica:  # a move may have flushed pages before their batch began
+            closing, self._changed = closing + self._changed, []
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------

@@ -79,6 +79,7 @@ class SimulatedPageMemory:
 
     def __init__(self, node: TwinningNode, region: int) -> None:
         self.node = node
+        self.soon = node._soon
         self.region = node.regions[region]
         self.shelves: dict[int, SimulatedShelf] = {}
 

@@ -339,6 +339,8 @@ class ReleaseCluster(SimulatedCluster):
     def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
         super()._map(region, node)
         joined = node.engine.fence.regions.get(region.region)
+        if joined is not None and joined.replica and node.number % 2:
+            joined.writer.batch_pages = 1
         if self.homes_move and joined is not None:
             joined.writer.__class__ = EagerWriter
 
