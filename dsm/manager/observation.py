@@ -35,7 +35,8 @@ from dsm.wire.status import SilentNode
 _SAMPLING_NS = 30_000_000_000
 _PRESENT = np.array([state in READABLE for state in State], np.uint8)
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
-_LIBRARY = re.compile(rf"/(site|dist)-packages/|/lib(64)?/python3|^<frozen|^{re.escape(_PACKAGE)}/")
+_LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
+_NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
 
 class ObservationRequests:
@@ -128,7 +129,10 @@ class ObservationRequests:
         pages = _representatives(question, region.table.pages)
         states = region.table.states[pages]
         if isinstance(region, ReleaseRegion):
-            owners = (region.placement.mine(pages) & (states != 0)) * np.uint8(engine.node + 1)
+            touched = states != 0
+            for holding in region.replica.led() if region.replica else ():
+                touched |= holding.shelved[pages]  # taken over, but not used since
+            owners = (region.placement.mine(pages) & touched) * np.uint8(engine.node + 1)
         else:
             owners = region.table.owners[pages]
         lost = set(engine.dead)
@@ -150,6 +154,6 @@ def _representatives(question: wire.MapQuestion, pages: int) -> npt.NDArray[np.i
 
 @functools.lru_cache(256)
 def _program_line(stack: bytes) -> tuple[str, int]:
-    """Return the innermost line outside libraries or, if there is none, the innermost line."""
+    """Return the innermost line outside libraries or, for an installed program, outside numpy and dsm."""
     lines = stack_lines(stack) or [("", 0)]
-    return next((each for each in lines if not _LIBRARY.search(each[0])), lines[0])
+    return min(lines, key=lambda it: (bool(_NUMPY_OR_DSM.search(it[0])), bool(_LIBRARY.search(it[0]))))

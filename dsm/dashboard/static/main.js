@@ -16,20 +16,20 @@ const NOTICES = {
   unreachable: () => [`The cluster's nodes on this machine do not answer.${lastSeen()}`],
   disconnected: () => [`Cannot see the cluster, because dsm dashboard does not answer.${lastSeen()}`],
   running() {
-    const dead = view.peers.filter((it) => it.state === "dead").map((it) => it.node);
-    return dead.length ? [`Lost nodes: ${dead.join(", ")}. Backups have taken over, and all companies are protected again.`] : [];
+    const dead = view.peers.filter((it) => it.state === "dead").map((it) => `node ${it.node}`);
+    return dead.length ? [`Lost ${dead.join(", ")}. Backups have taken over, and all companies are protected again.`] : [];
   },
   degraded() {
     const list = (text, items, state, key) => {
-      const found = items.filter((it) => it.state === state).map((it) => it[key]);
-      return found.length ? [`${text}: ${found.join(", ")}.`] : [];
+      const found = items.filter((it) => it.state === state).map((it) => `${key} ${it[key]}`);
+      return found.length ? [`${text} ${found.join(", ")}.`] : [];
     };
     return [[
-      ...list("Lost nodes", view.peers, "dead", "node"),
-      ...list("Nodes that do not answer", view.peers, "silent", "node"),
-      ...list("Companies that have lost their data", view.companies, "lost", "company"),
-      ...list("Companies that are filling a backup", view.companies, "filling", "company"),
-      ...list("Companies with too few backups", view.companies, "exposed", "company"),
+      ...list("Lost", view.peers, "dead", "node"),
+      ...list("No answer from", view.peers, "silent", "node"),
+      ...list("Lost the data of", view.companies, "lost", "company"),
+      ...list("Filling a new backup for", view.companies, "filling", "company"),
+      ...list("Too few backups for", view.companies, "exposed", "company"),
     ].join(" ")];
   },
 };
