@@ -215,5 +215,5 @@ MAX_CHANGE_BYTES = 2 * MAX_TRANSACTION_BYTES
 CHAIN_WINDOW_BYTES = 4 * 1024 * 1024
 #: A leader sends this many bytes of a snapshot at a time.
 FILL_STEP_BYTES = 1024 * 1024
-#: After saving this much that came from other nodes, a node tells them to free their older checkpoints.
+#: After saving this much that came from other nodes, a node tells them to free their older savepoints.
 SUPERSEDED_BYTES = 1024 * 1024

@@ -28,7 +28,7 @@ FLOORS = {
     "dsm.wire": 1,
     "dsm.coherence": 1,
     "dsm.companies": 1,
-    "dsm.checkpoints": 1,
+    "dsm.savepoints": 1,
     "dsm.sync": 1,
     "dsm.memory": 1,
     "dsm.depot": 1,
@@ -76,10 +76,10 @@ SIDEWAYS = {
     "dsm.properties": ("dsm.errors", "dsm.limits", "dsm.types", "dsm.units"),
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
     "dsm.wire": ("dsm.coherence.messages",),
-    "dsm.checkpoints": (
+    "dsm.savepoints": (
         "dsm.coherence.*",
         "dsm.companies.replicator",
-        "dsm.wire.checkpoints",
+        "dsm.wire.savepoints",
         "dsm.wire.companies",
     ),
     "dsm.companies": ("dsm.wire.companies",),

@@ -52,8 +52,8 @@ class Engine(EngineBase):
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
-        #: Set by `CheckpointService`: creates a `sequential` or `bounded` region that has replicas.
-        self.make_checkpointed: Callable[[RegionInfo], SequentialRegion]
+        #: Set by `SavepointService`: creates a `sequential` or `bounded` region that has replicas.
+        self.make_savepointed: Callable[[RegionInfo], SequentialRegion]
         #: Called with the number of each destroyed region.
         self.on_dropped: Callable[[int], None] = lambda number: None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
@@ -66,7 +66,7 @@ class Engine(EngineBase):
         if info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
-            self.regions[number] = self.make_checkpointed(info)
+            self.regions[number] = self.make_savepointed(info)
         elif info.options.consistency == "bounded":
             self.regions[number] = BoundedRegion(self, info)
         else:

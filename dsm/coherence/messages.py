@@ -111,7 +111,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
-    #: Other `DATA` of a region with checkpoints: at least the stamp of its pages.
+    #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
     value: int = 0
 
 
@@ -314,7 +314,7 @@ class SendContents(msgspec.Struct, frozen=True, gc=False):
 
 
 class SendNotice(msgspec.Struct, frozen=True, gc=False):
-    """Send an encoded `dsm.wire.checkpoints.PageNotice`, in order with `Send`."""
+    """Send an encoded `dsm.wire.savepoints.PageNotice`, in order with `Send`."""
 
     node: int
     payload: bytes

@@ -109,7 +109,7 @@ class ObservationRequests:
         )
 
     def _backup_bytes(self) -> int:
-        regions = self._pages.checkpoints.archives.regions.values()
+        regions = self._pages.savepoints.archives.regions.values()
         archived = sum(
             len(it.contents) * each.page_bytes for each in regions for it in each.archives.values()
         )

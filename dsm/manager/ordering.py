@@ -5,7 +5,7 @@ known to have acquired, and the order of each worker's calls.  A call with relea
 node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
 call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
 any write notices that the receiver may lack.  As long as no region in the cluster uses
-``consistency="release"``, messages carry no times, and calls wait only for checkpoints.
+``consistency="release"``, messages carry no times, and calls wait only for savepoints.
 
 A payload consists of a u16 count, that many u32 values (the time), and intervals (see
 `dsm.coherence.release.intervals`).
@@ -60,7 +60,7 @@ class Ordering:
     @property
     def is_needed(self) -> bool:
         """Whether any region needs memory releases."""
-        return bool(self._fence.regions or self._fence.checkpoint)
+        return bool(self._fence.regions or self._fence.savepoint)
 
     # -- order of a worker's calls -------------------------------------------------------------------------
 
@@ -72,7 +72,7 @@ class Ordering:
         If `is_deferred()` returns true when the call's turn comes, `then()` is called without a memory
         release.
         """
-        if not (self._fence.regions or self._fence.checkpoint) and worker not in self._waiting:
+        if not (self._fence.regions or self._fence.savepoint) and worker not in self._waiting:
             then()
             return
 

@@ -24,7 +24,6 @@ from dsm._native import (
     OP_TOUCHED,
     Board,
 )
-from dsm.checkpoints.service import CheckpointService
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
     Discard,
@@ -52,9 +51,10 @@ from dsm.manager.backuppages import BackupPages
 from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.payloads import Payloads
+from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
-from dsm.wire.checkpoints import NOTICE_KIND
 from dsm.wire.header import Family, Fields, pack, pack_coherence, unpack_coherence
+from dsm.wire.savepoints import NOTICE_KIND
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
@@ -103,8 +103,8 @@ class PageDriver:
         self.engine = Engine(node, patience)
         self.engine.leader = replicator.leader
         self.replicator = replicator
-        self.checkpoints = CheckpointService(self.engine, replicator, self.run)
-        self._unreported = self.checkpoints.recovery.awaited
+        self.savepoints = SavepointService(self.engine, replicator, self.run)
+        self._unreported = self.savepoints.recovery.awaited
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(board, self._lowered)
@@ -150,7 +150,7 @@ class PageDriver:
         #: Called with the number of each region that was dropped.
         self.on_dropped: Callable[[int], None]
         inbox.families[Family.COHERENCE] = self.message
-        inbox.families[Family.CHECKPOINTS] = lambda link, _, data: self.checkpoints.receive(link.node, data)
+        inbox.families[Family.SAVEPOINTS] = lambda link, _, data: self.savepoints.receive(link.node, data)
         inbox.pages = self.pages
         inbox.received = self.received
 
@@ -261,7 +261,7 @@ class PageDriver:
 
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
-        if self._unreported and self.checkpoints.is_stale(link.node, fields[8]):
+        if self._unreported and self.savepoints.is_stale(link.node, fields[8]):
             return
         message = self._checked(link, fields)
         kind = message.kind
@@ -474,11 +474,11 @@ class PageDriver:
         self.engine.run(step, time.monotonic_ns())
         self.perform()
 
-    # -- checkpoints -------------------------------------------------------------------------------------
+    # -- savepoints -------------------------------------------------------------------------------------
 
     def when_saved(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
-        self.run(lambda: self.checkpoints.checkpointer.save(lambda: self._saved.append(then)))
+        self.run(lambda: self.savepoints.savepointer.save(lambda: self._saved.append(then)))
 
     def _read_frames(self, effect: ReadFrames) -> None:
         frames = self.frames[effect.region]
@@ -496,7 +496,7 @@ class PageDriver:
         if link is not None:
             node, length = self.engine.node, len(effect.payload)
             link.send(
-                pack(Family.CHECKPOINTS, NOTICE_KIND, 0, node, self.epoch, length, 0, 0, 0, 0, 0),
+                pack(Family.SAVEPOINTS, NOTICE_KIND, 0, node, self.epoch, length, 0, 0, 0, 0, 0),
                 effect.payload,
             )
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from dsm.checkpoints.region import CheckpointedRegion
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
@@ -21,6 +20,7 @@ from dsm.coherence.transactions import CopySearch
 from dsm.errors import UsageError, WireError
 from dsm.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.manager.metadata.options import MAX_RANK, check_options
+from dsm.savepoints.region import SavepointedRegion
 from dsm.types import RegionInfo
 from dsm.wire import membership as meta
 
@@ -89,7 +89,7 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
             return f"it answers a request from node {node}"
         if wrong := _answer_to_request(region, message):
             return wrong
-    elif node == region.node and not (isinstance(region, CheckpointedRegion) and message.flags & Flag.FRESH):
+    elif node == region.node and not (isinstance(region, SavepointedRegion) and message.flags & Flag.FRESH):
         return "it revokes pages from this node on behalf of this node"
     if kind != _DATA and placement.directory(page) != sender:
         return f"node {sender} is not the directory node of page {page}"

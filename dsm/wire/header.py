@@ -24,11 +24,11 @@ from dsm.coherence.messages import Kind, Message
 from dsm.errors import WireError
 from dsm.limits import MAX_CHANGE_BYTES, MAX_DATA_BYTES, MAX_DIFF_BYTES, MAX_NODES, MAX_NOTICE_BYTES
 from dsm.wire.calls import Op, SyncKind
-from dsm.wire.checkpoints import NOTICE_KIND
 from dsm.wire.companies import ChainKind
 from dsm.wire.depot import ForwardKind
 from dsm.wire.handshake import VERSION
 from dsm.wire.membership import PAYLOAD_LIMITS
+from dsm.wire.savepoints import NOTICE_KIND
 
 #: ``b"DS"`` read as a little-endian integer.
 MAGIC = 0x5344
@@ -48,7 +48,7 @@ class Family(IntEnum):
     SYNC = 2
     METADATA = 3
     CHAIN = 4
-    CHECKPOINTS = 5
+    SAVEPOINTS = 5
     DEPOT = 6
 
 
@@ -63,7 +63,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
-    Family.CHECKPOINTS << 8 | NOTICE_KIND: MAX_NOTICE_BYTES,
+    Family.SAVEPOINTS << 8 | NOTICE_KIND: MAX_NOTICE_BYTES,
 }
 
 _pack = _HEADER.pack

@@ -1,13 +1,13 @@
-"""Archives of checkpoints: filling a backup, freeing old contents, and malformed input."""
+"""Archives of savepoints: filling a backup, freeing old contents, and malformed input."""
 
 import numpy as np
 import pytest
 
-from dsm.checkpoints.archive import ArchivedRegion, Archives
-from dsm.checkpoints.stamps import pack_runs, unpack_runs
 from dsm.companies.replicator import Replicator
 from dsm.errors import WireError
-from dsm.wire.checkpoints import EndCheckpoint, FreePages, StagePages, StorePages, encode
+from dsm.savepoints.archive import ArchivedRegion, Archives
+from dsm.savepoints.stamps import pack_runs, unpack_runs
+from dsm.wire.savepoints import EndSavepoint, FreePages, StagePages, StorePages, encode
 
 
 def make_archives():
@@ -17,15 +17,15 @@ def make_archives():
 
 
 @pytest.mark.parametrize("parts_before", range(4))
-def test_a_checkpoint_may_end_at_any_point_of_a_fill(parts_before):
+def test_a_savepoint_may_end_at_any_point_of_a_fill(parts_before):
     leader, backup = make_archives(), make_archives()
     leader.change(0, StorePages(1, [0, 1], [b"a", b"b"], [1, 1]))
     leader.change(0, StagePages(1, [1, 2], [b"c", b"d"]))
     parts = leader.snapshot(0)
     for _ in range(parts_before):
         backup.apply(0, next(parts))
-    leader.change(0, EndCheckpoint(2))
-    for change in (encode(EndCheckpoint(2)), *parts):
+    leader.change(0, EndSavepoint(2))
+    for change in (encode(EndSavepoint(2)), *parts):
         backup.apply(0, change)
     assert (backup.newest(1, 0, 3), backup.staged) == ((b"acd", 2), {})
 

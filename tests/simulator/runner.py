@@ -16,20 +16,20 @@ import msgspec
 from dsm.coherence.states import BOUNDED_ONLY, RELEASE_ONLY, TRANSITIONS, State
 from dsm.errors import InternalError
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
-from simulator.checkpoints import (
-    BOUNDED_CHECKPOINT_PARTS,
-    CHECKPOINT_PARTS,
-    BoundedCheckpointCluster,
-    CheckpointCluster,
-)
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
 from simulator.metadata.cluster import MetadataCluster
-from simulator.mutants import Mutants, bounded, checkpoints, companies, metadata, pages, release, sequential
+from simulator.mutants import Mutants, bounded, companies, metadata, pages, release, savepoints, sequential
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
+from simulator.savepoints import (
+    BOUNDED_SAVEPOINT_PARTS,
+    SAVEPOINT_PARTS,
+    BoundedSavepointCluster,
+    SavepointCluster,
+)
 from simulator.world import TRACE_TAIL, Violation
 
 #: Events after which a seed whose programs have not ended counts as a livelock.
@@ -60,13 +60,11 @@ MODELS = {
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
-    "checkpoints": Model(
-        CheckpointCluster, CHECKPOINT_PARTS, checkpoints.mutant, 4_000, frozenset(TRANSITIONS)
-    ),
-    "bounded_checkpoints": Model(
-        BoundedCheckpointCluster,
-        BOUNDED_CHECKPOINT_PARTS,
-        checkpoints.bounded_mutant,
+    "savepoints": Model(SavepointCluster, SAVEPOINT_PARTS, savepoints.mutant, 4_000, frozenset(TRANSITIONS)),
+    "bounded_savepoints": Model(
+        BoundedSavepointCluster,
+        BOUNDED_SAVEPOINT_PARTS,
+        savepoints.bounded_mutant,
         4_000,
         frozenset(TRANSITIONS),
     ),

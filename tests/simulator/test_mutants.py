@@ -17,8 +17,8 @@ SEEDS = 400
 EVENTS = {
     "sequential": dict(min_events=1500, max_events=60_000),
     "release": dict(min_events=1200, max_events=60_000),
-    "checkpoints": dict(min_events=1500, max_events=100_000),
-    "bounded_checkpoints": dict(min_events=1500, max_events=200_000),
+    "savepoints": dict(min_events=1500, max_events=100_000),
+    "bounded_savepoints": dict(min_events=1500, max_events=200_000),
     "bounded": dict(min_events=1500, max_events=200_000),
     "companies": dict(min_events=1000, max_events=60_000),
     "metadata": dict(min_events=1500),

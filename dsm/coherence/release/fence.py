@@ -57,8 +57,8 @@ class Fence:
         self._current: list[Ticket] = []
         self._target: Time = ()
         self._is_advancing = False
-        #: ``checkpoint(then)`` saves the dirty pages of other regions with replicas; None if there are none.
-        self.checkpoint: Callable[[Callable[[], None]], None] | None = None
+        #: ``savepoint(then)`` saves the dirty pages of other regions with replicas; None if there are none.
+        self.savepoint: Callable[[Callable[[], None]], None] | None = None
         self._is_saving = False
         self._phase = Phase.RUNNING
 
@@ -141,9 +141,9 @@ class Fence:
         if is_release:
             for region in self.regions.values():
                 region.begin_round()
-            if self.checkpoint:  # ordering rule 36
+            if self.savepoint:  # ordering rule 36
                 self._is_saving = True
-                self.checkpoint(self._saved)
+                self.savepoint(self._saved)
             return
         self._target = ()
         for ticket in self._current:

@@ -1,6 +1,6 @@
 """How the requester, the directory and the holder behave in a region with replicas.
 
-The requester reports writes to the checkpointer.  The holder lets no page leave before its contents are safe
+The requester reports writes to the savepointer.  The holder lets no page leave before its contents are safe
 (ordering rule 36).  The directory knows one more kind of entry: an owner with an empty copyset has the page
 only in an archive.  A FETCH with the flag FRESH makes it hand that page to the requester.
 """
@@ -12,8 +12,6 @@ from functools import partial
 import numpy as np
 from msgspec.structs import replace
 
-from dsm.checkpoints.archive import Archives
-from dsm.checkpoints.rounds import Checkpointer
 from dsm.coherence.base import RegionBase
 from dsm.coherence.bulk import BulkRequest, BulkRequests
 from dsm.coherence.messages import Flag, Kind, Level, Message, SendContents, WriteFrames
@@ -23,6 +21,8 @@ from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
 from dsm.coherence.transactions import DirectoryTransaction, Revocation
+from dsm.savepoints.archive import Archives
+from dsm.savepoints.rounds import Savepointer
 
 _WRITE, _FRESH, _CONFIRM = int(Flag.WRITE), int(Flag.FRESH), int(Flag.CONFIRM)
 _FETCH, _DATA = int(Kind.FETCH), int(Kind.DATA)
@@ -30,18 +30,18 @@ _EXCLUSIVE = int(State.EXCLUSIVE)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
 
 
-class CheckpointedBase(SequentialRegion):
+class SavepointedBase(SequentialRegion):
     """The parts of a region with replicas that its roles use."""
 
-    checkpointer: Checkpointer
+    savepointer: Savepointer
     archives: Archives
     #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
     is_paused = False
     is_dropped = False
 
     def postpones_writes(self) -> bool:
-        """Return whether a checkpoint is being copied.  If so, `retry_waits` follows."""
-        return self.checkpointer.postpones(self, self.retry_waits)
+        """Return whether a savepoint is being copied.  If so, `retry_waits` follows."""
+        return self.savepointer.postpones(self, self.retry_waits)
 
     def retry_waits(self) -> None:
         """Continue all faults, prefetches, pins and revocations."""
@@ -49,10 +49,10 @@ class CheckpointedBase(SequentialRegion):
         self.engine.resume_later(self)
 
 
-class CheckpointedBulks(BulkRequests):
+class SavepointedBulks(BulkRequests):
     """Prefetches and pins that make their pages dirty if they are for writing."""
 
-    region: CheckpointedBase
+    region: SavepointedBase
 
     def _advance(self, bulk: BulkRequest) -> None:
         if not (bulk.write and self.region.postpones_writes()):
@@ -60,22 +60,22 @@ class CheckpointedBulks(BulkRequests):
 
     def _complete(self, bulk: BulkRequest) -> None:
         if bulk.write:
-            self.region.checkpointer.allow_writes(self.region, bulk.page, bulk.end)
+            self.region.savepointer.allow_writes(self.region, bulk.page, bulk.end)
         super()._complete(bulk)
 
 
-class CheckpointedRequester(Requester):
-    """A requester that grants write access only through the checkpointer."""
+class SavepointedRequester(Requester):
+    """A requester that grants write access only through the savepointer."""
 
-    region: CheckpointedBase
+    region: SavepointedBase
     exclusive_level = int(Level.READ)
 
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
-        self.bulks = CheckpointedBulks(region, self.ask)
+        self.bulks = SavepointedBulks(region, self.ask)
 
     def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
-        """Serve a fault.  The first write to an EXCLUSIVE page after a checkpoint needs no message."""
+        """Serve a fault.  The first write to an EXCLUSIVE page after a savepoint needs no message."""
         region = self.region
         if not write or region.table.state[page] != _EXCLUSIVE:
             super().fault(page, write, waiter, worker, instruction)
@@ -86,7 +86,7 @@ class CheckpointedRequester(Requester):
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
         start, count = region.read_ahead.fault(page, worker, True)
-        region.checkpointer.allow_writes(region, start, start + count)
+        region.savepointer.allow_writes(region, start, start + count)
         self._serve_page(page)
 
     def _serve_page(self, page: int) -> None:
@@ -94,7 +94,7 @@ class CheckpointedRequester(Requester):
         if region.table.state[page] == _EXCLUSIVE and any(wait.write for wait in self.waiting[page]):
             if region.postpones_writes():
                 return
-            region.checkpointer.allow_writes(region, page, page + 1)
+            region.savepointer.allow_writes(region, page, page + 1)
         super()._serve_page(page)
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
@@ -105,20 +105,20 @@ class CheckpointedRequester(Requester):
     def install(self, message: Message) -> None:
         """Install pages.  They are clean, unless they were requested for writing."""
         region = self.region
-        checkpointer = region.checkpointer
+        savepointer = region.savepointer
         self._advance_clock(message)
         runs = self.live_runs(message) if message.flags & _WRITE else []
         written = [run for run in runs if region.table.state[run[0]] in _FOR_WRITING]
         if not message.flags & _FRESH:
             for page, count in runs:
-                checkpointer.arrived.setdefault(region, set()).update(range(page, page + count))
+                savepointer.arrived.setdefault(region, set()).update(range(page, page + count))
         super().install(message)
         for page, count in written:
-            checkpointer.allow_writes(region, page, page + count)
+            savepointer.allow_writes(region, page, page + count)
 
     def _advance_clock(self, message: Message) -> None:
-        checkpointer = self.region.checkpointer
-        checkpointer.clock = max(checkpointer.clock, message.value)  # ordering rule 38
+        savepointer = self.region.savepointer
+        savepointer.clock = max(savepointer.clock, message.value)  # ordering rule 38
 
     def abandon_requests(self) -> None:
         """Forget all requests, so that late answers are ignored.  The threads keep waiting."""
@@ -129,12 +129,12 @@ class CheckpointedRequester(Requester):
         self.region.marks.clear()
 
 
-class CheckpointedDirectory(Directory):
+class SavepointedDirectory(Directory):
     """A directory that restores pages from archives."""
 
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
-        #: For each page, a bit mask of the companies that may have a checkpoint of it.
+        #: For each page, a bit mask of the companies that may have a savepoint of it.
         self.writers = np.zeros(region.table.pages, np.uint64)
 
     def _is_archived(self, page: int) -> bool:
@@ -174,10 +174,10 @@ class CheckpointedDirectory(Directory):
         super()._record(node, page, count, exclusive)
 
 
-class CheckpointedHolder(Holder):
+class SavepointedHolder(Holder):
     """A holder that sends only safe contents."""
 
-    region: CheckpointedBase
+    region: SavepointedBase
 
     def revoke(self, message: Message) -> None:
         """Send or drop pages, or restore them from an archive."""
@@ -203,10 +203,10 @@ class CheckpointedHolder(Holder):
     def lowered(self, token: int) -> None:
         """Answer a revocation once its pages are safe (ordering rule 36)."""
         region, revocation = self.region, self.lowering[token]
-        if region.checkpointer.is_safe(region, revocation.page, revocation.count):
+        if region.savepointer.is_safe(region, revocation.page, revocation.count):
             super().lowered(token)
         else:
-            region.checkpointer.save(partial(self._saved, token))
+            region.savepointer.save(partial(self._saved, token))
 
     def _saved(self, token: int) -> None:
         if not self.region.is_dropped:
@@ -214,5 +214,5 @@ class CheckpointedHolder(Holder):
 
     def _answer(self, revocation: Revocation) -> None:
         if not self.region.is_paused:
-            self.stamp = self.region.checkpointer.clock
+            self.stamp = self.region.savepointer.clock
             super()._answer(revocation)

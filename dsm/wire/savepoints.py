@@ -6,28 +6,28 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-#: The only kind of message in the family CHECKPOINTS.  Its payload is a `PageNotice`.
+#: The only kind of message in the family SAVEPOINTS.  Its payload is a `PageNotice`.
 NOTICE_KIND = 1
 
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 class StagePages(msgspec.Struct, array_like=True, tag=1):
-    """A part of a checkpoint.  It has no effect until `EndCheckpoint`."""
+    """A part of a savepoint.  It has no effect until `EndSavepoint`."""
 
     region: int
     pages: list[_Number]
     contents: list[bytes]
 
 
-class EndCheckpoint(msgspec.Struct, array_like=True, tag=2):
+class EndSavepoint(msgspec.Struct, array_like=True, tag=2):
     """Store all staged pages with this stamp, or discard them if the stamp is 0."""
 
     stamp: _Number
 
 
 class StorePages(msgspec.Struct, array_like=True, tag=3):
-    """Pages of earlier checkpoints, for a new backup."""
+    """Pages of earlier savepoints, for a new backup."""
 
     region: int
     pages: list[_Number]
@@ -66,7 +66,7 @@ class Superseded(msgspec.Struct, array_like=True, tag=3):
     runs: bytes
 
 
-ArchiveChange: TypeAlias = StagePages | EndCheckpoint | StorePages | FreePages
+ArchiveChange: TypeAlias = StagePages | EndSavepoint | StorePages | FreePages
 PageNotice: TypeAlias = Holdings | HoldingsEnd | Superseded
 
 encode = msgspec.msgpack.encode

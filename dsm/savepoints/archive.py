@@ -1,4 +1,4 @@
-"""Keeps the checkpointed pages of the companies that this node belongs to.
+"""Keeps the savepointed pages of the companies that this node belongs to.
 
 The leader has an archive too, because its frames may be dirty again, or gone, when it must fill a backup or
 restore a page.  So a takeover copies nothing: the new leader serves pages from its archive on demand.
@@ -13,11 +13,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from dsm.checkpoints.stamps import Stamps
 from dsm.coherence.release.runs import Pages
 from dsm.companies.replicator import Replicator
 from dsm.errors import InternalError, WireError
-from dsm.wire import checkpoints as wire
+from dsm.savepoints.stamps import Stamps
+from dsm.wire import savepoints as wire
 from dsm.wire.companies import Topic
 
 
@@ -53,11 +53,11 @@ class Archives:
     def __init__(self, replicator: Replicator) -> None:
         self.replicator = replicator
         self.regions: dict[int, ArchivedRegion] = {}
-        #: Company -> region -> page -> contents, for the checkpoint that has not ended yet.
+        #: Company -> region -> page -> contents, for the savepoint that has not ended yet.
         self.staged: dict[int, dict[int, dict[int, bytes]]] = {}
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.StagePages: self._stage,
-            wire.EndCheckpoint: self._end,
+            wire.EndSavepoint: self._end,
             wire.StorePages: self._store,
             wire.FreePages: self._free,
         }
@@ -84,7 +84,7 @@ class Archives:
         archives = list(self.led(region).values())
         stamps = np.array([each.stamps[page : page + count] for each in archives])
         if not archives or not stamps.any(axis=0).all():
-            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no checkpoint")
+            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no savepoint")
         best = enumerate(stamps.argmax(axis=0).tolist(), page)
         return b"".join(archives[index].contents[each] for each, index in best), int(stamps.max())
 
@@ -117,9 +117,9 @@ class Archives:
                 yield pages
 
     def take_over(self, company: int) -> None:
-        """Discard the checkpoint that the dead leader did not finish (ordering rule 37)."""
+        """Discard the savepoint that the dead leader did not finish (ordering rule 37)."""
         if company in self.staged:
-            self.change(company, wire.EndCheckpoint(0))
+            self.change(company, wire.EndSavepoint(0))
 
     # -- a backup ----------------------------------------------------------------------------------------
 
@@ -128,12 +128,12 @@ class Archives:
         try:
             body = wire.decode_change(change)
         except msgspec.MsgspecError as error:
-            raise WireError(f"malformed checkpoint of company {company}: {error}") from None
-        if not isinstance(body, wire.EndCheckpoint):
+            raise WireError(f"malformed savepoint of company {company}: {error}") from None
+        if not isinstance(body, wire.EndSavepoint):
             if body.region not in self.regions:  # it was destroyed
                 return
             if not _fits(body, self.regions[body.region]):
-                raise WireError(f"a checkpoint of company {company} does not fit region {body.region}")
+                raise WireError(f"a savepoint of company {company} does not fit region {body.region}")
         self._handlers[type(body)](company, body)
 
     def forget(self, company: int) -> None:
@@ -148,7 +148,7 @@ class Archives:
         staged = self.staged.setdefault(company, {}).setdefault(change.region, {})
         staged.update(zip(change.pages, change.contents, strict=True))
 
-    def _end(self, company: int, change: wire.EndCheckpoint) -> None:
+    def _end(self, company: int, change: wire.EndSavepoint) -> None:
         for number, staged in self.staged.pop(company, {}).items():
             if change.stamp and number in self.regions:
                 archive = self.regions[number].of(company)

@@ -1,4 +1,4 @@
-"""Restarts the coherence protocol of all checkpointed regions after a death.
+"""Restarts the coherence protocol of all savepointed regions after a death.
 
 Each survivor abandons its transfers and reports its holdings to the directory nodes.  It ignores a node's
 coherence messages until that node's report has arrived, and continues when it has all reports (ordering rule
@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from dsm.checkpoints.region import CheckpointedRegion
-from dsm.checkpoints.stamps import pack_runs, unpack_runs
 from dsm.coherence.base import EngineBase
 from dsm.coherence.messages import WhenSafe
 from dsm.companies.replicator import Replicator
-from dsm.wire.checkpoints import Holdings, HoldingsEnd, PageNotice
+from dsm.savepoints.region import SavepointedRegion
+from dsm.savepoints.stamps import pack_runs, unpack_runs
+from dsm.wire.savepoints import Holdings, HoldingsEnd, PageNotice
 
 
 class Recovery:
@@ -26,7 +26,7 @@ class Recovery:
         self,
         engine: EngineBase,
         replicator: Replicator,
-        regions: dict[int, CheckpointedRegion],
+        regions: dict[int, SavepointedRegion],
         send: Callable[[int, PageNotice], None],
     ) -> None:
         self._engine = engine
@@ -37,7 +37,7 @@ class Recovery:
         self._deaths = 0
         #: Nodes whose reports are missing; empty outside a recovery.
         self.awaited: set[int] = set()
-        #: Inherited companies whose last checkpoints may not have reached all backups.
+        #: Inherited companies whose last savepoints may not have reached all backups.
         self._unsafe: set[int] = set()
 
     @property

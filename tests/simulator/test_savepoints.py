@@ -1,4 +1,4 @@
-"""Pages with checkpoints survive random failures, and the seeds reach the interesting cases."""
+"""Pages with savepoints survive random failures, and the seeds reach the interesting cases."""
 
 from collections import Counter
 
@@ -7,7 +7,7 @@ import pytest
 from simulator import report, run_seed
 
 
-@pytest.mark.parametrize("model", ["checkpoints", "bounded_checkpoints"])
+@pytest.mark.parametrize("model", ["savepoints", "bounded_savepoints"])
 def test_a_death_undoes_only_writes_that_were_neither_seen_nor_released(model):
     tally = Counter()
     for seed in range(8):

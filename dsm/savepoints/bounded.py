@@ -1,6 +1,6 @@
 """A `bounded` region with replicas.
 
-The owner copies a requested page at once, but sends the copy only after a later checkpoint is safe.  So a
+The owner copies a requested page at once, but sends the copy only after a later savepoint is safe.  So a
 reader never sees a value that the owner's death could undo.
 """
 
@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import numpy as np
 
-from dsm.checkpoints.region import CheckpointedRegion
-from dsm.checkpoints.roles import CheckpointedDirectory, CheckpointedHolder, CheckpointedRequester
 from dsm.coherence.bounded import BoundedDirectory, BoundedHolder, BoundedRegion, BoundedRequester
 from dsm.coherence.messages import Flag, Message, ReadFrames, SendContents, SetExpiry
+from dsm.savepoints.region import SavepointedRegion
+from dsm.savepoints.roles import SavepointedDirectory, SavepointedHolder, SavepointedRequester
 
 _WRITE = int(Flag.WRITE)
 #: The expiry of an owner's page.  While it is clean, it is read-only and so looks like a copy to workers.
 NEVER = 1 << 62
 
 
-class CheckpointedBoundedRequester(CheckpointedRequester, BoundedRequester):
+class SavepointedBoundedRequester(SavepointedRequester, BoundedRequester):
     """A requester whose own pages never expire."""
 
-    region: CheckpointedBoundedRegion
+    region: SavepointedBoundedRegion
 
     def install(self, message: Message) -> None:
         """Install pages or copies."""
@@ -35,33 +35,33 @@ class CheckpointedBoundedRequester(CheckpointedRequester, BoundedRequester):
             super()._advance_clock(message)
 
 
-class CheckpointedBoundedDirectory(CheckpointedDirectory, BoundedDirectory):
+class SavepointedBoundedDirectory(SavepointedDirectory, BoundedDirectory):
     """A directory of owners that restores pages from archives."""
 
 
-class CheckpointedBoundedHolder(CheckpointedHolder, BoundedHolder):
+class SavepointedBoundedHolder(SavepointedHolder, BoundedHolder):
     """A holder that delays copies of dirty pages (ordering rule 36)."""
 
     def _send_copy(self, data: Message) -> None:
         region = self.region
-        if region.checkpointer.is_safe(region, data.page, data.count):
+        if region.savepointer.is_safe(region, data.page, data.count):
             super()._send_copy(data)
             return
 
         def copied(contents: list[bytes]) -> None:
             send = SendContents(data.node, data, b"".join(contents))
-            region.checkpointer.save(lambda: region.effects.append(send))
+            region.savepointer.save(lambda: region.effects.append(send))
 
         region.effects.append(
             ReadFrames(region.number, np.array([[data.page, data.count]], np.int64), copied)
         )
 
 
-class CheckpointedBoundedRegion(CheckpointedRegion, BoundedRegion):
+class SavepointedBoundedRegion(SavepointedRegion, BoundedRegion):
     """One region with replicas under `bounded` consistency."""
 
-    requester_class = CheckpointedBoundedRequester
-    directory_class = CheckpointedBoundedDirectory
-    holder_class = CheckpointedBoundedHolder
+    requester_class = SavepointedBoundedRequester
+    directory_class = SavepointedBoundedDirectory
+    holder_class = SavepointedBoundedHolder
 
-    requester: CheckpointedBoundedRequester
+    requester: SavepointedBoundedRequester

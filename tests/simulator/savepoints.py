@@ -1,6 +1,6 @@
 """Simulation of `sequential` and `bounded` regions with replicas.
 
-`WriteHistory` knows nothing about checkpoints.  It numbers the writes of each node and checks that a death
+`WriteHistory` knows nothing about savepoints.  It numbers the writes of each node and checks that a death
 undoes only the last ones, and none that another node has seen or that came before a completed release.  A
 page may be lost only if a whole company is.
 """
@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from dsm.checkpoints.bounded import NEVER
-from dsm.checkpoints.service import CheckpointService
 from dsm.coherence.messages import (
     Lower,
     LowerRuns,
@@ -32,6 +30,8 @@ from dsm.coherence.messages import (
 from dsm.coherence.release.runs import pages_of
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
+from dsm.savepoints.bounded import NEVER
+from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
 from simulator.bounded import (
     BOUNDED_PARTS,
@@ -159,7 +159,7 @@ class NumberingThread(Thread):
             if value is not None:
                 is_pinned = node.is_unprotected(region.number, page)
                 node.losses.wrote(node.number, (region.number, page, word), old, frame[word], is_pinned)
-                if region.pins.get(page):  # pins are short, so they would rarely span a checkpoint by chance
+                if region.pins.get(page):  # pins are short, so they would rarely span a savepoint by chance
                     node.post((node.release_memory, None))
                     operation.think += self.world.random.randrange(200_000)
 
@@ -168,16 +168,16 @@ class NumberingBoundedThread(NumberingThread, BoundedThread):
     """The same under bounded staleness."""
 
 
-class CheckpointingNode(SimulatedNode):
-    """A node that carries out the effects of checkpoints."""
+class SavepointingNode(SimulatedNode):
+    """A node that carries out the effects of savepoints."""
 
     losses: WriteHistory
-    dies_in_checkpoint = False
+    dies_in_savepoint = False
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.service = CheckpointService(self.engine, self.replicator, self.run)
-        self.service.checkpointer.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
+        self.service = SavepointService(self.engine, self.replicator, self.run)
+        self.service.savepointer.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
         self.releasing = 0
         self._ever_pinned: set[tuple[int, int]] = set()
         self.receivers[bytes] = self.service.receive
@@ -196,9 +196,9 @@ class CheckpointingNode(SimulatedNode):
         self.service.archives.regions[region.region].page_bytes = _PAGE.size
 
     def is_unprotected(self, number: int, page: int) -> bool:
-        """Whether a pin has kept a page writable during the checkpoint that is being copied."""
-        checkpointer = self.service.checkpointer
-        return checkpointer.is_frozen and (number, page) in self._ever_pinned
+        """Whether a pin has kept a page writable during the savepoint that is being copied."""
+        savepointer = self.service.savepointer
+        return savepointer.is_frozen and (number, page) in self._ever_pinned
 
     def collect(self) -> None:
         """Take the effects of the engine, and remember its write pins."""
@@ -228,7 +228,7 @@ class CheckpointingNode(SimulatedNode):
     def _read(self, effect: ReadFrames) -> None:
         frames = self.live(effect.region, effect).frames
         self.run(lambda: effect.then([_PAGE.pack(*frames[page]) for page in pages_of(effect.runs)]))
-        if self.dies_in_checkpoint and self.service.checkpointer.is_frozen:
+        if self.dies_in_savepoint and self.service.savepointer.is_frozen:
             self.world.after(0, self.crash)
 
     def _write(self, effect: WriteFrames) -> None:
@@ -274,7 +274,7 @@ class CheckpointingNode(SimulatedNode):
             super()._message(what)
 
 
-class CheckpointingBoundedNode(CheckpointingNode, BoundedNode):
+class SavepointingBoundedNode(SavepointingNode, BoundedNode):
     """The same under bounded staleness."""
 
     def has_newest(self, number: int, page: int) -> bool:
@@ -282,7 +282,7 @@ class CheckpointingBoundedNode(CheckpointingNode, BoundedNode):
         return self.regions[number].expiries[page] == NEVER
 
 
-class CheckpointShape(Shape):
+class SavepointShape(Shape):
     """A small cluster with replicas."""
 
     @classmethod
@@ -300,7 +300,7 @@ class CheckpointShape(Shape):
         return _with_replicas(draw_region(random, number, nodes))
 
 
-class BoundedCheckpointShape(CheckpointShape):
+class BoundedSavepointShape(SavepointShape):
     """The same under bounded staleness."""
 
     @staticmethod
@@ -329,12 +329,12 @@ class FaultsAndReleases(AlwaysFaults):
                 )
 
 
-class CrashesInCheckpoints(FaultsAndReleases):
-    """The last node crashes between two parts of a checkpoint."""
+class CrashesInSavepoints(FaultsAndReleases):
+    """The last node crashes between two parts of a savepoint."""
 
     def plan(self, cluster: Any) -> None:
         """Doom a node."""
-        cluster.nodes[-1].dies_in_checkpoint = True
+        cluster.nodes[-1].dies_in_savepoint = True
 
 
 class OnlyNodeZeroSurvives(FaultsAndReleases):
@@ -346,7 +346,7 @@ class OnlyNodeZeroSurvives(FaultsAndReleases):
             cluster.world.after(10 * self.span, node.crash)
 
 
-class CheckpointCluster(SimulatedCluster):
+class SavepointCluster(SimulatedCluster):
     """A simulated cluster whose regions have replicas."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -370,7 +370,7 @@ class CheckpointCluster(SimulatedCluster):
         self.check_rest()
 
     def check_rest(self) -> None:
-        """Also check that all releases, checkpoints and recoveries have ended."""
+        """Also check that all releases, savepoints and recoveries have ended."""
         for node in self.membership.survivors():
             service = node.service
             if node.releasing or service.recovery.awaited or service.archives.staged:
@@ -401,10 +401,10 @@ class CheckpointCluster(SimulatedCluster):
     def _check_saved(
         self, number: int, page: int, regions: dict, holders: int, entry: tuple[int, int] | None
     ) -> None:
-        """Check that the newest checkpoint of a page is current, unless the page is dirty or lost."""
+        """Check that the newest savepoint of a page is current, unless the page is dirty or lost."""
         if entry is None or entry[0] >= LOST - 1 or (holders and self.membership.lost_companies):
             return
-        if holders and not regions[entry[0]].checkpointer.is_safe(regions[entry[0]], page, 1):
+        if holders and not regions[entry[0]].savepointer.is_safe(regions[entry[0]], page, 1):
             return
         if not self.losses.was_written(number, page):
             return
@@ -419,22 +419,22 @@ class CheckpointCluster(SimulatedCluster):
             self.losses.is_current((number, page, word), value, fill)
 
 
-class BoundedCheckpointCluster(CheckpointCluster, BoundedCluster):
+class BoundedSavepointCluster(SavepointCluster, BoundedCluster):
     """The same under bounded staleness."""
 
 
-CHECKPOINT_PARTS = Parts(
-    node=CheckpointingNode,
+SAVEPOINT_PARTS = Parts(
+    node=SavepointingNode,
     thread=NumberingThread,
     truth=SurvivingTruth,
-    shape=CheckpointShape,
+    shape=SavepointShape,
     faults=FaultsAndReleases,
 )
-BOUNDED_CHECKPOINT_PARTS = replace(
+BOUNDED_SAVEPOINT_PARTS = replace(
     BOUNDED_PARTS,
-    node=CheckpointingBoundedNode,
+    node=SavepointingBoundedNode,
     thread=NumberingBoundedThread,
     truth=SurvivingBoundedTruth,
-    shape=BoundedCheckpointShape,
+    shape=BoundedSavepointShape,
     faults=FaultsAndReleases,
 )

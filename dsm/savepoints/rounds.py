@@ -1,11 +1,11 @@
-"""Tracks the dirty pages of a node, and saves them in checkpoints.
+"""Tracks the dirty pages of a node, and saves them in savepoints.
 
-An EXCLUSIVE page is mapped read-only until a worker writes to it.  A checkpoint revokes write access to all
+An EXCLUSIVE page is mapped read-only until a worker writes to it.  A savepoint revokes write access to all
 dirty pages, copies them to the archives of the node's company, and commits them together.  No page becomes
-writable in between, so the checkpoint shows the node's memory at one instant (ordering rule 37).  Only pages
-that are pinned for writing stay writable; they are part of every checkpoint.
+writable in between, so the savepoint shows the node's memory at one instant (ordering rule 37).  Only pages
+that are pinned for writing stay writable; they are part of every savepoint.
 
-Checkpoints run one at a time.  Requests that arrive during one share the next.
+Savepoints run one at a time.  Requests that arrive during one share the next.
 """
 
 from __future__ import annotations
@@ -16,28 +16,28 @@ from functools import partial
 
 import numpy as np
 
-from dsm.checkpoints.archive import Archives
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.messages import Level, LowerRuns, Raise, ReadFrames, WhenSafe
 from dsm.coherence.release.runs import Pages, runs_of
 from dsm.coherence.states import PRESENT_RUN
 from dsm.limits import SUPERSEDED_BYTES
-from dsm.wire.checkpoints import EndCheckpoint, StagePages
+from dsm.savepoints.archive import Archives
+from dsm.wire.savepoints import EndSavepoint, StagePages
 
 _READ, _WRITE = int(Level.READ), int(Level.WRITE)
 
 
-class Checkpointer:
-    """Makes the checkpoints of one node.
+class Savepointer:
+    """Makes the savepoints of one node.
 
     Parameters
     ----------
     engine
         The node's engine.
     archives
-        Stores and replicates the checkpoints.
+        Stores and replicates the savepoints.
     supersede
-        ``supersede(region, pages)`` tells all leaders that this node's checkpoints of these pages are safe.
+        ``supersede(region, pages)`` tells all leaders that this node's savepoints of these pages are safe.
     """
 
     def __init__(
@@ -49,18 +49,18 @@ class Checkpointer:
         self.batch_bytes = SUPERSEDED_BYTES
         #: At least the stamp of every page that this node holds.
         self.clock = 0
-        #: Pages that have been writable since the last checkpoint began.  No set is empty.
+        #: Pages that have been writable since the last savepoint began.  No set is empty.
         self.dirty: dict[RegionBase, set[int]] = {}
         #: Pages that came from another node and have not been saved here yet.
         self.arrived: dict[RegionBase, set[int]] = {}
-        #: True from the start of a checkpoint until its pages are copied.
+        #: True from the start of a savepoint until its pages are copied.
         self.is_frozen = False
         self._after_thaw: dict[RegionBase, Callable[[], None]] = {}
-        #: The current checkpoint: its pages, the tokens of its revocations, and the parts left to copy.
+        #: The current savepoint: its pages, the tokens of its revocations, and the parts left to copy.
         self._saving: dict[RegionBase, set[int]] = {}
         self._lowering: dict[RegionBase, int] = {}
         self._parts: deque[tuple[RegionBase, Pages]] = deque()
-        #: Callbacks that wait for the current checkpoint (empty if there is none), and for the next.
+        #: Callbacks that wait for the current savepoint (empty if there is none), and for the next.
         self._current: list[Callable[[], None]] = []
         self._next: list[Callable[[], None]] = []
         #: Saved pages of which other companies may still keep older contents.
@@ -69,7 +69,7 @@ class Checkpointer:
     # -- dirty pages -------------------------------------------------------------------------------------
 
     def allow_writes(self, region: RegionBase, page: int, end: int) -> None:
-        """Make the EXCLUSIVE pages in [page, end) writable, unless a checkpoint is being copied."""
+        """Make the EXCLUSIVE pages in [page, end) writable, unless a savepoint is being copied."""
         if self.is_frozen:
             return
         for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
@@ -99,7 +99,7 @@ class Checkpointer:
         if region in self._lowering:
             self.lowered(region, self._lowering[region])
 
-    # -- a checkpoint ------------------------------------------------------------------------------------
+    # -- a savepoint ------------------------------------------------------------------------------------
 
     def save(self, then: Callable[[], None]) -> None:
         """Call `then` once all writes so far are safe, possibly before this returns."""
@@ -134,7 +134,7 @@ class Checkpointer:
             region.effects.append(LowerRuns(region.number, runs_of(pages), _READ, token))
 
     def lowered(self, region: RegionBase, token: int) -> bool:
-        """Continue after a revocation; return False if it does not belong to the checkpoint."""
+        """Continue after a revocation; return False if it does not belong to the savepoint."""
         if self._lowering.get(region) != token:
             return False
         del self._lowering[region]
@@ -165,7 +165,7 @@ class Checkpointer:
     def _commit(self) -> None:
         engine = self._engine
         self.clock += 1
-        self._archives.change(engine.node, EndCheckpoint(self.clock))
+        self._archives.change(engine.node, EndSavepoint(self.clock))
         self.is_frozen = False
         retries, self._after_thaw = self._after_thaw, {}
         for retry in retries.values():

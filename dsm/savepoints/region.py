@@ -7,15 +7,6 @@ from functools import partial
 
 import numpy as np
 
-from dsm.checkpoints.archive import Archives
-from dsm.checkpoints.roles import (
-    CheckpointedBase,
-    CheckpointedDirectory,
-    CheckpointedHolder,
-    CheckpointedRequester,
-)
-from dsm.checkpoints.rounds import Checkpointer
-from dsm.checkpoints.stamps import Stamps
 from dsm.coherence.base import EngineBase
 from dsm.coherence.messages import Message
 from dsm.coherence.placement import Placement
@@ -24,6 +15,15 @@ from dsm.coherence.requester import Requester
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.table import LOST
 from dsm.limits import MAX_NODES
+from dsm.savepoints.archive import Archives
+from dsm.savepoints.roles import (
+    SavepointedBase,
+    SavepointedDirectory,
+    SavepointedHolder,
+    SavepointedRequester,
+)
+from dsm.savepoints.rounds import Savepointer
+from dsm.savepoints.stamps import Stamps
 from dsm.types import RegionInfo
 from dsm.wire.companies import NO_LEADER, Roster
 
@@ -48,26 +48,26 @@ class LeaderPlacement(Placement):
         return leaders[super().directories(pages)]
 
 
-class CheckpointedRegion(CheckpointedBase):
+class SavepointedRegion(SavepointedBase):
     """One region with replicas.  It calls `on_lowered` after each step of a revocation."""
 
-    requester_class: type[Requester] = CheckpointedRequester
-    directory_class: type[Directory] = CheckpointedDirectory
-    holder_class: type[Holder] = CheckpointedHolder
+    requester_class: type[Requester] = SavepointedRequester
+    directory_class: type[Directory] = SavepointedDirectory
+    holder_class: type[Holder] = SavepointedHolder
 
-    requester: CheckpointedRequester
-    directory: CheckpointedDirectory
+    requester: SavepointedRequester
+    directory: SavepointedDirectory
 
     def __init__(
         self,
         engine: EngineBase,
         info: RegionInfo,
-        checkpointer: Checkpointer,
+        savepointer: Savepointer,
         archives: Archives,
         on_lowered: Callable[[], None],
     ) -> None:
         super().__init__(engine, info)
-        self.checkpointer = checkpointer
+        self.savepointer = savepointer
         self.archives = archives
         self._on_lowered = on_lowered
         self._members = info.members
@@ -92,8 +92,8 @@ class CheckpointedRegion(CheckpointedBase):
             handler(message)
 
     def lowered(self, token: int) -> None:
-        """Continue a checkpoint or a revocation."""
-        if not self.checkpointer.lowered(self, token):
+        """Continue a savepoint or a revocation."""
+        if not self.savepointer.lowered(self, token):
             super().lowered(token)
             self._on_lowered()
 
@@ -130,7 +130,7 @@ class CheckpointedRegion(CheckpointedBase):
     def rebuild(self, roster: Roster) -> None:
         """Rebuild the directory from all reports, and continue.
 
-        A valid frame is always current.  Without one, the checkpoint with the highest stamp is.
+        A valid frame is always current.  Without one, the savepoint with the highest stamp is.
         """
         table = self.table
         used = np.flatnonzero(table.owners)
@@ -168,7 +168,7 @@ class CheckpointedRegion(CheckpointedBase):
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
 
     def _lose(self, company: int) -> None:
-        """Mark the pages as lost whose newest checkpoint may have been lost with a company."""
+        """Mark the pages as lost whose newest savepoint may have been lost with a company."""
         table, writers = self.table, self.directory.writers
         pages = np.flatnonzero(writers)
         is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets[pages] == 0)

@@ -1,6 +1,6 @@
 """Encodes pages with their stamps as runs.
 
-A stamp is a Lamport time.  A node's clock advances with each checkpoint and travels with the pages that the
+A stamp is a Lamport time.  A node's clock advances with each savepoint and travels with the pages that the
 node sends, so newer contents of a page always have a higher stamp (ordering rule 38).
 """
 

@@ -1,4 +1,4 @@
-"""Connects checkpoints, archives and recovery to a node's engine and replicator."""
+"""Connects savepoints, archives and recovery to a node's engine and replicator."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import Any
 
 import msgspec
 
-from dsm.checkpoints.archive import ArchivedRegion, Archives
-from dsm.checkpoints.bounded import CheckpointedBoundedRegion
-from dsm.checkpoints.recovery import Recovery
-from dsm.checkpoints.region import CheckpointedRegion
-from dsm.checkpoints.rounds import Checkpointer
-from dsm.checkpoints.stamps import pack_runs, unpack_runs
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import SendNotice
 from dsm.coherence.release.runs import Pages
 from dsm.companies.replicator import Replicator
 from dsm.errors import WireError
+from dsm.savepoints.archive import ArchivedRegion, Archives
+from dsm.savepoints.bounded import SavepointedBoundedRegion
+from dsm.savepoints.recovery import Recovery
+from dsm.savepoints.region import SavepointedRegion
+from dsm.savepoints.rounds import Savepointer
+from dsm.savepoints.stamps import pack_runs, unpack_runs
 from dsm.types import RegionInfo
-from dsm.wire import checkpoints as wire
+from dsm.wire import savepoints as wire
 from dsm.wire.companies import Topic
 
 
-class CheckpointService:
+class SavepointService:
     """The `sequential` and `bounded` regions with replicas on one node.
 
     Parameters
@@ -39,29 +39,29 @@ class CheckpointService:
     ) -> None:
         self._engine = engine
         self._run = run
-        self.regions: dict[int, CheckpointedRegion] = {}
+        self.regions: dict[int, SavepointedRegion] = {}
         self.archives = Archives(replicator)
-        self.checkpointer = Checkpointer(engine, self.archives, self._supersede)
+        self.savepointer = Savepointer(engine, self.archives, self._supersede)
         self.recovery = Recovery(engine, replicator, self.regions, self._send)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.Holdings: self.recovery.add_holdings,
             wire.HoldingsEnd: self.recovery.end_holdings,
             wire.Superseded: self._free,
         }
-        engine.make_checkpointed = self._add_region
+        engine.make_savepointed = self._add_region
         engine.on_dropped = self._drop_region
         replicator.register(Topic.SEQUENTIAL_PAGES, self.archives)
         replicator.on_enabled.append(lambda: run(self.recovery.join))
         replicator.on_new_leader.insert(0, lambda company: run(self.recovery.begin))
 
-    def _add_region(self, info: RegionInfo) -> CheckpointedRegion:
-        kind = CheckpointedBoundedRegion if info.options.consistency == "bounded" else CheckpointedRegion
-        region = kind(self._engine, info, self.checkpointer, self.archives, self.recovery.report)
+    def _add_region(self, info: RegionInfo) -> SavepointedRegion:
+        kind = SavepointedBoundedRegion if info.options.consistency == "bounded" else SavepointedRegion
+        region = kind(self._engine, info, self.savepointer, self.archives, self.recovery.report)
         region.is_paused = bool(self.recovery.awaited)
         self.regions[info.region] = region
         step = region.placement.chunk_pages
         self.archives.regions[info.region] = ArchivedRegion(info.pages, info.options.page_size, step)
-        self._engine.fence.checkpoint = self.checkpointer.save
+        self._engine.fence.savepoint = self.savepointer.save
         return region
 
     def _drop_region(self, number: int) -> None:
@@ -71,8 +71,8 @@ class CheckpointService:
         region.is_dropped = True
         del self.archives.regions[number]
         if not self.regions:
-            self._engine.fence.checkpoint = None
-        self.checkpointer.drop_region(region)
+            self._engine.fence.savepoint = None
+        self.savepointer.drop_region(region)
         self.recovery.report()
 
     def is_stale(self, sender: int, region: int) -> bool:
