@@ -176,9 +176,10 @@ class Replicator:
 
     def _begin_term(self, company: Company) -> None:
         number = company.number
-        self._filling.pop(number, False)
+        self._filling.pop(number, None)
         is_complete = self.node in (company.leader, *company.backups)
-        if not is_complete and self._chains.pop(number, None):
+        if not is_complete and number in self._chains:
+            del self._chains[number]
             for service in self._services.values():
                 service.forget(number)
         if number in self._chains:

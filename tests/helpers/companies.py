@@ -2,10 +2,27 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 from dsm.inspection import ask_status
 from helpers.waiting import wait_value
+
+
+def node_statuses(manager):
+    """Ask a manager for the status of all nodes.  Its socket exists only in its network namespace."""
+
+    def ask():
+        path = f"/proc/{manager.pid}/ns/net"
+        if not os.path.samefile(path, "/proc/self/ns/net"):
+            with open(path) as namespace:
+                assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+        return getattr(ask_status(manager.socket), "nodes", ())
+
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(ask).result()
 
 
 def wait_protected(cluster, without=()):
@@ -17,7 +34,7 @@ def wait_protected(cluster, without=()):
     numbers = tuple(each.node for each in live)
 
     def settled():
-        nodes = getattr(ask_status(live[0].socket), "nodes", ())
+        nodes = node_statuses(live[0])
         if len(nodes) != len(live) or {(n.members, n.roster) for n in nodes} != {(numbers, nodes[0].roster)}:
             return None
         return None if any(company.filling for company in nodes[0].roster.companies) else nodes[0].roster
