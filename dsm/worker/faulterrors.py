@@ -92,7 +92,11 @@ def _discard_pending() -> None:
                 raise
             except BaseException as error:  # a signal handler ran first and raised this
                 interrupted = error
-    except _PlaceholderError:
+    except _PlaceholderError as placeholder:
+        # A `sys.monitoring` callback is a safe point, so the placeholder can interrupt the clauses above.
+        caught = placeholder.__context__
+        if caught is not None and caught.__traceback__ and caught.__traceback__.tb_frame is sys._getframe():
+            interrupted = caught
         if interrupted is not None:
             raise interrupted from None
 

@@ -4,6 +4,7 @@ import _thread
 import gc
 import random
 import signal
+import sys
 import threading
 import time
 
@@ -262,6 +263,19 @@ def _wait_for_signal():
         signal.pthread_sigmask(signal.SIG_BLOCK, [])  # CPython looks for signals here, too
 
 
+@pytest.fixture(params=["plain", "monitored"] if sys.version_info >= (3, 12) else ["plain"])
+def line_monitor(request):
+    """Run Python code before each line of `_discard_pending`, as debuggers and coverage tools do."""
+    if request.param == "monitored":
+        monitoring, tool, code = sys.monitoring, 4, faulterrors._discard_pending.__code__
+        monitoring.use_tool_id(tool, "test")
+        request.addfinalizer(lambda: monitoring.free_tool_id(tool))
+        monitoring.register_callback(tool, monitoring.events.LINE, lambda *_: None)
+        monitoring.set_local_events(tool, code, monitoring.events.LINE)
+        request.addfinalizer(lambda: monitoring.set_local_events(tool, code, 0))
+
+
+@pytest.mark.usefixtures("line_monitor")
 def test_an_interrupt_while_a_pending_error_is_discarded_is_raised_alone():
     interrupted = 0
     gc.collect()
