@@ -93,7 +93,20 @@ def test_a_fill_is_the_bytes_of_one_item(fill, dtype, data):
 
 
 @pytest.mark.parametrize(
-    "fill, dtype", [(1.5, "i4"), (300, "u1"), (np.nan, "i4"), ("x", "f8"), (1j, "f8")], ids=str
+    "fill, dtype",
+    [
+        (1.5, "i4"),
+        (300, "u1"),
+        (300.0, "u1"),
+        (-1, ">u8"),
+        ([1, 300], ("u1", 2)),
+        ((1, 300), "f4,u1"),
+        (300, "f4,u1"),
+        (np.nan, "i4"),
+        ("x", "f8"),
+        (1j, "f8"),
+    ],
+    ids=str,
 )
 def test_a_fill_that_does_not_fit_the_dtype_is_an_error(fill, dtype):
     with pytest.raises(UsageError, match="fill"):
