@@ -240,6 +240,18 @@ def test_a_lock_lent_for_a_withdrawn_call_returns():
     assert nodes.syncs[0].home.describe()[0].waiting == ()
 
 
+def test_a_worker_that_dies_before_its_withdrawn_call_is_undone_counts_as_an_owner():
+    nodes = Nodes()
+    withdrawn = nodes.acquire(2)
+    nodes.syncs[2].cancel(withdrawn)
+    nodes.timers.pop()()
+    assert nodes.take_replies() == [(withdrawn, Status.CANCELLED)]
+    nodes.syncs[2].remove_worker(0, rank=5, died=True)
+    nodes.run()
+    waits = nodes.acquire(0)
+    assert nodes.take_replies() == [(waits, Status.OWNER_DIED)]
+
+
 def test_a_lent_lock_refuses_recursion_and_release_by_another_thread(nodes):
     again = nodes.acquire(1)
     released = nodes.call(1, Op.LOCK_RELEASE, worker=1)
@@ -479,6 +491,8 @@ class LendingMachine(RuleBasedStateMachine):
         for waiter in waited:
             del self.waiting[waiter]
             self.possible_deaths += 1  # it may have got the lock
+        withdrawn = self.nodes.syncs[place[0]].calls.withdrawn.values()
+        self.possible_deaths += any(call.worker == place[1] for call in withdrawn)  # so may these calls
         if self.holder == place:
             self.holder, self.died = None, True
         self.token.pop(place, None)
