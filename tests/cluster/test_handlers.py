@@ -1,12 +1,14 @@
 """Signal handlers that use dsm and interrupt other calls of dsm, at every step of each call.
 
-No combination may deadlock.
+No combination may deadlock.  The steps of a call are divided into `STRIDE` interleaved sets.  The suite runs
+one set for each combination, and DSM_MATRIX=1 (`make matrix`) runs them all.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import os
 
 import pytest
 
@@ -20,6 +22,8 @@ from helpers.waiting import wait_until
 #: Modules in which the handler interrupts every line, not only every call.
 LINES = {module.__name__ for module in (callbacks, lease, heldleases, paging, regions, leaseservers, session)}
 NBYTES = 5000
+STRIDE = 9
+EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
 
 pytestmark = pytest.mark.usefixtures("slow_managers")
 
@@ -77,19 +81,20 @@ class _Program:
         heap.free(block)
 
 
-def _step(node, call, action):
-    """Interrupt a call at each of its steps; return the number of steps, and of pins that are left."""
+def _step(node, call, action, first):
+    """Interrupt a call at one set of its steps; return the last step tried, and the number of pins left."""
     program, handler = (
-        _Program(node, f"{call} {action} program "),
-        _Program(node, f"{call} {action} handler "),
+        _Program(node, f"{call} {action} {first} program "),
+        _Program(node, f"{call} {action} {first} handler "),
     )
-    for at in itertools.count(1):
+    for at in itertools.count(first, STRIDE):
         come = InterruptAtStep(at, getattr(handler, action), LINES)
         with come:
             getattr(program, call)()
         if come.left > 0:
             break
-    times = 2 * (at * (call == "lease") + (at - 1) * (action == "lease"))
+    interrupts = (at - first) // STRIDE
+    times = 2 * ((interrupts + 1) * (call == "lease") + interrupts * (action == "lease"))
     wait_until(lambda: len(program.over) + len(handler.over) == times, 20)
     return at, len(node._pins._held)
 
@@ -101,10 +106,13 @@ def cluster():
 
 
 CALLS = ["array", "named", "refused", "lease", "unused", "pin", "direct"]
+#: Each action begins at another step, so together they interrupt every third step.
+SAMPLE = {"array": 1, "lease": 4, "pin": 7}
+SETS = list(itertools.product(SAMPLE, range(1, STRIDE + 1)) if EVERYTHING else SAMPLE.items())
 
 
-@pytest.mark.parametrize("action", ["array", "lease", "pin"])
+@pytest.mark.parametrize("action, first", SETS)
 @pytest.mark.parametrize("call", CALLS)
-def test_a_handler_may_interrupt_every_step_of_a_call(cluster, call, action):
-    steps, pinned = cluster.workers[0].call(_step, call, action)
+def test_a_handler_may_interrupt_every_step_of_a_call(cluster, call, action, first):
+    steps, pinned = cluster.workers[0].call(_step, call, action, first)
     assert steps > 20 and pinned == 0
