@@ -121,8 +121,16 @@ def test_calls_with_an_offset_keep_the_position(source, target, file, vectored):
 
 
 def test_shared_and_ordinary_buffers_mix_in_one_call(source, file):
-    assert os.pwritev(file, [b"head", source, b"tail"], -1) == LARGE + 8
+    assert os.writev(file, [b"head", source, b"tail"]) == LARGE + 8
     assert os.pread(file, 2 * LARGE, 0) == b"head" + DATA + b"tail"
+
+
+def test_an_offset_of_minus_one_means_the_position_of_the_file(source, file):
+    """`os.pwritev` cannot show this in a Python that was built for a C library without pwritev2."""
+    os.write(file, b"head")
+    vector = (ctypes.c_size_t * 2)(np.frombuffer(source, np.uint8).ctypes.data, LARGE)
+    assert libc.pwritev2(file, vector, 1, ctypes.c_long(-1), 0) == LARGE
+    assert os.pread(file, 2 * LARGE, 0) == b"head" + DATA
 
 
 def test_appended_records_do_not_mix(source, tmp_path, background):
