@@ -82,11 +82,6 @@ class Membership:
         #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
         self.decided = 1
         self.roster = Roster()
-        #: With replicas or etcd: the latest epoch that each other node has reached.  All messages that it
-        #: sent in earlier epochs have arrived.
-        self.reached: dict[int, int] = {}
-        #: Called with a node whose entry in `reached` has grown.
-        self.on_reached: list[Callable[[int], None]] = []
         #: Called with each link that has closed.
         self.on_link_lost: Callable[[Link], None] = lambda link: None
         #: Called with ``(link, reason)`` when a link closes, if the peer had been assigned a node number.
@@ -245,10 +240,6 @@ class Membership:
             raise WireError(f"invalid list of live nodes: {members.nodes} lacks the coordinator")
         if members.epoch > self.epoch or not (self.roster.replicas or self.etcd):
             self.update(members)
-        if is_forwarded and members.epoch > self.reached.get(link.node, 0):
-            self.reached[link.node] = members.epoch
-            for reached in self.on_reached:
-                reached(link.node)
 
     def update(self, members: meta.Members) -> None:
         """Adopt a list of live nodes, and pass it on.  The coordinator announces its decisions this way."""

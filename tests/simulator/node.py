@@ -138,8 +138,6 @@ class SimulatedNode:
         #: With replicas: as in `dsm.manager.membership.Membership`.
         self.epoch = 0
         self.members: tuple[int, ...] = ()
-        self.reached: dict[int, int] = {}
-        self.on_reached: list[Callable[[int], None]] = []
         #: Type of a message that is not for the engine -> ``handler(sender, message)``.
         self.receivers: dict[type, Callable[[int, Any], None]] = {
             NodeDeclaredDead: lambda _, message: self.lost(message.node),
@@ -615,9 +613,6 @@ class SimulatedNode:
     def _announced(self, sender: int, began: EpochBegan) -> None:
         if began.epoch > self.epoch:
             self.adopt(began)
-        self.reached[sender] = began.epoch
-        for reached in self.on_reached:
-            reached(sender)
 
     def adopt(self, began: EpochBegan) -> None:
         """Begin an epoch, in the same order as a manager."""
