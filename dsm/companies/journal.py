@@ -8,17 +8,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
 
-from dsm.companies.ledger import Key, Ledger, Record
-from dsm.limits import FILL_STEP_BYTES
+from dsm.companies.ledger import Key, Record
 
 _encode = msgspec.msgpack.Encoder().encode
-#: Prefixes of the parts of a large batch.  A batch of its own starts with a MessagePack array.
-_BEGIN, _PART, _END = b"<", b"+", b">"
 
 
 class RecordKind(NamedTuple):
@@ -76,28 +72,3 @@ class StateJournal:
             decode = msgspec.msgpack.Decoder(kind.value_type).decode
             for key in sorted(by_kind[name]):
                 kind.restore(*key[1:], decode(records[key]))
-
-
-class BulkLedger(Ledger):
-    """A ledger whose batches can have any size.  Backups store a large one once its last part arrives."""
-
-    @cached_property
-    def _parts(self) -> defaultdict[int, list[bytes]]:
-        return defaultdict(list)
-
-    def write(self, company: int, records: list[Record]) -> None:
-        data = _encode(records)
-        parts = [data]
-        if len(data) > FILL_STEP_BYTES:
-            starts = range(0, len(data), FILL_STEP_BYTES)
-            parts = [_BEGIN, *(_PART + data[start : start + FILL_STEP_BYTES] for start in starts), _END]
-        for part in parts:
-            self._replicator.record(company, self._topic, part)
-
-    def apply(self, company: int, change: bytes) -> None:
-        if change.startswith(_PART):
-            self._parts[company].append(change[1:])
-            return
-        parts = self._parts.pop(company, ())  # a leader may have died halfway through a batch
-        if change != _BEGIN:
-            super().apply(company, b"".join(parts) if change == _END else change)

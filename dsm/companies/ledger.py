@@ -5,6 +5,7 @@ Backups only store the records.  The service rebuilds its own structures from th
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
@@ -20,6 +21,8 @@ Record = tuple[Key, bytes | None]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Record]).decode
+#: Prefixes of the parts of a large batch.  An undivided batch starts with a MessagePack array.
+_BEGIN, _PART, _END = b"<", b"+", b">"
 
 
 class Ledger:
@@ -48,11 +51,19 @@ class Ledger:
         self._records = records
         self._restore = restore
         self._copies: dict[int, dict[Key, bytes]] = {}
+        #: By company: the parts of a large batch that have arrived so far.
+        self._parts: defaultdict[int, list[bytes]] = defaultdict(list)
         replicator.register(topic, self)
 
     def write(self, company: int, records: list[Record]) -> None:
         """Send records to the backups.  Each backup stores all of them or none."""
-        self._replicator.record(company, self._topic, _encode(records))
+        data = _encode(records)
+        parts = [data]
+        if len(data) > FILL_STEP_BYTES:
+            starts = range(0, len(data), FILL_STEP_BYTES)
+            parts = [_BEGIN, *(_PART + data[start : start + FILL_STEP_BYTES] for start in starts), _END]
+        for part in parts:
+            self._replicator.record(company, self._topic, part)
 
     def snapshot(self, company: int) -> Iterator[bytes]:
         """Yield all records in batches."""
@@ -68,9 +79,15 @@ class Ledger:
             yield _encode(batch)
 
     def apply(self, company: int, change: bytes) -> None:
-        """Store a batch of records."""
+        """Store a batch of records.  A large batch takes effect when its last part arrives."""
+        if change.startswith(_PART):
+            self._parts[company].append(change[1:])
+            return
+        parts = self._parts.pop(company, ())  # a leader may have died halfway through a batch
+        if change == _BEGIN:
+            return
         try:
-            records = _decode(change)
+            records = _decode(b"".join(parts) if change == _END else change)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise WireError(f"malformed records of company {company}: {error}") from None
         copy = self._copies.setdefault(company, {})

@@ -17,8 +17,8 @@ from typing import Any
 
 import msgspec
 
-from dsm.companies.journal import BulkLedger, RecordKind
-from dsm.companies.ledger import Key
+from dsm.companies.journal import RecordKind
+from dsm.companies.ledger import Key, Ledger
 from dsm.companies.replicator import Replicator
 from dsm.depot.switchboard import DepotCall, Switchboard
 from dsm.errors import WireError
@@ -88,7 +88,7 @@ class DepotHost:
             lambda *call: switchboard.postponed.get(DepotCall(*call)),
             lambda *record: switchboard.postponed.update({DepotCall(*record[:3]): record[3]}),
         )
-        self._ledger = BulkLedger(
+        self._ledger = Ledger(
             replicator,
             Topic.DEPOT,
             lambda company: journal.records() if company == DEPOT_COMPANY else (),

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from dsm.companies.journal import BulkLedger, RecordKind, StateJournal
-from dsm.companies.ledger import Key, Record
+from dsm.companies.journal import RecordKind, StateJournal
+from dsm.companies.ledger import Key, Ledger, Record
 from dsm.companies.replicator import Replicator
 from dsm.manager.heappool import NodePool
 from dsm.types import HeapRecord
@@ -68,7 +68,7 @@ class HeapBackups:
         self.companies = {replicator.node: CompanyPools()}
         #: Destroyed heaps.  A leader can die before it has deleted their records.
         self._destroyed: set[int] = set()
-        self._ledger = BulkLedger(replicator, Topic.HEAPS, self._records, self._take_over)
+        self._ledger = Ledger(replicator, Topic.HEAPS, self._records, self._take_over)
         replicator.on_enabled.append(self._enabled)
 
     def _enabled(self) -> None:

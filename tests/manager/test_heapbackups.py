@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsm.companies.journal import BulkLedger
+from dsm.companies.journal import Ledger
 from dsm.companies.replicator import Replicator
 from dsm.limits import FILL_STEP_BYTES
 from dsm.manager.heapbackups import HeapBackups
@@ -55,7 +55,7 @@ def test_a_successor_recognizes_the_requests_that_the_dead_leader_has_executed()
 def test_a_backup_discards_the_unfinished_batch_of_a_dead_leader():
     log, restored = [], {}
     replicator = SimpleNamespace(register=lambda *_: None, record=lambda *entry: log.append(entry[2]))
-    ledger = BulkLedger(replicator, Topic.HEAPS, None, lambda _, records: restored.update(records))
+    ledger = Ledger(replicator, Topic.HEAPS, None, lambda _, records: restored.update(records))
     large = bytes(2 * FILL_STEP_BYTES)
     ledger.write(0, [(("first",), b"1"), (("second",), large)])
     del log[-2:]
