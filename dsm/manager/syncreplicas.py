@@ -79,7 +79,7 @@ class SyncReplicas:
     def start(self, home: SyncHome) -> None:
         """Start replicating the objects of this node's own company."""
         self.homes.led[self._node] = SyncMachine(home, self._ordering.times)
-        self._unflushed = self._living() - {self._node} if home.has_objects else set()
+        self._unflushed = set(self._replicator.roster.nodes) - {self._node} if home.has_objects else set()
         if self._unflushed:  # ordering rule 41
             self._replicator.hold_fill()
         for node in self._unflushed:
@@ -181,9 +181,6 @@ class SyncReplicas:
         companies = self._replicator.roster.companies
         return any(each.number == company and each.leader != NO_LEADER for each in companies)
 
-    def _living(self) -> set[int]:
-        return {each.number for each in self._replicator.roster.companies if each.leader == each.number}
-
     def _new_leader(self, company: int) -> None:
         if company in self.homes.led:
             self._watch(company, self.homes.led[company].home.doubts())  # the old leader's timers are lost
@@ -217,7 +214,7 @@ class SyncReplicas:
 
     def _report_casualties(self, *dead: int) -> None:
         """Report all losses so far, because an earlier leader may have missed some (ordering rule 42)."""
-        living, missing = self._living(), self._missing.items()
+        living, missing = set(self._replicator.roster.nodes), self._missing.items()
         founders = {each.number for each in self._replicator.roster.companies}
         casualties = Casualties(
             frozenset({*founders, *dead, *self._missing.values()} - living),

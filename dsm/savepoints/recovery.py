@@ -43,7 +43,7 @@ class Recovery:
     @property
     def nodes(self) -> list[int]:
         """The live nodes."""
-        return [each.number for each in self._replicator.roster.companies if each.leader == each.number]
+        return self._replicator.roster.nodes
 
     def _count_deaths(self) -> bool:
         """Return whether the roster shows new deaths."""

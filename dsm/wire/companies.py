@@ -47,6 +47,11 @@ class Roster(msgspec.Struct, frozen=True):
     #: Nodes that are about to leave, and therefore do not become backups.
     draining: tuple[int, ...] = ()
 
+    @property
+    def nodes(self) -> list[int]:
+        """The live nodes.  A node leads its own company for as long as it lives."""
+        return [each.number for each in self.companies if each.leader == each.number]
+
 
 class Topic(IntEnum):
     """The service that a change belongs to.  After a takeover, services resume in this order."""
