@@ -183,7 +183,7 @@ def test_without_a_detailed_log_faults_have_no_overhead(level):
     traced = [getattr(function, "__self__", None) is not pages for function in on_the_way]
     assert traced == [level == "debug"] * 4
     manager.sessions.close()
-    manager.coordinator.close()
+    manager.office.coordinator.close()
     manager.board.close()
     manager.loop.close()
     for fd in (manager.node_fd, manager.bell_fd):

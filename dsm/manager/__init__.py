@@ -2,11 +2,15 @@
 
 * The process: `__main__`, `manager` (creates and connects all other parts), `session` (the workers' socket).
 * Pages: `pages`, `access`, `frames`, `payloads`, `pins`, `release`, `twins`, `regions`.
-* Other nodes: `link`, `acceptor`, `joining`, `membership`, `rpc`, `validation`.
-* Decisions of the coordinator: `coordinator`, `ranks`, `leases`, `leaseservers`, `metadata`.
+* Other nodes: `link`, `acceptor`, `joining`, `membership`, `heartbeats`, `rpc`, `validation`.
+* Decisions of the coordinator: `coordinator`, `ranks`, `roster`, `leases`, `leaseservers`, `metadata`.
+* Becoming the coordinator: `office`, `succession`, `answers`.
 * Synchronization: `sync`, `calls`, `lending`, `ordering`.
 * Heaps and leases: `heaps`, `heappool`, `heapextents`, `heapcache`, `heapdebug`, `heapbacking`,
-  `leaserequests`.
+  `heaprouting`, `leaserequests`.
 * Versioned pages and data objects: `depot`, `objectstreams`.
+* Replicas: `companies`, `releasebackups`, `backuppages`, `savepoints`, `syncreplicas`, `heapbackups`,
+  `movabledepot`.
+* The dashboard's requests: `observation`, `administration`.
 * Reports: `status`, `statistics`, `pagetable`, `tracing`, `resources`.
 """

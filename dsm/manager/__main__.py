@@ -180,8 +180,8 @@ def main(argv: list[str]) -> int:
         _report_rosters(manager, options.report_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
-    if options.ranks and options.owner and manager.coordinator:
-        manager.scripts = RankScripts(manager.loop, manager.coordinator.ranks, options.owner)
+    if options.ranks and options.owner and manager.office.coordinator:
+        manager.scripts = RankScripts(manager.loop, manager.office.coordinator.ranks, options.owner)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.collect()

@@ -29,10 +29,10 @@ from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor, announced_address, parse_address
-from dsm.manager.companies import RosterKeeper
 from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership, Sender
 from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.roster import RosterKeeper
 from dsm.wire import membership as meta
 from dsm.wire.control import Failed, NodeAddress
 from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NONCE_BYTES, NodeHandshake

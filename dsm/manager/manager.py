@@ -8,32 +8,25 @@ from __future__ import annotations
 
 import logging
 import os
-import secrets
 import signal
 import socket
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
 from dsm.config import (
-    address_range,
-    default_replicas,
     failure_timeout,
     host_failure_grace,
-    lease_bytes,
-    metadata,
     page_timeout,
 )
-from dsm.errors import Status, UsageError
-from dsm.limits import ADDRESS_ALIGNMENT, PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
+from dsm.errors import Status
+from dsm.limits import PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.administration import AdminRequests
 from dsm.manager.companies import connect_replicator
-from dsm.manager.coordinator import Coordinator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
@@ -41,11 +34,10 @@ from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
 from dsm.manager.membership import Membership
-from dsm.manager.metadata.embedded import EmbeddedStore
-from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.movabledepot import MovableDepot
 from dsm.manager.objectstreams import ObjectStream
 from dsm.manager.observation import ObservationRequests
+from dsm.manager.office import CoordinatorOffice
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.manager.pagetable import PageTableRequests
@@ -55,25 +47,19 @@ from dsm.manager.regions import RegionRequests
 from dsm.manager.release import ReleaseDriver
 from dsm.manager.releasebackups import connect_census
 from dsm.manager.rpc import CoordinatorClient
+from dsm.manager.savepoints import connect_savepoints
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.manager.statistics import StatisticsRequests
 from dsm.manager.status import StatusRequests
 from dsm.manager.sync import Sync
 from dsm.manager.tracing import trace
 from dsm.manager_process import cluster_address
-from dsm.memory.addresses import largest_region
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import control
 from dsm.wire import membership as meta
 from dsm.wire.calls import Op
 from dsm.wire.header import Family
 from dsm.wire.membership import MetaKind
-
-if TYPE_CHECKING:
-    from dsm.manager.succession import Succession
-
-#: The `lease_bytes`, `lease_space` and `replicas` of a `Coordinator`.
-_Settings = tuple[int | None, int, int]
 
 
 class Manager:
@@ -109,9 +95,7 @@ class Manager:
         self._joining = Joining(self.loop, secret, self.members, inbox)
         self.sessions = Sessions(self.loop, self.board, name, limited, listener)
         self._client = CoordinatorClient(self.members)
-        self.coordinator: Coordinator | None = None
-        self._metadata = metadata(os.environ)
-        self._succession: Succession | None = None
+        self.office = CoordinatorOffice(self.loop, self.members, self._acceptor, self._client, ranks)
         self.depot: DepotDriver | None = None
         self._depot_key = depot_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
@@ -135,18 +119,18 @@ class Manager:
         """Join the cluster at `join` or create a new cluster, then start accepting workers and nodes."""
         if listen:
             self._acceptor.listen(listen)
-        welcome = self._joining.join(join, self._connect_etcd) if join else None
+        welcome = self._joining.join(join, self.office.prepare) if join else None
         if welcome is not None:
             self._ranks = welcome.ranks
         else:
-            self._connect_etcd(None)
+            self.office.prepare(None)
         log.identify(f"node {self.members.node}")
         self._create_parts()
-        self._create_depot(join, can_move=bool(self.members.etcd))
+        self._create_depot(join)
         self._connect_parts()
         self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
-            self._coordinate()
+            self.office.found_cluster()
         else:
             for dead in set(range(self.members.node)) - set(self.members.nodes):
                 self.pages.node_lost(dead)
@@ -160,7 +144,7 @@ class Manager:
             self.pages,
             self._pins,
             self.sync,
-            lambda: self.coordinator,
+            lambda: self.office.coordinator,
             self.depot.objects if self.depot else None,
             self._ranks,
         )
@@ -193,6 +177,7 @@ class Manager:
         patience = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
         self.replicator = connect_replicator(self.members, self._inbox, self._client, call_later)
         self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
+        connect_savepoints(self.pages)
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)
         self._census = connect_census(self.members, self.pages, release, call_later)
@@ -227,8 +212,9 @@ class Manager:
         if log.logger.isEnabledFor(logging.DEBUG):
             trace(self.pages, self._inbox)
 
-    def _create_depot(self, join: str | None, can_move: bool) -> None:
-        """Run the depot, or tell workers where it is.  It `can_move` if the cluster can outlive node 0."""
+    def _create_depot(self, join: str | None) -> None:
+        """Run the depot, or tell workers where it is."""
+        can_move = bool(self.members.etcd)
 
         def gateway() -> int | None:
             return self.members.node if can_move or self.members.roster.replicas else None
@@ -278,45 +264,6 @@ class Manager:
         self.sessions.on(control.ListNodes, self._list_nodes)
         self.sessions.on(control.CountWorkers, self._count_workers)
 
-    def _coordinate(self) -> None:
-        """Become the coordinator of a new cluster."""
-        low, high = _addresses()
-        create = self._succession.create_store if self._succession else EmbeddedStore
-        store = create(self._ranks, low, high)
-        store.add_member(self.members.address, proc.host_identity())
-        replicas = default_replicas(os.environ) or 0
-        coordinator = self._take_office(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
-        coordinator.companies.require(replicas, lambda: None)
-
-    def _take_office(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
-        """Become the coordinator.  A successor uses the founder's settings."""
-        saved = store.records("settings", dict[int, _Settings])
-        if settings is not None:
-            saved[0] = settings
-        self.coordinator = Coordinator(
-            store, self.members, self._acceptor, self.loop.call_later, self._ranks, *saved[0]
-        )
-        self._client.local = self.coordinator.ask
-        return self.coordinator
-
-    def _connect_etcd(self, welcome: meta.Welcome | None) -> None:
-        """Connect to etcd if the cluster uses it.  A joining node defaults to the coordinator's URL."""
-        url = self._metadata if "://" in self._metadata else welcome.etcd if welcome else ""
-        if welcome and not welcome.etcd and self._metadata != "embedded":
-            raise UsageError(
-                "cannot join with etcd: the cluster keeps its metadata on its first node. Start that node "
-                "with the same --metadata, or this one with --metadata embedded."
-            )
-        if url:
-            # Importing an HTTP client would slow down the start of every other manager.
-            from dsm.manager.metadata.keyspace import Keyspace
-            from dsm.manager.succession import Succession
-
-            keys = Keyspace(self.loop, url, self.members.cluster)
-            self._succession = Succession(
-                self.loop.call_later, keys, self.members, lambda store: self._take_office(store).take_over()
-            )
-
     def run(self) -> None:
         """Serve until `stop`."""
         signal.signal(signal.SIGTERM, lambda *_: self.stop())
@@ -329,10 +276,7 @@ class Manager:
             self.members.close()
             self._acceptor.close()
             self.sessions.close()
-            if self.coordinator is not None:
-                self.coordinator.close()
-            if self._succession is not None:
-                self._succession.close()
+            self.office.close()
             if self.depot is not None:
                 self.depot.close()
             log.logger.info("ended")
@@ -507,14 +451,3 @@ class Manager:
         self.sync.remove_worker(session.worker, session.rank, died=not session.left)
         if not self.sessions.workers:
             self.pages.when_saved(self.on_empty)
-
-
-def _addresses() -> tuple[int, int]:
-    """Return an address range for regions, with a random start address.
-
-    A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
-    use different ones.
-    """
-    low, high = address_range(os.environ)
-    units = (high - low) // 2 // ADDRESS_ALIGNMENT
-    return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

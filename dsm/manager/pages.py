@@ -32,15 +32,11 @@ from dsm.coherence.messages import (
     Lower,
     Message,
     Raise,
-    ReadFrames,
     Send,
-    SendContents,
-    SendNotice,
     SendPages,
     SetExpiry,
     Wake,
     WhenSafe,
-    WriteFrames,
 )
 from dsm.companies.replicator import Replicator
 from dsm.errors import LimitError, Status, WireError
@@ -53,8 +49,7 @@ from dsm.manager.link import Inbox, Link
 from dsm.manager.payloads import Payloads
 from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
-from dsm.wire.header import Family, Fields, pack, pack_coherence, unpack_coherence
-from dsm.wire.savepoints import NOTICE_KIND
+from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
@@ -140,10 +135,6 @@ class PageDriver:
             Wake: self._wake,
             Discard: self._discard,
             WhenSafe: self._when_safe,
-            ReadFrames: self._read_frames,
-            WriteFrames: self._write_frames,
-            SendContents: lambda effect: self._send_data(effect.node, effect.message, effect.contents),
-            SendNotice: self._send_notice,
         }
         #: Called with each complete DIFF message, its payload and the frames of its region.
         self.on_diff: Callable[[Message, memoryview, Frames], None]
@@ -417,9 +408,10 @@ class PageDriver:
         message = effect.message
         frames = self.frames[message.region]
         read = frames.copy if effect.live else frames.view
-        self._send_data(effect.node, message, read(message.page, message.count))
+        self.send_data(effect.node, message, read(message.page, message.count))
 
-    def _send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
+    def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
+        """Send a `DATA` message, unless the link to `node` has closed."""
         link = self.links.get(node)
         if link is None:
             return
@@ -474,31 +466,9 @@ class PageDriver:
         self.engine.run(step, time.monotonic_ns())
         self.perform()
 
-    # -- savepoints -------------------------------------------------------------------------------------
-
     def when_saved(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
         self.run(lambda: self.savepoints.savepointer.save(lambda: self._saved.append(then)))
-
-    def _read_frames(self, effect: ReadFrames) -> None:
-        frames = self.frames[effect.region]
-        size = frames.page_size
-        copies = (frames.copy(page, count) for page, count in effect.runs.tolist())
-        contents = [bytes(copy[at : at + size]) for copy in copies for at in range(0, len(copy), size)]
-        self.run(lambda: effect.then(contents))
-
-    def _write_frames(self, effect: WriteFrames) -> None:
-        frames = self.frames[effect.region]
-        (frames.store if frames.live else frames.write)(effect.page, memoryview(effect.contents))
-
-    def _send_notice(self, effect: SendNotice) -> None:
-        link = self.links.get(effect.node)
-        if link is not None:
-            node, length = self.engine.node, len(effect.payload)
-            link.send(
-                pack(Family.SAVEPOINTS, NOTICE_KIND, 0, node, self.epoch, length, 0, 0, 0, 0, 0),
-                effect.payload,
-            )
 
     # -- memory ------------------------------------------------------------------------------------------
 
