@@ -313,8 +313,8 @@ class SendContents(msgspec.Struct, frozen=True, gc=False):
     contents: bytes
 
 
-class SendNotice(msgspec.Struct, frozen=True, gc=False):
-    """Send an encoded `dsm.wire.savepoints.PageNotice`, in order with `Send`."""
+class SendPageReport(msgspec.Struct, frozen=True, gc=False):
+    """Send an encoded `dsm.wire.savepoints.PageReport`, in order with `Send`."""
 
     node: int
     payload: bytes
@@ -333,7 +333,7 @@ Effect = (
     | ReadFrames
     | WriteFrames
     | SendContents
-    | SendNotice
+    | SendPageReport
     | Twin
     | SendDiff
     | Apply

@@ -42,20 +42,20 @@ class CompanyPools:
             lambda origin, serial, reply: self._replies[origin].update({serial: reply}),
         )
 
-    def earlier_reply(self, stamp: heaps.RequestStamp) -> heaps.NodeReply | None:
+    def earlier_reply(self, request_id: heaps.PoolRequestId) -> heaps.NodeReply | None:
         """Return the reply to a request that was already carried out."""
-        if stamp.serial < self._oldest.get(stamp.origin, 0):
+        if request_id.serial < self._oldest.get(request_id.origin, 0):
             return heaps.HeapDone()
-        return self._replies[stamp.origin].get(stamp.serial)
+        return self._replies[request_id.origin].get(request_id.serial)
 
-    def remember(self, stamp: heaps.RequestStamp, reply: heaps.NodeReply) -> None:
+    def remember(self, request_id: heaps.PoolRequestId, reply: heaps.NodeReply) -> None:
         """Keep a reply, and forget those that the origin has received."""
-        origin, replies = stamp.origin, self._replies[stamp.origin]
-        self._oldest[origin] = max(stamp.oldest, self._oldest.get(origin, 0))
-        while replies and next(iter(replies)) < stamp.oldest:
+        origin, replies = request_id.origin, self._replies[request_id.origin]
+        self._oldest[origin] = max(request_id.oldest, self._oldest.get(origin, 0))
+        while replies and next(iter(replies)) < request_id.oldest:
             self.journal.mark("reply", origin, replies.popitem(last=False)[0])
-        replies[stamp.serial] = reply
-        self.journal.mark("reply", origin, stamp.serial)
+        replies[request_id.serial] = reply
+        self.journal.mark("reply", origin, request_id.serial)
         self.journal.mark("oldest", origin)
 
 

@@ -41,10 +41,14 @@ class PoolRouter:
         self._retries: list[Callable[[], None]] = []
 
     def ask(
-        self, company: int, body: heaps.NodeRequest, then: OnReply, stamp: heaps.RequestStamp | None = None
+        self,
+        company: int,
+        body: heaps.NodeRequest,
+        then: OnReply,
+        request_id: heaps.PoolRequestId | None = None,
     ) -> None:
         """Have the pool of a company carry out a request exactly once."""
-        if not self._replicator.roster.replicas or (company == self._members.node and stamp is None):
+        if not self._replicator.roster.replicas or (company == self._members.node and request_id is None):
             self._send(company, heaps.PoolRequest(body), then)
             return
         serial = next(self._serials)
@@ -54,12 +58,18 @@ class PoolRouter:
             del self._unanswered[serial]
             then(reply)
 
-        stamp = stamp or heaps.RequestStamp(self._members.node, serial, next(iter(self._unanswered)))
-        self._send(company, heaps.PoolRequest(body, company, stamp), answered)
+        request_id = request_id or heaps.PoolRequestId(
+            self._members.node, serial, next(iter(self._unanswered))
+        )
+        self._send(company, heaps.PoolRequest(body, company, request_id), answered)
 
     def _send(self, company: int, request: heaps.PoolRequest, then: OnReply) -> None:
         def replied(reply: heaps.PoolReply | None) -> None:
-            if reply is None and request.stamp and self._replicator.leader(company) in self._members.nodes:
+            if (
+                reply is None
+                and request.request_id
+                and self._replicator.leader(company) in self._members.nodes
+            ):
                 self._retries.append(partial(self._send, company, request, then))
             else:
                 then(None if reply is None else reply.body)

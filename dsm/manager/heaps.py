@@ -395,7 +395,7 @@ class HeapRequests:
 
     def _answer_node(self, request: heaps.PoolRequest, reply: Callable[[heaps.PoolReply], None]) -> None:
         """Answer a request from any node about a pool of this node."""
-        body, stamp = request.body, request.stamp
+        body, request_id = request.body, request.request_id
         if isinstance(body, _FOR_ALL_POOLS) and (pools := self._backups.pools_of(body.heap)):
             self._answer_together(pools, body, reply)
             return
@@ -405,11 +405,11 @@ class HeapRequests:
             raise WireError(f"node {self._node} was asked about company {company}, which it does not lead")
 
         def finish(answer: heaps.NodeReply) -> None:
-            if stamp:
-                led.remember(stamp, answer)
+            if request_id:
+                led.remember(request_id, answer)
             self._backups.when_safe(company, body.heap, partial(reply, heaps.PoolReply(answer)))
 
-        if stamp and (earlier := led.earlier_reply(stamp)):
+        if request_id and (earlier := led.earlier_reply(request_id)):
             finish(earlier)
         elif body.heap in led.pools:
             self._answer(led.pools[body.heap], body, finish)
@@ -466,7 +466,7 @@ class HeapRequests:
 
     def free_block(
         self, block: ObjectBlock, done: Callable[[], None] = lambda: None,
-        stamp: heaps.RequestStamp | None = None,
+        request_id: heaps.PoolRequestId | None = None,
     ) -> None:  # fmt: skip
         """Start freeing a block on whichever node has its pool."""
         left = 1 + block.direct
@@ -481,7 +481,7 @@ class HeapRequests:
         if block.direct:
             self._coordinator.ask(-1, control.DestroyRegion(block.region), answered)
             body = heaps.HeapDirectFreed(block.heap)
-        self._router.ask(block.node, body, answered, stamp)
+        self._router.ask(block.node, body, answered, request_id)
 
     def managed_bytes(self, name: str) -> int:
         """Return the total size of a heap's regions across all nodes."""

@@ -27,7 +27,7 @@ from dsm.manager.session import WorkerSession
 from dsm.wire import control
 from dsm.wire.depot import DEPOT_COMPANY, Forwarded, ForwardKind
 from dsm.wire.header import Family, Fields, pack
-from dsm.wire.heaps import DEPOT_ORIGIN, RequestStamp
+from dsm.wire.heaps import DEPOT_ORIGIN, PoolRequestId
 from dsm.wire.objects import ObjectBlock
 
 #: How often to check whether a congested link has room again.
@@ -177,7 +177,7 @@ class MovableDepot(DepotDriver):
                 self._heaps.destroy_heap(what, done)
             else:
                 oldest = next(iter(self._disposals))
-                self._heaps.free_block(what, done, RequestStamp(DEPOT_ORIGIN, serial, oldest))
+                self._heaps.free_block(what, done, PoolRequestId(DEPOT_ORIGIN, serial, oldest))
 
         def done() -> None:
             del self._disposals[serial]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from dsm.coherence.messages import ReadFrames, SendContents, SendNotice, WriteFrames
+from dsm.coherence.messages import ReadFrames, SendContents, SendPageReport, WriteFrames
 from dsm.manager.pages import PageDriver
 from dsm.wire.header import Family, pack
-from dsm.wire.savepoints import NOTICE_KIND
+from dsm.wire.savepoints import REPORT_KIND
 
 
 def connect_savepoints(pages: PageDriver) -> None:
@@ -16,7 +16,7 @@ def connect_savepoints(pages: PageDriver) -> None:
         ReadFrames: partial(_read_frames, pages),
         WriteFrames: partial(_write_frames, pages),
         SendContents: lambda effect: pages.send_data(effect.node, effect.message, effect.contents),
-        SendNotice: partial(_send_notice, pages),
+        SendPageReport: partial(_send_report, pages),
     }
 
 
@@ -33,11 +33,11 @@ def _write_frames(pages: PageDriver, effect: WriteFrames) -> None:
     (frames.store if frames.live else frames.write)(effect.page, memoryview(effect.contents))
 
 
-def _send_notice(pages: PageDriver, effect: SendNotice) -> None:
+def _send_report(pages: PageDriver, effect: SendPageReport) -> None:
     link = pages.links.get(effect.node)
     if link is not None:
         node, length = pages.engine.node, len(effect.payload)
         link.send(
-            pack(Family.SAVEPOINTS, NOTICE_KIND, 0, node, pages.epoch, length, 0, 0, 0, 0, 0),
+            pack(Family.SAVEPOINTS, REPORT_KIND, 0, node, pages.epoch, length, 0, 0, 0, 0, 0),
             effect.payload,
         )

@@ -16,18 +16,18 @@ from dsm.coherence.messages import WhenSafe
 from dsm.companies.replicator import Replicator
 from dsm.savepoints.region import SavepointedRegion
 from dsm.savepoints.stamps import pack_runs, unpack_runs
-from dsm.wire.savepoints import Holdings, HoldingsEnd, PageNotice
+from dsm.wire.savepoints import Holdings, HoldingsEnd, PageReport
 
 
 class Recovery:
-    """One node's part in a recovery.  ``send(node, notice)`` may also address this node."""
+    """One node's part in a recovery.  ``send(node, report)`` may also address this node."""
 
     def __init__(
         self,
         engine: EngineBase,
         replicator: Replicator,
         regions: dict[int, SavepointedRegion],
-        send: Callable[[int, PageNotice], None],
+        send: Callable[[int, PageReport], None],
     ) -> None:
         self._engine = engine
         self._replicator = replicator
@@ -95,15 +95,15 @@ class Recovery:
         for node in nodes:
             self._send(node, HoldingsEnd(self._deaths))
 
-    def add_holdings(self, sender: int, notice: Holdings) -> None:
+    def add_holdings(self, sender: int, report: Holdings) -> None:
         """Keep a part of a node's report."""
-        region = self._regions.get(notice.region)
-        if region is not None and notice.deaths == self._deaths and sender in self.awaited:
-            region.reports.append((sender, *unpack_runs(notice.runs, region.table.pages)))
+        region = self._regions.get(report.region)
+        if region is not None and report.deaths == self._deaths and sender in self.awaited:
+            region.reports.append((sender, *unpack_runs(report.runs, region.table.pages)))
 
-    def end_holdings(self, sender: int, notice: HoldingsEnd) -> None:
+    def end_holdings(self, sender: int, report: HoldingsEnd) -> None:
         """Note that a report is complete, and rebuild the directories after the last one."""
-        if notice.deaths == self._deaths and sender in self.awaited:
+        if report.deaths == self._deaths and sender in self.awaited:
             self.awaited.remove(sender)
             if not self.awaited:
                 for region in self._regions.values():

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import SendNotice
+from dsm.coherence.messages import SendPageReport
 from dsm.coherence.release.runs import Pages
 from dsm.companies.replicator import Replicator
 from dsm.errors import WireError
@@ -80,18 +80,18 @@ class SavepointService:
         return sender in self.recovery.awaited and region in self.regions
 
     def receive(self, sender: int, payload: bytes | memoryview) -> None:
-        """Handle another node's notice; raise `WireError` if it is malformed."""
+        """Handle another node's report; raise `WireError` if it is malformed."""
         try:
-            notice = wire.decode_notice(payload)
+            report = wire.decode_report(payload)
         except msgspec.MsgspecError as error:
-            raise WireError(f"malformed notice about pages: {error}") from None
-        self._run(lambda: self._handlers[type(notice)](sender, notice))
+            raise WireError(f"malformed report about pages: {error}") from None
+        self._run(lambda: self._handlers[type(report)](sender, report))
 
-    def _send(self, node: int, notice: wire.PageNotice) -> None:
+    def _send(self, node: int, report: wire.PageReport) -> None:
         if node == self._engine.node:
-            self._handlers[type(notice)](node, notice)
+            self._handlers[type(report)](node, report)
         else:
-            self._engine.effects.append(SendNotice(node, wire.encode(notice)))
+            self._engine.effects.append(SendPageReport(node, wire.encode(report)))
 
     def _supersede(self, region: int, pages: Pages) -> None:
         stamps = self.archives.regions[region].of(self._engine.node).stamps
@@ -99,6 +99,6 @@ class SavepointService:
             for node in self.recovery.nodes:
                 self._send(node, wire.Superseded(region, runs))
 
-    def _free(self, _sender: int, notice: wire.Superseded) -> None:
-        if region := self.regions.get(notice.region):
-            self.archives.free_older(notice.region, *unpack_runs(notice.runs, region.table.pages))
+    def _free(self, _sender: int, report: wire.Superseded) -> None:
+        if region := self.regions.get(report.region):
+            self.archives.free_older(report.region, *unpack_runs(report.runs, region.table.pages))

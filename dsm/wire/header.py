@@ -28,7 +28,7 @@ from dsm.wire.companies import ChainKind
 from dsm.wire.depot import ForwardKind
 from dsm.wire.handshake import VERSION
 from dsm.wire.membership import PAYLOAD_LIMITS
-from dsm.wire.savepoints import NOTICE_KIND
+from dsm.wire.savepoints import REPORT_KIND
 
 #: ``b"DS"`` read as a little-endian integer.
 MAGIC = 0x5344
@@ -63,7 +63,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
-    Family.SAVEPOINTS << 8 | NOTICE_KIND: MAX_NOTICE_BYTES,
+    Family.SAVEPOINTS << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
 }
 
 _pack = _HEADER.pack

@@ -385,7 +385,7 @@ NodeReply = (
 DEPOT_ORIGIN = -1
 
 
-class RequestStamp(msgspec.Struct, frozen=True, array_like=True):
+class PoolRequestId(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a request that may be repeated after a takeover."""
 
     #: A node, or `DEPOT_ORIGIN`.
@@ -401,7 +401,7 @@ class PoolRequest(msgspec.Struct, frozen=True, omit_defaults=True):
     body: NodeRequest
     #: The company that has the pool; None for the receiver's own.
     company: int | None = None
-    stamp: RequestStamp | None = None
+    request_id: PoolRequestId | None = None
 
 
 class PoolReply(msgspec.Struct, frozen=True):

@@ -1,4 +1,4 @@
-"""The changes that a leader makes to its archive of pages, and the notices between nodes."""
+"""The changes that a leader makes to its archive of pages, and the reports between nodes."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
-#: The only kind of message in the family SAVEPOINTS.  Its payload is a `PageNotice`.
-NOTICE_KIND = 1
+#: The only kind of message in the family SAVEPOINTS.  Its payload is a `PageReport`.
+REPORT_KIND = 1
 
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
@@ -67,8 +67,8 @@ class Superseded(msgspec.Struct, array_like=True, tag=3):
 
 
 ArchiveChange: TypeAlias = StagePages | EndSavepoint | StorePages | FreePages
-PageNotice: TypeAlias = Holdings | HoldingsEnd | Superseded
+PageReport: TypeAlias = Holdings | HoldingsEnd | Superseded
 
 encode = msgspec.msgpack.encode
 decode_change = msgspec.msgpack.Decoder(ArchiveChange).decode
-decode_notice = msgspec.msgpack.Decoder(PageNotice).decode
+decode_report = msgspec.msgpack.Decoder(PageReport).decode

@@ -43,13 +43,17 @@ def test_a_successor_recognizes_the_requests_that_the_dead_leader_has_executed()
     leader, backup = (HeapBackups(each, None) for each in replicators)
     for each in replicators:
         each.update(Roster(1, (Company(0, 0, 1, (1,), (1,)),)))
-    stamps = [heaps.RequestStamp(2, serial, serial) for serial in (1, 2, 3)]
-    for stamp in stamps[:2]:
-        leader.companies[0].remember(stamp, heaps.HeapFreed())
+    request_ids = [heaps.PoolRequestId(2, serial, serial) for serial in (1, 2, 3)]
+    for request_id in request_ids[:2]:
+        leader.companies[0].remember(request_id, heaps.HeapFreed())
         leader.when_safe(0, 1, lambda: pytest.fail("replied before the backup's acknowledgement"))
         replicators[1].receive(0, messages.pop())
     replicators[1].update(Roster(1, (Company(0, 1, 2),)))
-    assert list(map(backup.companies[0].earlier_reply, stamps)) == [heaps.HeapDone(), heaps.HeapFreed(), None]
+    assert list(map(backup.companies[0].earlier_reply, request_ids)) == [
+        heaps.HeapDone(),
+        heaps.HeapFreed(),
+        None,
+    ]
 
 
 def test_a_backup_discards_the_unfinished_batch_of_a_dead_leader():

@@ -24,7 +24,7 @@ from dsm.coherence.messages import (
     ReadFrames,
     Released,
     SendContents,
-    SendNotice,
+    SendPageReport,
     WriteFrames,
 )
 from dsm.coherence.release.runs import pages_of
@@ -186,7 +186,7 @@ class SavepointingNode(SimulatedNode):
         self.actions |= {
             WriteFrames: self._write,
             SendContents: self._send_contents,
-            SendNotice: lambda effect: self.tell(effect.node, effect.payload),
+            SendPageReport: lambda effect: self.tell(effect.node, effect.payload),
             Released: self._released,
         }
 
