@@ -67,7 +67,7 @@ def page_timeout(environ: Mapping[str, str]) -> float:
 
 
 def host_failure_grace(environ: Mapping[str, str]) -> float:
-    """Return for how many seconds a worker's death may still turn out to be the loss of its node."""
+    """Return how many seconds to wait after a worker's death, in case its node is failing too."""
     return (failure_timeout(environ) or FAILURE_TIMEOUT_S) + 1
 
 

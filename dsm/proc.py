@@ -194,7 +194,7 @@ def _read(pid: int | str, name: str) -> bytes:
 
 
 def host_identity() -> str:
-    """Return a text that is equal for processes on the same running kernel, also in different containers."""
+    """Return a string that identifies the running kernel, even across containers."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return file.read().strip()

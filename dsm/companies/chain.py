@@ -14,7 +14,7 @@ from dsm.errors import WireError
 from dsm.limits import CHAIN_WINDOW_BYTES
 from dsm.wire.companies import ChainKind, ChainMessage, Company
 
-#: What an entry counts toward the window in addition to its payload.
+#: Overhead of each entry, which counts toward the window together with its payload.
 _ENTRY_BYTES = 1024
 
 

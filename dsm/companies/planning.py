@@ -75,7 +75,7 @@ class _Choice:
             pass
 
     def _eligible(self, company: Company) -> list[int]:
-        """Return the possible backups.  A barred node is one only if the company would be too small."""
+        """Return the possible backups.  Barred nodes qualify only if there are too few others."""
         others = [node for node in self._staying if node != company.leader]
         allowed = [node for node in others if node not in company.barred]
         return allowed if len(allowed) >= self._replicas else others
@@ -92,7 +92,7 @@ class _Choice:
         return others.count(self._hosts[node]), self._load[node] - (node in wanted)
 
     def _best(self, company: Company) -> int | None:
-        """Return the best further backup.  Among equals, prefer a complete one, then the leader's next."""
+        """Return the best backup to add.  Ties go to a complete one, then to the node after the leader."""
         return min(
             (node for node in self._eligible(company) if node not in self.wanted[company.number]),
             key=lambda node: (self._cost(company, node), node not in company.backups, node < company.leader),

@@ -69,7 +69,7 @@ class Replicator:
         self._chains: dict[int, Chain] = {}
         #: Company that this node leads -> (position, callback), in ascending order.
         self._waiting: dict[int, deque[tuple[int, Callable[[], None]]]] = {}
-        #: Company of which this node is a new backup -> whether the fill of this term has begun.
+        #: For each company in which this node is a new backup: whether this term's fill has begun.
         self._filling: dict[int, bool] = {}
         #: True while this node's own company must not fill backups.
         self._is_fill_held = False

@@ -1,6 +1,6 @@
 """Finds the pages that bounce between nodes, without searching the page tables.
 
-Sampled faults nominate pages and provide their source lines.  The following questions fetch the exact fault
+Sampled faults nominate pages and provide their source lines.  Later questions fetch the exact fault
 counts of these pages from all nodes.  A page bounces while its count keeps growing on at least two nodes.
 """
 
@@ -32,7 +32,7 @@ class _Suspect:
         if len(self.counts) < 2:
             return {}
         (began, before), (ended, after) = self.counts[0], self.counts[-1]
-        # A node's first read and first write are no bounces.
+        # A node's first read and first write do not count as bounces.
         grown = {node: count - before.get(node, count) for node, count in after.items() if count > 2}
         return {node: count / (ended - began) for node, count in grown.items() if count > 0}
 

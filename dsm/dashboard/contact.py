@@ -24,7 +24,7 @@ _decode = msgspec.msgpack.Decoder(Observation).decode
 
 
 class ClusterContact:
-    """The way to a cluster.
+    """Finds a cluster and sends requests to it.
 
     Parameters
     ----------
@@ -70,7 +70,7 @@ class ClusterContact:
         PageTimeoutError
             The cluster has managers on this machine, but none answers.
         NodeLostError
-            It has none.
+            The cluster has no manager on this machine.
         """
         failure: DSMError = NodeLostError("the cluster has no node on this machine any more")
         for name in self._sockets:
@@ -110,7 +110,9 @@ class ClusterContact:
             try:
                 reply = manager.call(Administer(action, admin_key(secret, self.cluster)))
             except TimeoutError:
-                raise PageTimeoutError(f"no result after {_ACTION_S:g} s; the request continues") from None
+                raise PageTimeoutError(
+                    f"no result after {_ACTION_S:g} s; the request continues. See `dsm status`"
+                ) from None
             except DSMError as error:
                 raise type(error)(str(error).removeprefix(f"the manager at {manager.address}: ")) from None
         assert isinstance(reply, Administered)

@@ -44,7 +44,7 @@ class ClusterMonitor:
     Parameters
     ----------
     contact
-        The way to the cluster.
+        Sends requests to the cluster.
     interval_s
         Minimum time between observations; None to derive it from their cost.
     """

@@ -190,7 +190,7 @@ class DepotLink:
             return _closed()
         if isinstance(error, TimeoutError):
             return PageTimeoutError(
-                f"the depot did not answer in time: the first node is stopped or cut off. {unknown}"
+                f"the depot did not answer in time: its node or a backup is stopped or cut off. {unknown}"
             )
         return NodeLostError(
             f"the connection to the depot failed ({error.strerror or 'it was closed'}). Check that the "

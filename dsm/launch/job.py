@@ -166,7 +166,7 @@ class _ProgramRun:
         if self._options.replicas and not self._loop.run_until(
             lambda: self._ending or self._losses.is_protected, READY_S
         ):
-            self._fail(f"the backups were not ready after {READY_S:.0f} s")
+            self._fail(f"the backups were not ready after {READY_S:.0f} s. Run with DSM_LOG=info for details")
 
     def _start_workers(self) -> None:
         # Tell every manager about a worker's process group before the worker can start other processes.

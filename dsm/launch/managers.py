@@ -1,4 +1,4 @@
-"""Starts a launcher's managers, watches them, and shuts them down.  The first node shuts down last.
+"""Starts a launcher's managers, watches them, and shuts them down.  The coordinator shuts down last.
 
 `dsm.manager_process` describes how a launcher and a manager communicate.
 """

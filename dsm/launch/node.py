@@ -164,7 +164,7 @@ def instructions(manager: LaunchedManager, secret: Path | None, first: str | Non
     secret
         The path of the secret file, or None if the secret is in DSM_SECRET.
     first
-        The address of the cluster's first node, or None if this is the first node.
+        The address that this node has joined, or None if this is the first node.
     """
     host, _, port = manager.listen.rpartition(":")
     first = first or (f"{socket.gethostname()}:{port}" if host.strip("[]") in _ANY else manager.listen)

@@ -94,7 +94,9 @@ class AdminRequests:
         logger.info("process %d requests %r", session.pid, action)
 
         def report(result: wire.Administered | Failed | None) -> None:
-            lost = Failed(Status.NODE_LOST, "the node was lost before it had completed the request")
+            lost = Failed(
+                Status.NODE_LOST, "cannot complete the request: the node was lost. See `dsm status`"
+            )
             session.answer(number, result or lost)
 
         if not isinstance(action, wire.NodeAction):
@@ -187,7 +189,9 @@ class _HomeMove:
     ) -> None:
         region = pages.engine.regions.get(action.region)
         if region is None:
-            raise UsageError(f"cannot move homes: there is no region {action.region}")
+            raise UsageError(
+                f"cannot move homes: there is no region {action.region}. `dsm status` lists them"
+            )
         info = self._info = pages.frames[action.region].region
         self._failure = f"cannot move the homes of {_label(info)}"
         self._first = self._next = action.page

@@ -13,7 +13,7 @@ from dsm.wire import control, heaps, mappedleases
 from dsm.wire import membership as meta
 
 Answer = Callable[[meta.Reply], None]
-#: These take effect at once, but are answered only when all nodes have dropped the regions.
+#: These take effect immediately, but are answered only when all nodes have dropped the regions.
 _DESTRUCTIVE = (control.DestroyRegion, heaps.DestroyHeap, mappedleases.ReleaseLease)
 
 

@@ -265,7 +265,7 @@ class Coordinator:
         if body.node == self._members.node and not self._members.etcd:
             raise UsageError(
                 f"cannot drain node {body.node}: it has the only copy of the metadata. Start the cluster "
-                "with its metadata in etcd"
+                "with --metadata etcd"
             )
         self.companies.drain(body.node, lambda: answer(meta.Finished()))
 

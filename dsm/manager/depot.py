@@ -1,6 +1,6 @@
-"""Runs the depot (`dsm.depot`) in the coordinator, and tells workers how to reach it.
+"""Runs the depot (`dsm.depot`) on node 0, and tells workers how to reach it.
 
-Every client talks to the coordinator directly, so a request takes one round trip:
+Every client talks to node 0 directly, so a request takes one round trip:
 
 * A worker of the first node gets one end of a socket pair from its manager.
 * A worker of another node connects to the coordinator's port, with a key that it gets from its manager.

@@ -48,7 +48,7 @@ class Heartbeats:
         members.on(MetaKind.HEARTBEAT, lambda link, request, body: None)
 
     def tick(self) -> None:
-        """Send heartbeats and check for silence, now and from now on."""
+        """Send heartbeats and check for silence, then schedule the next tick."""
         # Other nodes may use the default timeout, so a longer one must not make heartbeats rarer.
         period_s = min(self._timeout_s or FAILURE_TIMEOUT_S, FAILURE_TIMEOUT_S) / TICKS
         self._call_later(period_s, self.tick)
@@ -64,7 +64,7 @@ class Heartbeats:
             self._drop_silent(round(self._timeout_s / period_s))
 
     def _drop_silent(self, limit: int) -> None:
-        """Close the links to silent nodes, but only if nothing is lost.  Otherwise, waiting is better."""
+        """Close the links to silent nodes, provided that the other nodes can take over all their data."""
         members = self._members
         silent = [node for node, (_, ticks) in self._heard.items() if ticks >= limit]
         if not silent:

@@ -40,7 +40,7 @@ from dsm.wire.header import Family, Fields
 from dsm.wire.membership import MetaKind
 
 _Body = TypeVar("_Body", meta.Welcome, meta.Members)
-#: How long a new node pauses before it asks again who has won an election.
+#: How long a new node pauses before it asks for the coordinator again during an election.
 _ELECTION_S = 0.1
 
 

@@ -2,8 +2,10 @@
 
 This module keeps the table of leases, enforces their memory limit, and runs the timer that expires them.
 Each lease gets its own region, with zeroed pages at new addresses, so it cannot contain another lease's data.
-The node on which a lease was created is the home of the lease's pages.  If a node is lost, only the leases
-that were created there lose their memory.  When a lease expires or is released, its region is destroyed.
+The node on which a lease was created is the home of the lease's pages.  If a node dies without a backup,
+the leases that were created there lose their memory.
+
+When a lease expires or is released, its region is destroyed.
 
 A lease server keeps each of its leases in its own table until a worker maps that lease; see
 `dsm.manager.leaseservers`.

@@ -134,7 +134,7 @@ class ReleaseDriver:
         self.send(effect.node, message, memoryview(payload))
 
     def send(self, node: int, message: Message, payload: memoryview) -> None:
-        """Send a message with a payload at once."""
+        """Send a message with a payload immediately."""
         link = self._pages.links.get(node)
         if link is not None:
             link.send(pack_coherence(message, self._pages.epoch, len(payload)), payload)

@@ -66,7 +66,7 @@ class ReplicaMemory:
         self._pages.backups.forget(company, self._region)
 
     def record(self, company: int, *parts: Buffer) -> None:
-        """Send a change at once, so that the backup stores it while this node continues."""
+        """Send a change immediately, so that the backup stores it while this node continues."""
         replicator = self._pages.replicator
         if replicator.has_backups(company):
             replicator.record(company, Topic.RELEASE_PAGES, b"".join(parts))

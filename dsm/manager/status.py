@@ -110,7 +110,7 @@ class StatusRequests:
     coordinator
         Returns the coordinator if it runs on this node.
     objects
-        None unless this node is the coordinator.
+        The depot's objects; None if the depot cannot run on this node.
     ranks
         Number of ranks in the job; 0 without a launcher.
     """

@@ -1,6 +1,6 @@
 """A `bounded` region with replicas.
 
-The owner copies a requested page at once, but sends the copy only after a later savepoint is safe.  So a
+The owner copies a requested page immediately, but sends the copy only after a later savepoint is safe.  So a
 reader never sees a value that the owner's death could undo.
 """
 

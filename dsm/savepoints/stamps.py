@@ -19,7 +19,7 @@ from dsm.limits import MAX_NOTICE_BYTES
 Stamps: TypeAlias = npt.NDArray[np.int64]
 
 _ROW_BYTES = 24
-#: So many pages fit into one message even if each is a run of its own.
+#: This many pages fit into one message, even if no two of them are adjacent.
 _PART_PAGES = MAX_NOTICE_BYTES // 32
 
 

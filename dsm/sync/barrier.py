@@ -94,7 +94,7 @@ class BarrierState(SyncState):
         self._has_other_parties = False
         #: Departed (node, worker) -> why the barrier will break if the node outlives the worker.
         self.doubts: dict[tuple[int, int], int] = {}
-        #: The lists of ranks without which rounds have completed.
+        #: The distinct lists of ranks that were absent from completed rounds.
         self._absences: list[tuple[int, ...]] = [()]
 
     @property

@@ -151,7 +151,7 @@ class Parties(IntEnum):
     PRESUMED_RANKS = 2
 
 
-#: From this bit on, the result of BARRIER_WAIT numbers the round's list of absent ranks.  List 0 is empty.
+#: The high bits of BARRIER_WAIT's result identify the round's list of absent ranks.  List 0 is empty.
 ABSENCES_SHIFT = 32
 
 #: Results that accompany PAGE_TIMEOUT.  RELEASE_TIMEOUT: the node's memory release did not finish, so the

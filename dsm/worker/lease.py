@@ -425,7 +425,7 @@ class LeaseInfo:
     expires_in, age
         Seconds until the lease expires, and seconds since it was first mapped.
     node
-        The node that the lease was taken on.  If that node is lost, the lease's pages are lost too.
+        The node that the lease was taken on.  If it dies without a backup, the lease's pages are lost.
     region
         Number of the lease's region.
     heap

@@ -1,4 +1,4 @@
-"""What a company holds of a replicated region, and the changes that keep its backups up to date.
+"""A company's share of a replicated region, and the changes that keep its backups up to date.
 
 A company has a *title* to each page whose home it is or was.  A title is a generation, which grows whenever
 the home moves, plus one of the marks `HELD`, `OFFERED` and `GONE`.  The company with the highest title is the

@@ -81,7 +81,7 @@ class ReleaseRegion(ReleaseBase):
     @property
     def is_busy(self) -> bool:
         """True while a release or acquire is waiting for this region."""
-        # The backups get the writes to pages that the home is lowering only afterwards.
+        # While the home is revoking write access to pages, their writes have not reached the backups.
         if self.replica and (self.placement.phase or self.home.lowering):
             return True
         return self.writer.is_busy or self.acquirer.is_busy

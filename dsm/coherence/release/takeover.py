@@ -71,7 +71,7 @@ class RegionTakeover:
             replica.merge(pages, region.writer.flushes.withdraw(pages))
 
     def _assign(self, rows: list[TitleRow]) -> None:
-        """Give each page to the company with the highest title, unless a lost company may have a higher."""
+        """Give each page to the company with the highest title, unless a lost company may outrank it."""
         engine, homes, companies = self.region.engine, self.region.placement, self.replica.companies
         lost = homes.reset(engine.leader, engine.dead)
         untitled = np.zeros(self.region.table.pages, np.bool_)

@@ -6,7 +6,7 @@ coordinators from acting.  The rest of this module makes the larger side of a pa
 45):
 
 * After each loss, the coordinator or candidate canvasses its peers.  A node supports only the lowest member
-  that it can reach.  With half of the members, the canvasser acts at once.
+  that it can reach.  With half of the members, the canvasser acts immediately.
 * Every node reports its lost links in etcd, where the nodes at the other ends see the report.
 * A minority acts only if etcd has shown its report for a while and no other side has expelled it.
 
@@ -36,10 +36,11 @@ from dsm.manager.metadata.journal import (
 _ELECTION = "election/"
 REPORTS = "election/lost/"
 TICK_S = 0.1
-#: How long a minority waits: if the other members are silent, and if a larger side has shown that it lives.
+#: How long a minority waits if the other members are silent.
 _SILENT_TICKS = 8
+#: How long it waits if a larger side has reported in etcd.
 _CONTESTED_TICKS = 100
-#: How often a node that misses no member checks etcd.
+#: How often a node checks etcd while it can reach all members.
 _IDLE_TICKS = 10
 #: A minority that cannot reach etcd for this long assumes that it has been expelled.
 _ISOLATED_TICKS = 200

@@ -97,7 +97,7 @@ class EmbeddedStore:
         return 0
 
     def when_durable(self, then: Callable[[], None]) -> None:
-        """Call `then` at once."""
+        """Call `then` immediately."""
         then()
 
     def records(self, name: str, kind: type[dict[Key, Value]]) -> MutableMapping[Key, Value]:
