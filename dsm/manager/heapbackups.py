@@ -1,6 +1,6 @@
 """Keeps the pools of the companies that this node leads, and replicates them.
 
-A pool's records show which of its blocks are allocated.  Its extents need no records, because every node knows
+A pool's records list its allocated blocks.  Its extents need no records, because every node knows
 all regions.  The replies to other nodes are replicated too, so that a repeated request frees nothing twice.
 """
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dsm.companies.journal import Ledger
+from dsm.companies.ledger import Ledger
 from dsm.companies.replicator import Replicator
 from dsm.limits import FILL_STEP_BYTES
 from dsm.manager.heapbackups import HeapBackups
