@@ -1,7 +1,7 @@
 """The depot: a cluster-wide service that stores versioned pages and the directory of data objects.
 
-This package contains the protocol, without sockets, threads or clocks.  `dsm.manager.depot` runs it in the
-coordinator, and `dsm.depotclient` is the API on top of it.  docs/internals/depot.md explains the design.
+This package contains the protocol, without sockets, threads or clocks.  `dsm.manager.depot` runs it in a
+manager, and `dsm.depotclient` is the API on top of it.  docs/internals/depot.md explains the design.
 
 ===============  ====================================================================
 `switchboard`    connections and sessions; passes each request to its service
