@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable
 
 from dsm.companies.replicator import Replicator
+from dsm.limits import CHAIN_WINDOW_BYTES
 from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership
 from dsm.manager.rpc import CoordinatorClient
@@ -13,6 +15,7 @@ from dsm.wire.companies import ChainMessage
 from dsm.wire.header import Family, Fields, pack
 
 _CHAIN = int(Family.CHAIN)
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def connect_replicator(
@@ -41,4 +44,13 @@ def connect_replicator(
 
     replicator = Replicator(members.node, send, report_filled)
     inbox.families[_CHAIN] = receive
+    replicator.on_enabled.append(_reuse_large_buffers)
     return replicator
+
+
+def _reuse_large_buffers() -> None:
+    """Let glibc keep the memory of freed changes.  Otherwise, each large change faults in new pages."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_MMAP_THRESHOLD, 2 * CHAIN_WINDOW_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, 16 * CHAIN_WINDOW_BYTES)
