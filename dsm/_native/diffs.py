@@ -74,6 +74,10 @@ class TwinTable:
         """Return whether each of `pages` has a twin."""
         return np.equal(np.frombuffer(ffi.buffer(self._states), np.uint8)[pages], _LIVE)
 
+    def has_any(self, page: int, count: int) -> bool:
+        """Return whether any page of a range has a twin."""
+        return _LIVE in ffi.buffer(self._states)[page : page + count]
+
     def end(self, runs: Runs) -> int:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""
         return check(lib.dsm_twin_end(self._states, self._pages, words(runs), len(runs)), "end twins")

@@ -190,6 +190,12 @@ class Link:
         """The bytes that wait for room in the socket."""
         return self._unread
 
+    def copy_queued(self, memory: object) -> None:
+        """Replace the queued views of `memory` with copies, so that the peer sees no later writes."""
+        self._queue = deque(
+            memoryview(bytearray(part)) if part.obj is memory else part for part in self._queue
+        )
+
     def _enqueue(self, part: memoryview) -> None:
         """Queue a part that does not fit into the socket."""
         self._queue.append(part)

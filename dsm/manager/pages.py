@@ -47,6 +47,7 @@ from dsm.manager.backuppages import BackupPages
 from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.payloads import Payloads
+from dsm.manager.twins import Twins
 from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
 from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
@@ -98,6 +99,8 @@ class PageDriver:
         self.engine = Engine(node, patience)
         self.engine.leader = replicator.leader
         self.replicator = replicator
+        #: The twins of `release` regions, which `ReleaseDriver` maintains.
+        self.twins: dict[int, Twins] = {}
         self.savepoints = SavepointService(self.engine, replicator, self.run)
         self._unreported = self.savepoints.recovery.awaited
         #: Callbacks of `when_saved` that are due.
@@ -407,6 +410,10 @@ class PageDriver:
     def _send_pages(self, effect: SendPages) -> None:
         message = effect.message
         frames = self.frames[message.region]
+        twins = self.twins.get(message.region)
+        if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
+            self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
+            return
         read = frames.copy if effect.live else frames.view
         self.send_data(effect.node, message, read(message.page, message.count))
 

@@ -38,7 +38,7 @@ class ReleaseDriver:
 
     def __init__(self, pages: PageDriver) -> None:
         self._pages = pages
-        self._twins: dict[int, Twins] = {}
+        self._twins = pages.twins
         self._tickets = 0
         #: What to call when a release or an acquire is complete, by its ticket.
         self._releases: dict[int, Callable[[Time], None]] = {}
@@ -108,6 +108,9 @@ class ReleaseDriver:
         self._pages.access.lower_runs(effect.region, effect.runs, effect.level, effect.token)
 
     def _twin(self, effect: Twin) -> None:
+        for link in self._pages.links.values():
+            if link.sending:  # ordering rule 8
+                link.copy_queued(self._pages.frames[effect.region].view(0, 0).obj)
         self.twins_of(effect.region).make(effect.page, effect.count)
 
     def _diff(self, effect: SendDiff) -> None:

@@ -129,6 +129,10 @@ class Twins:
                 self._target = diffs.PatchTarget(table.twins, -1, frames.region.pages, frames.page_size)
             self._target.patch(payload, runs_of(pages))
 
+    def has_any(self, page: int, count: int) -> bool:
+        """Return whether any of these pages has a twin."""
+        return self._table is not None and self._table.has_any(page, count)
+
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""
         return bytearray().join(twin or self._frames.view(*run) for run, twin in self._split(page, count))

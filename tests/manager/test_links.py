@@ -124,3 +124,22 @@ def test_messages_that_a_peer_sent_before_it_closed_are_handled(unread, queued):
         link.flush()
         loop.run_later()
     assert heard == [MetaKind.LEAVE] and len(lost) == 1
+
+
+def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread):
+    _, link, _, peer = unread
+    frames = bytearray(1 << 20)
+    left = 0
+    while not link.sending:
+        link.send(bytes(48), memoryview(frames))
+        link.flush()
+        left += 48 + len(frames)
+    link.copy_queued(frames)
+    frames[-1] = 1
+    peer.settimeout(60)
+    while left:
+        link._drain()
+        data = peer.recv(1 << 20)
+        assert 1 not in data
+        left -= len(data)
+    assert link.unread == 0

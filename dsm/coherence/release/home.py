@@ -8,7 +8,8 @@ each interval faults, so the home notices the write without a twin.
 
 Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
 read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
-while workers are writing to other bytes (ordering rule 9).
+while workers are writing to other bytes (ordering rule 9).  If a page has a twin, the driver sends the twin
+instead, because a write that is undone before the release causes no notice (ordering rule 8).
 
 A replicated region has no private pages, so nothing depends on its copysets (see `replica`).
 """

@@ -41,7 +41,14 @@ Byte = tuple[int, int, int]
 class LiveTransfer(Transfer):
     """Frames that may change while they are sent."""
 
-    __slots__ = ()
+    __slots__ = ("copied",)
+
+    def __init__(self, sender, receiver, message: Message, region: LiveRegion) -> None:
+        super().__init__(sender, receiver, message, region)
+        #: Pages that no longer follow their frames, because they have had a twin.
+        self.copied = region.twins.keys() & range(message.page, message.page + message.count)
+        for page in self.copied:
+            self.payload[page - message.page] = list(region.twins[page])
 
     def tear(self, page: int) -> None:
         """Let the change be: the bytes that have not left are sent as they are then."""
@@ -50,6 +57,8 @@ class LiveTransfer(Transfer):
         """Send the rest of the frames as they are now, and release them."""
         first, half = self.message.page, self.region.words // 2
         for index, words in enumerate(self.payload):
+            if first + index in self.copied:
+                continue
             # Which half leaves last depends on the page, so that words in both halves are torn sometimes.
             late = slice(half, None) if (first + index + self.message.request) % 2 else slice(0, half)
             words[late] = self.region.frames[first + index][late]
@@ -183,6 +192,8 @@ class TwinningNode(SyncNode):
             if page in home.twins:
                 raise Violation(f"node {self.number}: r{effect.region} p{page} gets a second twin")
             home.twins[page] = list(home.frames[page])
+            for transfer in home.sending.get(page, ()):
+                transfer.copied.add(page)
 
     def begin_diff(self, effect: SendDiff) -> None:
         """Copy the first half of each frame."""
