@@ -28,12 +28,15 @@ def plan(roster: Roster, hosts: Mapping[int, str], filled: int | None = None) ->
     """
     if not roster.replicas:
         return roster
-    old = {node: Company(node, node) for node in hosts} | {each.number: each for each in roster.companies}
+    known = {each.number: each for each in roster.companies}
+    old = {node: Company(node, node) for node in hosts} | known
     companies = [_survivors(old[number], hosts, number == filled) for number in sorted(old)]
     wanted = _Choice(roster, hosts, companies).wanted
     planned = []
     for company in companies:
         new = replace(company, wanted=tuple(wanted.get(company.number, ())))
+        if known and company.number not in known:  # its founder has just joined (ordering rule 28)
+            new = replace(new, backups=new.wanted)
         if not new.filling:  # ordering rule 29
             new = replace(new, backups=tuple(node for node in new.backups if node in new.wanted))
         before = old[company.number]

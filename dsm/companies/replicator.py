@@ -61,6 +61,8 @@ class Replicator:
         self.on_new_leader: list[Callable[[int], None]] = []
         #: Called when the cluster gets its first replicas, before any `snapshot`.
         self.on_enabled: list[Callable[[], None]] = []
+        #: Called with each new, empty company of which this node is a complete backup without a snapshot.
+        self.on_founded: list[Callable[[int], None]] = []
         self._send = send
         self._report_filled = report_filled
         self._services: dict[int, Replicated] = {}
@@ -188,6 +190,9 @@ class Replicator:
             self._chains[number] = Chain(self.node, company, self._send)
             if not is_complete:
                 self._filling[number] = False
+            elif number != self.node:
+                for founded in self.on_founded:
+                    founded(number)
 
     def receive(self, sender: int, message: ChainMessage) -> None:
         """Handle a message from a neighbour in a chain; raise `WireError` if it is invalid."""

@@ -62,6 +62,7 @@ class ReplicatedHomes:
         #: Safe replies.  Delivering one can cause further calls, whose replies must not overtake the rest.
         self._due: deque[tuple[int, NumberedReply]] = deque()
         replicator.register(Topic.SYNC, self)
+        replicator.on_founded.append(self._start_empty)
 
     # -- the leader --------------------------------------------------------------------------------------
 
@@ -110,12 +111,15 @@ class ReplicatedHomes:
 
     # -- backups -----------------------------------------------------------------------------------------
 
+    def _start_empty(self, company: int) -> None:
+        self._copies[company] = SyncMachine(SyncHome(), ObjectTimes())
+
     def apply(self, company: int, change: bytes) -> None:
         """Execute an input, or store a piece of a snapshot."""
         try:
             given, now = _decode(change)
+            self._ahead[company] = now - self._clock()
             if isinstance(given, _SnapshotPiece):
-                self._ahead[company] = now - self._clock()
                 self._add_piece(company, given)
             elif company in self._copies:
                 self._copies[company].execute(given, now)

@@ -37,3 +37,8 @@ def test_nodes_share_the_backups_equally():
 def test_a_backup_that_is_still_filling_does_not_take_over():
     roster = plan(Roster(1), {0: "a", 1: "b"})
     assert plan(roster, {0: "a"}).companies[1].leader == NO_LEADER
+
+
+def test_the_company_of_a_node_that_has_just_joined_survives_it():
+    roster = plan(grown("ab", 2), dict(enumerate("abc")))
+    assert plan(roster, {0: "a"}).companies[2].leader == 0

@@ -138,6 +138,8 @@ class CompaniesCluster:
         self._hosts[len(self.nodes)] = self.world.random.choice("abc")
         self.nodes.append(CompanyNode(self, len(self.nodes)))
         self._decide()
+        if self.roster.companies[-1].filling:
+            raise Violation(f"{self.roster.companies[-1]} would be lost with the node that has just joined")
 
     def _declare_dead(self, node):
         del self._hosts[node]
