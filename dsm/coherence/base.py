@@ -49,6 +49,8 @@ class EngineBase(abc.ABC):
         self.dead: set[int] = set()
         #: Returns the node that serves a company.  The driver sets it to `Replicator.leader`.
         self.leader: Callable[[int], int] = lambda company: company
+        #: Returns whether a company has lost all its copies.  The driver sets it to `Replicator.is_lost`.
+        self.is_lost: Callable[[int], bool] = lambda company: False
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
         #: Messages from one role of this node to another.

@@ -85,6 +85,10 @@ class Replicator:
         found = self._companies.get(company)
         return company if found is None or found.leader == NO_LEADER else found.leader
 
+    def is_lost(self, company: int) -> bool:
+        """Return whether a company existed and has no leader.  A node that failed to join has no company."""
+        return company in self._companies and self._companies[company].leader == NO_LEADER
+
     # -- the leader --------------------------------------------------------------------------------------
 
     def has_backups(self, company: int) -> bool:

@@ -98,6 +98,7 @@ class PageDriver:
     ) -> None:
         self.engine = Engine(node, patience)
         self.engine.leader = replicator.leader
+        self.engine.is_lost = replicator.is_lost
         self.replicator = replicator
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}

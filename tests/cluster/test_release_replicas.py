@@ -162,3 +162,20 @@ def test_too_many_deaths_raise_an_error_instead_of_returning_old_contents():
         wait_protected(cluster)
         with pytest.raises(PageLostError):
             cluster.workers[0].call(_prefetch)
+
+
+def _create_untouched(node):
+    node.array("untouched", SHAPE, "i8", consistency="release", home="first-touch", replicas=1)
+
+
+def _is_untouched(node):
+    return not node.open("untouched").any()
+
+
+def test_a_node_that_died_without_a_company_costs_no_pages():
+    with Cluster(3) as cluster:
+        kill_node(cluster, 2)
+        wait_protected(cluster)
+        cluster.workers[0].call(_create_untouched)
+        kill_node(cluster, 1)
+        assert cluster.workers[0].call(_is_untouched)

@@ -135,6 +135,7 @@ class SimulatedNode:
         self.effects_left = 0
         self.replicator = Replicator(number, self.tell, self._report_filled)
         engine.leader = self.replicator.leader
+        engine.is_lost = self.replicator.is_lost
         #: With replicas: as in `dsm.manager.membership.Membership`.
         self.epoch = 0
         self.members: tuple[int, ...] = ()

@@ -138,13 +138,15 @@ class Homes(Placement):
         """Return the pages that are known to have been claimed by a first touch."""
         return np.flatnonzero(self._homes if self._first_touch else ())
 
-    def reset(self, leader: Callable[[int], int], dead: Collection[int]) -> int | None:
+    def reset(
+        self, leader: Callable[[int], int], dead: Collection[int], is_lost: Callable[[int], bool]
+    ) -> int | None:
         """Forget all pointers, and replace the first homes with the leaders of their companies.
 
         Returns a lost company that may have held pages of the region, or None.
         """
         members, rule = self._region.members, self._region.options.home
-        since = (node for node in dead if node in members or node > max(members))
+        since = (node for node in dead if node in members or (node > max(members) and is_lost(node)))
         lost = min((company for company in since if leader(company) in dead), default=None)
         # A dead arbiter may have assigned pages to the lost company, so they must not count as untouched.
         self._members = members if self._first_touch and lost is not None else tuple(map(leader, members))

@@ -64,7 +64,7 @@ class ReleaseRegion(ReleaseBase):
         self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
         self.handlers[Kind.REFUSED] = self.writer.flushes.refused
         if self.replica:
-            self.placement.reset(engine.leader, engine.dead)
+            self.placement.reset(engine.leader, engine.dead, engine.is_lost)
             self.placement.on_claimed = self.replica.claim
             handlers = self.handlers | self.replica.handlers()
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}

@@ -73,7 +73,7 @@ class RegionTakeover:
     def _assign(self, rows: list[TitleRow]) -> None:
         """Give each page to the company with the highest title, unless a lost company may outrank it."""
         engine, homes, companies = self.region.engine, self.region.placement, self.replica.companies
-        lost = homes.reset(engine.leader, engine.dead)
+        lost = homes.reset(engine.leader, engine.dead, engine.is_lost)
         untitled = np.zeros(self.region.table.pages, np.bool_)
         for title, company, page, count in sorted(set(rows)):
             untitled[page : page + count] = not title
