@@ -113,6 +113,7 @@ def render(cluster: ClusterStatus) -> str:
         f"cluster {cluster.cluster[:12]}, epoch {cluster.epoch}, {nodes}, {workers}",
         tables.nodes(),
         tables.companies(),
+        tables.backups(),
         tables.workers(),
         tables.regions(),
         tables.leases(),
@@ -189,6 +190,10 @@ class _Tables:
             for it in roster.companies
         ]
         return table(("company", "leader", "backups", "filling", "term", "state"), rows)
+
+    def backups(self) -> str:
+        rows = [(str(it.node), show_bytes(it.backup_bytes)) for it in self._cluster.nodes if it.backup_bytes]
+        return table(("node", "memory of backup pages"), rows)
 
     def workers(self) -> str:
         rows: list[tuple[int, Sequence[str]]] = []

@@ -184,7 +184,7 @@ class ClusterMonitor:
                     node == newest.coordinator,
                     before.first_seen or date,
                     date,
-                    sum(part.resident.values()) + part.backup_bytes,
+                    sum(part.resident.values()) + part.status.backup_bytes,
                     part.counters,
                     {name: count / (now - self._heard[node]) for name, count in grown.items()},
                     part.latency_ns_log2,

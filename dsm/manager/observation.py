@@ -97,7 +97,6 @@ class ObservationRequests:
             self._members.coordinator,
             *self._statistics.counters(),
             resident={n: os.fstat(it.frames_fd).st_blocks * 512 for n, it in self._pages.frames.items()},
-            backup_bytes=self._backup_bytes(),
             heaps=self._heaps.pool_counts(),
             samples=[
                 wire.FaultSample(region, page, write, *_program_line(stack))
@@ -107,13 +106,6 @@ class ObservationRequests:
             faults=[self._faults(*each) for each in question.tracked],
             cost_s=time.thread_time() - began,
         )
-
-    def _backup_bytes(self) -> int:
-        regions = self._pages.savepoints.archives.regions.values()
-        archived = sum(
-            len(it.contents) * each.page_bytes for each in regions for it in each.archives.values()
-        )
-        return archived + self._pages.backups.resident_bytes
 
     def _faults(self, number: int, page: int) -> int:
         region = self._pages.engine.regions.get(number)

@@ -62,6 +62,12 @@ class Archives:
             wire.FreePages: self._free,
         }
 
+    @property
+    def nbytes(self) -> int:
+        """The size of all archived pages."""
+        regions = self.regions.values()
+        return sum(len(it.contents) * each.page_bytes for each in regions for it in each.archives.values())
+
     # -- the leader --------------------------------------------------------------------------------------
 
     def change(self, company: int, change: wire.ArchiveChange) -> None:

@@ -45,7 +45,6 @@ class NodeActivity(msgspec.Struct, frozen=True, tag=True):
     latency_ns_log2: list[int]
     #: Region -> bytes of memory that its pages occupy on this node.
     resident: dict[int, int]
-    backup_bytes: int
     heaps: list[tuple[HeapRecord, PoolCount]]
     #: A sample of the faults since the previous question.
     samples: list[FaultSample]

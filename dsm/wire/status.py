@@ -279,6 +279,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     #: The URL of the etcd that keeps the metadata, and why this node cannot reach it; otherwise empty.
     etcd: str = ""
     etcd_trouble: str = ""
+    #: Memory of the shelves and savepoint archives on this node.
+    backup_bytes: int = 0
 
 
 class SilentNode(msgspec.Struct, frozen=True):

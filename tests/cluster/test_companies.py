@@ -5,6 +5,8 @@ import signal
 import pytest
 
 import dsm
+from dsm.cli.status import render
+from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from helpers.companies import kill_node, wait_protected
 
@@ -46,3 +48,16 @@ def test_invalid_replicas_are_refused():
         for replicas in (-1, 8, "1", 1.5, 1):
             with pytest.raises(dsm.UsageError, match="replicas"):
                 cluster.all(_create, "plain", replicas)
+
+
+def _write_mebibyte(node):
+    node.array("a", 1 << 20, "u1")[:] = 1
+    node.release()
+
+
+def test_the_status_counts_the_memory_of_savepoints():
+    with Cluster(2, replicas=1) as cluster:
+        cluster.workers[1].call(_write_mebibyte)
+        status = ask_status(cluster.managers[0].socket)
+        assert [each.backup_bytes for each in status.nodes] == [1 << 20] * 2
+        assert "memory of backup pages" in render(status).lower()
