@@ -55,6 +55,7 @@ class Census:
         self._send = send
         self._soon = soon
         self._epoch = self._number = 0
+        self._has_replicas = False
         #: Nodes that have not finished their report, and nodes that are not ready.
         self._unreported: set[int] = set()
         self._unready: set[int] = set()
@@ -73,7 +74,10 @@ class Census:
         """Adopt the live nodes of an epoch, before the replicator gets its roster."""
         engine = self._engine
         before, engine.nodes, self._epoch = engine.nodes, nodes, epoch
-        if has_replicas and before and nodes != before:
+        # A new node must not wait for the first report, because its pointers still lead to dead homes.
+        has_dead_homes = bool(engine.dead) and not self._has_replicas
+        self._has_replicas = has_replicas
+        if has_replicas and before and (nodes != before or has_dead_homes):
             self._begin()
             if set(before) - set(nodes):
                 engine.fence.distrust_copies()
