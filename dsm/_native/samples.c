@@ -32,9 +32,10 @@ SIGNAL_SAFE static void record_stack(struct dsm_sample *sample) {
     if (!code || pointer_at(code, layout.type) != layout.code_type) continue; /* marks a call from C */
     char *file = pointer_at(code, layout.file);
     int line = layout.line_of(code, (int)(pointer_at(frame, layout.instruction) - (code + layout.bytecode)));
+    if (line <= 0) continue; /* no source line, as in the "<shim>" frame with which Python 3.12 marks a call from C */
     intptr_t length = layout.length_of(file);
     if (used + 2 + length > DSM_STACK_WORDS) break;
-    sample->stack[used++] = line > 0 ? (uint32_t)line : 0;
+    sample->stack[used++] = (uint32_t)line;
     sample->stack[used++] = (uint32_t)length;
     for (intptr_t i = 0; i < length; i++) sample->stack[used++] = layout.character_of(file, i);
   }
