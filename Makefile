@@ -75,9 +75,9 @@ setup: $(VENV)/.shim  ## create .venv, install dsm and its tools there, and buil
 demo: setup  ## smooth a terrain on two nodes with four workers, and write terrain.png
 	@$(BIN)/dsm run -n 4 --nodes 2 examples/terrain.py --check --size $(SIZE)
 
-# Many tests wait for timeouts, so one more process keeps the processors busy.
+# Many tests wait for timeouts, so two more processes keep the processors busy.
 test: setup  ## run the test suite, or a part of it: PYTEST_ARGS="-k name"
-	@$(BIN)/python -m pytest -n $$(($(JOBS) + 1)) --dist worksteal $(PYTEST_ARGS)
+	@$(BIN)/python -m pytest -n $$(($(JOBS) + 2)) --dist worksteal $(PYTEST_ARGS)
 
 newer: setup  ## run the tests that depend on the interpreter with a Python newer than 3.11
 	@.ci/with-python '$(filter-out 3.11,$(VERSIONS))' test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
@@ -94,8 +94,8 @@ $(VENV)/.libraries: $(VENV)/.shim
 	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'
 	@touch $@
 
-matrix: setup  ## run the examples with all combinations of nodes, workers and options
-	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto tests/examples $(PYTEST_ARGS)
+matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
+	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
 
 lint: setup  ## check the style, the format and the types of the code
 	@$(BIN)/ruff check $(LINTED)

@@ -8,6 +8,7 @@ a module or the session are checked when that ends.
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import signal
 import tempfile
@@ -20,13 +21,21 @@ import pytest
 from dsm import proc
 from dsm.testing.starting import ForkServer
 from helpers import processes
+from helpers.matrix import repeats
 from helpers.waiting import wait_until
 
 hypothesis.settings.register_profile(
-    "default", deadline=None, print_blob=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "default",
+    max_examples=repeats(100),
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.register_profile("ci", hypothesis.settings.get_profile("default"), derandomize=True)
 hypothesis.settings.load_profile("ci" if os.environ.get("CI") else "default")
+
+# Simulations create many objects, and would spend a fifth of their time collecting garbage.
+gc.set_threshold(10_000)
 
 
 def pytest_configure(config):
@@ -38,6 +47,12 @@ def pytest_configure(config):
         directory = tempfile.TemporaryDirectory(prefix="dsm-bytecode-")
         config.add_cleanup(directory.cleanup)
         os.environ["PYTHONPYCACHEPREFIX"] = directory.name
+
+
+def pytest_collection_finish():
+    """Exclude the modules and the collected tests from garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 def _fail_if_processes_remain(name: str, value: str, when: str) -> None:
@@ -72,11 +87,13 @@ def _clean_session():
 def _clean_test(_clean_session):
     mark = uuid.uuid4().hex
     os.environ[processes.TEST_MARK] = mark
+    running = set(proc.processes())
     sockets = set(proc.manager_sockets())
     files = processes.shared_memory_files()
     yield
     os.environ.pop(processes.TEST_MARK, None)
-    _fail_if_processes_remain(processes.TEST_MARK, mark, "after this test")
+    if not running.issuperset(proc.processes()):  # reading every environment takes longer than most tests
+        _fail_if_processes_remain(processes.TEST_MARK, mark, "after this test")
 
     def sockets_left() -> set[str]:
         new = {f"socket:[{inode}]" for name, inode in proc.manager_sockets().items() if name not in sockets}

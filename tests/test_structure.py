@@ -1,6 +1,7 @@
 """There are no import circles, and no two classes have the same name."""
 
 import ast
+import functools
 from collections import defaultdict
 from pathlib import Path
 
@@ -11,6 +12,7 @@ ROOT = Path(__file__).parents[1]
 TREES = {"dsm": ROOT, "simulator": ROOT / "tests", "chaos": ROOT / "tests"}
 
 
+@functools.cache
 def _modules(package):
     """Return the parsed modules of a package by their full names."""
     root = TREES[package]

@@ -15,6 +15,7 @@ from dsm import bench
 from dsm.bench import GROUPS, ROWS, jacobi, programs
 from dsm.bench.rows import BenchRow, combine, format_table
 from dsm.errors import UsageError
+from helpers.matrix import EVERYTHING
 
 KEYS = ["row", "value", "unit", "floor", "ratio", "target", "spread", "pager", "fabric", "placement"]
 KEYS += ["messages", "bytes", "note"]
@@ -110,8 +111,13 @@ def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, caps
 
 #: Runs in its own process, because multiprocessing starts a helper process that ends with it.
 SMALL = """
-import importlib, sys
-from dsm.bench import ROWS, basic, files, jacobi, memory, objects, pages, programs, release, rows, watched
+import contextlib, importlib, sys
+from dsm.bench import rows
+from dsm.testing.starting import ForkServer
+quick = sys.argv[2] == "quick"
+if quick:
+    rows.placements = lambda: [("unpinned", None)]
+from dsm.bench import ROWS, basic, files, jacobi, memory, objects, pages, programs, release, watched
 from dsm.bench import replicas
 rows.ROUNDS, replicas._RELEASES = 1, 2
 basic._FAULT_BYTES, basic._SCAN_BYTES = 1 << 20, 8 << 20
@@ -132,7 +138,8 @@ for name in set(programs.PLACED) - {"sort"}:
 if __name__ == "__main__":
     import msgspec
     module = importlib.import_module(f"dsm.bench.{ROWS[sys.argv[1]]}")
-    print(msgspec.json.encode(list(module.ROWS[sys.argv[1]](lambda text: None))).decode())
+    with ForkServer() if quick else contextlib.nullcontext():
+        print(msgspec.json.encode(list(module.ROWS[sys.argv[1]](lambda text: None))).decode())
 """
 
 
@@ -155,8 +162,10 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, unbuilt_clone, tmp_
         pytest.importorskip("aiohttp")
     script = tmp_path / "small.py"
     script.write_text(SMALL)
+    # By default, only one row uses both placements and starts its clusters without the fork server.
+    mode = "full" if EVERYTHING or name == "barrier" else "quick"
     done = subprocess.run(
-        [sys.executable, script, name], cwd=unbuilt_clone, timeout=100, capture_output=True, text=True
+        [sys.executable, script, name, mode], cwd=unbuilt_clone, timeout=100, capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
     rows = json.loads(done.stdout)

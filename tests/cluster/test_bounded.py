@@ -13,6 +13,7 @@ import pytest
 
 from dsm.testing import Cluster
 from helpers import bounded_programs
+from helpers.matrix import EVERYTHING
 from helpers.processes import process_state
 from helpers.waiting import wait_until
 
@@ -74,7 +75,8 @@ def check(cluster, stamped, looked, bound):
 
 
 @pytest.mark.parametrize(
-    "bound, threads, busy", [(BOUND, 1, 0), (BOUND, 4, 0), (0.02, 2, 0), (BOUND, 2, 4), (0.5, 2, 2)]
+    "bound, threads, busy",
+    [(BOUND, 1, 0), (0.02, 2, 0), (BOUND, 2, 4), *([(BOUND, 4, 0), (0.5, 2, 2)] if EVERYTHING else [])],
 )
 def test_no_read_is_staler_than_the_bound(two, bound, threads, busy):
     writer, reader = two.workers

@@ -2,7 +2,8 @@
 
 CPython runs handlers at the start of functions, after calls, and when a loop repeats.  The test simulates the
 first two with a profile function in all of dsm, and the last with a trace function at each line of the heap's
-modules.  It repeats each call and interrupts it one step later each time, until no step is left.
+modules.  It repeats each call and interrupts it one step later each time, until no step is left.  A handler
+that uses the heap is slow, so it interrupts only every third step unless DSM_MATRIX is set.
 
 In all cases, no two live blocks have the same address, no block changes its contents, every block can be
 freed, and an interrupted call loses at most the blocks that it was allocating or freeing.
@@ -18,6 +19,7 @@ from dsm.errors import UsageError
 from dsm.testing import Cluster
 from dsm.worker import block, directblocks, heap, heapdebug, heapmemory
 from helpers import heap_programs as programs
+from helpers.matrix import EVERYTHING
 from helpers.threads import InterruptAtStep
 
 #: Modules in which the handler interrupts every line, not only every call.
@@ -153,7 +155,7 @@ def _at_every_step(node, name, refs, call, action):
     at = 0
     while True:
         go = getattr(program, call)()
-        at += 1
+        at += 1 if EVERYTHING or action == "raise" else 3
         come = InterruptAtStep(at, handler, LINES)
         broken = False
         try:

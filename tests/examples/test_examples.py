@@ -18,17 +18,21 @@ from pathlib import Path
 import pytest
 
 from helpers.etcd import needs_etcd
+from helpers.matrix import EVERYTHING
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
-EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
 
 #: The module that an example needs besides dsm and numpy.
 NEEDS = {"gene_pool": "matplotlib", "terrain": "matplotlib", "kmeans": "sklearn", "lease_cache": "sklearn"}
 #: A program without data races gives the same result under both.
 MODELS = ("sequential", "release")
 #: Options of every run: number of nodes, workers in addition to one on each node, and consistency.
-PLACES = {"nodes": (1, 2, 4) if EVERYTHING else (1, 3), "more": (0, 2), "--consistency": MODELS}
+PLACES = {
+    "nodes": (1, 2, 4) if EVERYTHING else (1, 3),
+    "more": (0, 2) if EVERYTHING else (0, 1),
+    "--consistency": MODELS,
+}
 #: Options of each example, with more workers than work, odd sizes, and pages that are larger than the data.
 OPTIONS = {
     "bounded_queue": {"--items": (1, 60), "--slots": (1, 5)},
@@ -66,10 +70,12 @@ def covering(rows):
 
 
 def chosen_runs(name):
-    """Return the runs of the suite.  The largest one is repeated under the default consistency."""
+    """Return the runs of the suite.  The largest is repeated on two nodes under the default consistency."""
     rows = covering(matrix(name))
     default = rows[0] | {"--consistency": "sequential"}
-    return [*rows, default] if default in matrix(name) and default not in rows else rows
+    if default in matrix(name) and default not in rows:
+        rows.append(default | {"nodes": 2, "more": 0})
+    return rows
 
 
 def matrix(name):
@@ -154,7 +160,7 @@ def test_the_chosen_runs_have_every_value():
     rows, chosen = matrix("kmeans"), chosen_runs("kmeans")
     assert len(chosen) == 3
     for option in rows[0]:
-        assert {row[option] for row in chosen} == {row[option] for row in rows}
+        assert {row[option] for row in chosen[:2]} == {row[option] for row in rows}
 
 
 @pytest.mark.parametrize(("name", "row"), list(cases()))

@@ -16,6 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from dsm.errors import AuthenticationError, LimitError, WireError
 from dsm.wire.handshake import NodeHandshake
 from fuzz import targets
+from helpers.matrix import repeats
 
 HERE = Path(__file__).parent
 SEEDS = list(targets.seeds())
@@ -29,12 +30,12 @@ def test_every_target_has_good_seeds():
 
 @pytest.mark.parametrize("target", targets.TARGETS, ids=lambda target: target.__name__)
 class TestTargets:
-    @settings(max_examples=150)
+    @settings(max_examples=repeats(150))
     @given(data=st.binary(max_size=400))
     def test_arbitrary_bytes(self, target, data):
         target(data)
 
-    @settings(max_examples=150)
+    @settings(max_examples=repeats(150))
     @given(
         seed=st.sampled_from(SEEDS),
         edits=st.lists(st.tuples(st.integers(0, 400), st.sampled_from("dis"), st.binary(max_size=6))),
@@ -122,7 +123,7 @@ class Handshakes(RuleBasedStateMachine):
 
 
 TestHandshakes = Handshakes.TestCase
-TestHandshakes.settings = settings(max_examples=60, stateful_step_count=20)
+TestHandshakes.settings = settings(max_examples=repeats(60), stateful_step_count=20)
 
 
 CLAIMS = """

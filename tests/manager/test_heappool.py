@@ -18,6 +18,7 @@ from dsm.memory.sizeclasses import BATCHES, CLASSES, SIZES
 from dsm.types import HeapOptions, HeapRecord, RegionInfo
 from dsm.wire import control, heaps
 from dsm.wire import membership as meta
+from helpers.matrix import repeats
 
 MIB = 1 << 20
 
@@ -217,7 +218,7 @@ class Model(RuleBasedStateMachine):
 
 
 TestModel = Model.TestCase
-TestModel.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestModel.settings = settings(max_examples=repeats(60), stateful_step_count=40, deadline=None)
 
 
 def test_requests_wait_in_turn_while_a_pool_grows():

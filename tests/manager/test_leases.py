@@ -25,6 +25,7 @@ from dsm.memory.leasetable import digest
 from dsm.types import RegionInfo
 from dsm.wire import control, mappedleases
 from dsm.wire import membership as meta
+from helpers.matrix import repeats
 
 ME, OTHER = (0, 1), (1, 4)
 
@@ -432,4 +433,4 @@ class _Model(RuleBasedStateMachine):
 
 
 TestLeases = _Model.TestCase
-TestLeases.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
+TestLeases.settings = settings(max_examples=repeats(100), stateful_step_count=50, deadline=None)

@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from dsm.errors import InternalError, UsageError
 from dsm.memory.allocator import MIN_BLOCK_BYTES, Allocator, block_bytes
+from helpers.matrix import repeats
 
 #: One block, odd multiples of 32 bytes, just below and above powers of two, huge.
 EXTENTS = [32, 64, 96, 4096 - 32, 4096, 4096 + 32, 7 * 1024, 31 * 32, 12_345 * 32, (1 << 40) - 32, 1 << 40]
@@ -131,7 +132,7 @@ class Intervals(RuleBasedStateMachine):
 
 
 TestIntervals = Intervals.TestCase
-TestIntervals.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
+TestIntervals.settings = settings(max_examples=repeats(150), stateful_step_count=40, deadline=None)
 
 
 @pytest.mark.parametrize("nbytes", EXTENTS)

@@ -9,6 +9,7 @@ from dsm.errors import LeaseExpiredError, NotPermittedError, UnknownLeaseError, 
 from dsm.memory.leasetable import LeaseTable, digest
 from dsm.memory.leasetoken import show_id
 from dsm.units import MAX_DURATION_MS
+from helpers.matrix import repeats
 
 
 def _id(number):
@@ -295,4 +296,4 @@ class _Model(RuleBasedStateMachine):
 
 
 TestLeaseTable = _Model.TestCase
-TestLeaseTable.settings = settings(max_examples=150, stateful_step_count=60, deadline=None)
+TestLeaseTable.settings = settings(max_examples=repeats(150), stateful_step_count=60, deadline=None)

@@ -11,6 +11,7 @@ from dsm.errors import InternalError, UsageError
 from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_LOW
 from dsm.memory.pool import Pool, extent_for
 from dsm.memory.sizeclasses import BATCHES, CLASSES, SIZES, class_of
+from helpers.matrix import repeats
 
 BASE = ADDRESS_LOW
 #: Extents of all kinds, small enough to become full.
@@ -202,7 +203,7 @@ class Owners(RuleBasedStateMachine):
 
 
 TestOwners = Owners.TestCase
-TestOwners.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+TestOwners.settings = settings(max_examples=repeats(100), stateful_step_count=40, deadline=None)
 
 
 def test_the_usage_of_a_pool_in_numbers():

@@ -14,6 +14,7 @@ from dsm._native.diffs import ENTRY_MAX
 from dsm.errors import WireError
 from helpers import diffs as reference
 from helpers.diffs import address, aligned
+from helpers.matrix import repeats
 
 PAGE = 4096
 
@@ -130,7 +131,7 @@ PATTERNS = st.lists(
 
 
 @given(PATTERNS, st.integers(0, 1 << 32), st.sampled_from([0, 1, 2]))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=repeats(150), deadline=None)
 def test_any_pattern_of_changes_matches_the_reference(patterns, seed, shift):
     space = Space(pages=4 >> shift, page_size=PAGE << shift, seed=seed)
     for start, length, step, value in patterns:
@@ -139,7 +140,7 @@ def test_any_pattern_of_changes_matches_the_reference(patterns, seed, shift):
 
 
 @given(st.floats(0, 1), st.integers(0, 1 << 32))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=repeats(60), deadline=None)
 def test_any_density_of_changes_matches_the_reference(density, seed):
     space = Space(pages=2, seed=seed)
     random = np.random.default_rng(seed)
@@ -281,7 +282,7 @@ def test_malformed_payloads_are_rejected_and_store_nothing(what):
 
 
 @given(st.data())
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=repeats(300), deadline=None)
 def test_a_corrupted_payload_is_rejected_or_changes_only_its_pages(data):
     space = Space(pages=4)
     space.frames[3 : 2 * PAGE : 50] ^= 1

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from helpers import diffs as reference
 from helpers.diffs import aligned
+from helpers.matrix import repeats
 
 PAGE = 4096
 STRUCTURED = np.dtype([("key", "u1"), ("value", "f8"), ("point", "f4", (3,)), ("name", "S7")])
@@ -54,7 +55,7 @@ def test_values_of_every_dtype_arrive(machine, dtype):
 
 
 @given(st.integers(0, 1 << 32), st.integers(1, 64), st.integers(1, 64), st.integers(0, 63))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=repeats(150), deadline=None)
 def test_runs_of_every_length_and_distance_arrive(machine, seed, length, gap, start):
     old = np.random.default_rng(seed).integers(0, 256, 2 * PAGE, np.uint8)
     new = old.copy()
@@ -63,7 +64,7 @@ def test_runs_of_every_length_and_distance_arrive(machine, seed, length, gap, st
 
 
 @given(st.integers(0, 1 << 32), st.floats(0, 1))
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=repeats(60), deadline=None)
 def test_random_bytes_arrive(machine, seed, density):
     random = np.random.default_rng(seed)
     old = random.integers(0, 256, 2 * PAGE, np.uint8)

@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from helpers.matrix import EVERYTHING
+
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 pytest.importorskip("setuptools", minversion="77")  # required by pyproject.toml, installed by `make setup`
@@ -69,6 +71,16 @@ def python(tmp_path):
     return place / "bin" / "python"
 
 
+@pytest.fixture
+def unoptimized(tmp_path, monkeypatch):
+    """Compile with -O0, which is faster.  CFLAGS cannot do that, because the shim's own flags follow them."""
+    if not EVERYTHING:
+        compiler = tmp_path / "compiler"
+        compiler.write_text(f'#!/bin/sh\nexec {os.environ.get("CC", "gcc")} "$@" -O0\n')
+        compiler.chmod(0o755)
+        monkeypatch.setenv("CC", str(compiler))
+
+
 def _pip(python, *arguments, cwd):
     return _run(python, "-m", "pip", *arguments, cwd=cwd)
 
@@ -81,13 +93,15 @@ def _works(python, tmp_path):
     return Path(package), Path(shim)
 
 
+@pytest.mark.usefixtures("unoptimized")
 def test_install_from_the_sources(sources, python, tmp_path):
-    _pip(python, "install", "--no-deps", sources, cwd=tmp_path)
+    _pip(python, "install", "--no-deps", "--no-compile", sources, cwd=tmp_path)
     package, shim = _works(python, tmp_path)
     assert python.parents[1] in package.parents
     assert shim == package / "_native"
 
 
+@pytest.mark.usefixtures("unoptimized")
 def test_editable_install_is_found_next_to_the_clone(sources, python, tmp_path):
     # Python searches tmp_path first, where the clone is a folder called dsm without an __init__.py.
     _pip(python, "install", "--no-deps", "--editable", sources, cwd=tmp_path)
@@ -119,6 +133,7 @@ def test_wheel(sources, python, tmp_path):
     _works(python, tmp_path)
 
 
+@pytest.mark.usefixtures("unoptimized")
 def test_sdist_builds_by_itself(sources, python, tmp_path):
     build = "from setuptools.build_meta import build_sdist; import sys; build_sdist(sys.argv[1])"
     (tmp_path / "dist").mkdir()
@@ -131,5 +146,5 @@ def test_sdist_builds_by_itself(sources, python, tmp_path):
     }
     assert {f"dsm/_native/{name}" for name in native - {"_shim.c"}} <= names
     assert {"LICENSE", "Makefile", "README.md", ".ci/prerequisites.sh", "examples/terrain.py"} <= names
-    _pip(python, "install", "--no-deps", sdist, cwd=tmp_path)
+    _pip(python, "install", "--no-deps", "--no-compile", sdist, cwd=tmp_path)
     _works(python, tmp_path)

@@ -17,6 +17,7 @@ from hypothesis.stateful import (
 
 from dsm.errors import FullError, LeaseExpiredError, NotPermittedError, TooLargeError, UnknownLeaseError
 from dsm.server.leases import CleaningError, MovingError, ServerLeases
+from helpers.matrix import repeats
 
 BASE, SIZE = 1 << 21, 1 << 16
 
@@ -213,7 +214,7 @@ class Modelled(RuleBasedStateMachine):
         self.leases.expire(self.now)
 
 
-Modelled.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+Modelled.TestCase.settings = settings(max_examples=repeats(60), stateful_step_count=40, deadline=None)
 TestServerLeases = Modelled.TestCase
 
 

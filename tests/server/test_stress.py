@@ -8,6 +8,7 @@ import sys
 
 import dsm
 from helpers.lease_servers import is_idle, lease_server
+from helpers.matrix import EVERYTHING
 from helpers.waiting import wait_until
 
 PROGRAM = """
@@ -52,8 +53,10 @@ def test_killed_clients_leave_no_memory_in_use():
             return process
 
         clients = [start() for _ in range(8)]
-        for _ in range(16):
+        for kills in range(16):
             before = watcher.figures()["opened"]
+            if not EVERYTHING and kills >= 4 and before > 300:
+                break
             wait_until(lambda before=before: watcher.figures()["opened"] > before + 20, 30)
             victim = draw.randrange(8)
             os.kill(clients[victim].pid, signal.SIGKILL)

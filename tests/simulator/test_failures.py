@@ -7,6 +7,7 @@ import pytest
 from dsm.errors import Status
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
+from helpers.matrix import EVERYTHING, repeats
 from simulator import Parts, Shape, SimulatedCluster, Violation, World, report, run_seed
 from simulator.failures import AlwaysFaults, NoFaults
 from simulator.program import UNIQUE, Touch
@@ -15,7 +16,7 @@ MILLISECOND = 1_000_000
 BLOCK = 10
 
 
-@pytest.mark.parametrize("first", range(0, 120, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(120), BLOCK))
 def test_checks_hold_in_spite_of_failures(first):
     for seed in range(first, first + BLOCK):
         outcome = run_seed(seed, faults="all")
@@ -23,10 +24,7 @@ def test_checks_hold_in_spite_of_failures(first):
 
 
 def test_failures_interrupt_every_step_of_the_protocol():
-    hit = Counter()
-    for seed in range(300, 380):
-        hit.update(run_seed(seed, faults="all", min_events=2000).faults)
-    for what in (
+    steps = (
         "transactions with a dead requester",
         "transactions with a dead source",
         "transactions that await a dead holder",
@@ -37,7 +35,13 @@ def test_failures_interrupt_every_step_of_the_protocol():
         "VOID answered with ABSENT",
         "accesses to lost pages",
         "waits that timed out",
-    ):
+    )
+    hit = Counter()
+    for seed in range(300, 380):
+        hit.update(run_seed(seed, faults="all", min_events=2000).faults)
+        if not EVERYTHING and all(hit[what] for what in steps):
+            break
+    for what in steps:
         assert hit[what], f"no failure has hit this: {what} ({hit})"
 
 

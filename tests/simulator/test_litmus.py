@@ -3,6 +3,7 @@
 import pytest
 
 from dsm.errors import InternalError
+from helpers.matrix import repeats
 from simulator.cluster import Parts
 from simulator.litmus import (
     LITMUS,
@@ -17,8 +18,8 @@ from simulator.truth import Truth
 from simulator.world import Violation
 
 #: Number of threads -> seeds for each placement.
-SEEDS = {2: 12, 3: 6, 4: 2}
-RELEASE_SEEDS = {2: 5, 3: 2, 4: 1}
+SEEDS = {2: repeats(12), 3: repeats(6), 4: repeats(2)}
+RELEASE_SEEDS = {2: 5, 3: repeats(2), 4: 1}
 
 
 class UncheckedTruth(Truth):
@@ -72,7 +73,9 @@ def test_release_consistency_with_synchronization_never_shows_a_forbidden_outcom
 
 @pytest.mark.parametrize("name", sorted(set(LITMUS) - NEVER_RELAXED))
 def test_release_consistency_without_synchronization_shows_relaxed_outcomes(name):
-    assert any(is_forbidden(name, outcome) for outcome in release_outcomes(name, "plain", 40))
+    # Some placements never show one, so try a few seeds of each placement first.
+    seen = (outcome for seeds in (2, 40) for outcome in release_outcomes(name, "plain", seeds))
+    assert any(is_forbidden(name, outcome) for outcome in seen)
 
 
 @pytest.mark.parametrize("name", sorted(NEVER_RELAXED))

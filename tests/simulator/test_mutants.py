@@ -13,6 +13,43 @@ from simulator.sync import run_objects, run_sync
 
 #: Seeds within which a bug must show.
 SEEDS = 400
+#: Seeds to try first for bugs that are slow to find.  An outdated entry only costs time.
+KNOWN_SEEDS = {
+    ("sequential", "voided-installed"): 18,
+    ("sequential", "late-bytes-stored"): 3,
+    ("sequential", "late-bytes-of-local-void"): 3,
+    ("sequential", "page-lock-overlooked"): 6,
+    ("sequential", "grant-after-revocation"): 6,
+    ("sequential", "handler-without-lock"): 5,
+    ("sequential", "service-without-lock"): 6,
+    ("sequential", "neighbours-without-lock"): 6,
+    ("sequential", "installed-denied"): 21,
+    ("sequential", "read-ahead-of-the-dead"): 14,
+    ("sequential", "no-hold"): 33,
+    ("release", "second-snapshot"): 59,
+    ("release", "early-flush-unnoticed"): 15,
+    ("release", "pins-ignored-by-acquire"): 52,
+    ("release", "voided-fetch-installed"): 6,
+    ("release", "round-joined-late"): 24,
+    ("release", "owed-release-forgotten"): 8,
+    ("release", "crossed-call-forgotten"): 6,
+    ("release", "time-replaced"): 5,
+    ("release", "resumed-alone"): 33,
+    ("release", "copies-outlive-death"): 3,
+    ("release", "own-diff-not-merged"): 21,
+    ("release", "dirty-copy-overwritten"): 63,
+    ("bounded", "expiry-from-arrival"): 11,
+    ("bounded", "ended-by-the-manager"): 41,
+    ("bounded", "expired-mapped"): 5,
+    ("savepoints", "released-before-saved"): 21,
+    ("savepoints", "half-a-savepoint"): 18,
+    ("savepoints", "pinned-page-counts-as-clean"): 4,
+    ("savepoints", "stale-message-is-handled"): 5,
+    ("bounded_savepoints", "copied-before-saved"): 17,
+    ("pages", "stamp-of-last-arrival"): 24,
+    ("pages", "revoked-while-committing"): 16,
+    ("pages", "request-executed-again"): 12,
+}
 #: Options that keep the runs short.
 EVENTS = {
     "sequential": dict(min_events=1500, max_events=60_000),
@@ -32,11 +69,13 @@ FOUND = ("Violation", "InternalError")
     ("model", "name"), [(model, name) for model in MODELS for name in MODELS[model].mutants]
 )
 def test_mutant_is_detected(model, name):
-    for seed in range(SEEDS):
+    known = KNOWN_SEEDS.get((model, name))
+    for seed in sorted(range(SEEDS), key=lambda seed: seed != known):
         if run_seed(seed, model=model, mutant=name, **EVENTS[model]).failure.startswith(FOUND):
             break
     else:
         pytest.fail(f"{SEEDS} seeds did not detect this bug: {MODELS[model].mutants[name].about}")
+    print(f"detected by seed {seed}")
     outcome = run_seed(seed, model=model, parts=conditions(model, name), **EVENTS[model])
     assert outcome.ok, report(outcome)
 

@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+from helpers.matrix import EVERYTHING
 from simulator import report, run_seed
 
 REACHED = {
@@ -21,4 +22,6 @@ def test_versioned_pages_are_strictly_serializable_and_their_locks_are_fair():
         outcome = run_seed(seed, model="pages")
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)
+        if not EVERYTHING and seed >= 10 and set(tally) >= REACHED:
+            break
     assert REACHED - set(tally) == set()

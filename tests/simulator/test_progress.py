@@ -4,6 +4,7 @@ import pytest
 
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
+from helpers.matrix import repeats
 from simulator import Shape, SimulatedCluster
 from simulator.program import UNIQUE, Touch
 
@@ -26,7 +27,7 @@ def compete(nodes, pages_each, rounds, seed, workers=1):
     return cluster.world.now
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(repeats(10)))
 def test_two_nodes_that_need_the_same_two_pages_finish(seed):
     assert compete(2, 2, 20, seed) < 2000 * MILLISECOND
 
@@ -34,5 +35,5 @@ def test_two_nodes_that_need_the_same_two_pages_finish(seed):
 @pytest.mark.parametrize("nodes", [4, 8, 16])
 @pytest.mark.parametrize("pages", [2, 3])
 def test_many_nodes_that_need_the_same_pages_finish(nodes, pages):
-    for seed in range(3):
+    for seed in range(repeats(3)):
         assert compete(nodes, pages, 4, seed) < 20_000 * MILLISECOND

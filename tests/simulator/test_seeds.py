@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dsm.coherence.release.writer import Writer
+from helpers.matrix import EVERYTHING, repeats
 from simulator import report, rows_not_taken, run_seed
 from simulator.bounded import BoundedCluster, BoundedTruth
 from simulator.mutants.release import Locking
@@ -28,27 +29,27 @@ def check(seeds, **options):
         assert outcome.events >= 1000
 
 
-@pytest.mark.parametrize("first", range(0, 150, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(150), BLOCK))
 def test_sequential_consistency_holds(first):
     check(range(first, first + BLOCK))
 
 
-@pytest.mark.parametrize("first", range(0, 120, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(120), BLOCK))
 def test_release_consistency_holds(first):
     check(range(first, first + BLOCK), **RELEASE)
 
 
-@pytest.mark.parametrize("first", range(1000, 1040, BLOCK))
+@pytest.mark.parametrize("first", range(1000, 1000 + repeats(40), BLOCK))
 def test_release_consistency_holds_while_nodes_and_workers_die(first):
     check(range(first, first + BLOCK), faults="all", **RELEASE)
 
 
-@pytest.mark.parametrize("first", range(0, 120, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(120), BLOCK))
 def test_bounded_staleness_holds(first):
     check(range(first, first + BLOCK), model="bounded")
 
 
-@pytest.mark.parametrize(("faults", "seeds"), [("none", 25), ("all", 15)])
+@pytest.mark.parametrize(("faults", "seeds"), [("none", repeats(25)), ("all", repeats(15))])
 def test_release_consistency_holds_while_locks_are_lent(faults, seeds, monkeypatch):
     counts = dict.fromkeys(("accept_lock", "release_deferred"), 0)
 
@@ -114,7 +115,7 @@ def test_seeds_and_traces_use_every_row_of_the_transition_table():
 def test_release_programs_use_every_mechanism():
     coverage = {}
     lengths = set()
-    for seed in range(30):
+    for seed in range(repeats(30)):
         cluster = ReleaseCluster(seed)
         cluster.run_random(1500, 100_000)
         coverage |= cluster.coverage
@@ -137,6 +138,8 @@ def test_homes_move_and_logs_are_trimmed(monkeypatch):
             skip = node.engine.fence.log.skip
             node.engine.fence.log.skip = lambda time, skip=skip: (trimmed.append(time), skip(time))
         cluster.run_random(1500, 100_000)
+        if not EVERYTHING and min(len(moved), len(trimmed)) > 20:
+            break
     assert len(moved) > 20
     assert len(trimmed) > 20
 
@@ -149,5 +152,7 @@ def test_bounded_programs_read_old_values_and_copies_expire():
         cluster.run_random(1500, 400_000)
         old += sum(truth.old_reads for truth in cluster.truths.values() if isinstance(truth, BoundedTruth))
         rows |= cluster.coverage
+        if not EVERYTHING and old > 100 and {("expire", 1), ("expire", 5)} <= set(rows):
+            break
     assert old > 100
     assert {before for event, before in rows if event == "expire"} == {1, 5}

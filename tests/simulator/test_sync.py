@@ -5,6 +5,7 @@ import pytest
 from dsm.sync.queue import LOCAL_HANDOVERS
 from dsm.sync.state import Reply
 from dsm.wire.calls import Op
+from helpers.matrix import repeats
 from simulator.deaths import run_deaths
 from simulator.sync import RemoteCall, SyncTruth, run_objects, run_sync
 from simulator.world import Violation
@@ -12,13 +13,13 @@ from simulator.world import Violation
 BLOCK = 15
 
 
-@pytest.mark.parametrize("first", range(0, 60, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(60), BLOCK))
 def test_locks_barriers_and_atomic_cells_keep_their_rules(first):
     for seed in range(first, first + BLOCK):
         assert run_sync(seed).world.events > 300
 
 
-@pytest.mark.parametrize("first", range(0, 60, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(60), BLOCK))
 def test_other_objects_keep_their_rules(first):
     notified = woken = 0
     for seed in range(first, first + BLOCK):
@@ -27,7 +28,7 @@ def test_other_objects_keep_their_rules(first):
     assert woken > BLOCK // 3, (notified, woken)
 
 
-@pytest.mark.parametrize("first", range(0, 60, BLOCK))
+@pytest.mark.parametrize("first", range(0, repeats(60), BLOCK))
 def test_survivors_learn_of_deaths_and_never_wait_for_ever(first):
     deaths = told = broken = 0
     for seed in range(first, first + BLOCK):

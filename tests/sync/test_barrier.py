@@ -8,6 +8,7 @@ from dsm.errors import Status
 from dsm.sync.queue import Party
 from dsm.types import SyncObject
 from dsm.wire.calls import NO_RANK, Cause, Op, cause_of, cause_word
+from helpers.matrix import repeats
 from helpers.sync_home import Home, has_departed, thread_of
 
 
@@ -431,4 +432,4 @@ class BarrierMachine(RuleBasedStateMachine):
 
 
 TestBarrierMachine = BarrierMachine.TestCase
-TestBarrierMachine.settings = settings(max_examples=80, stateful_step_count=40, deadline=None)
+TestBarrierMachine.settings = settings(max_examples=repeats(80), stateful_step_count=40, deadline=None)

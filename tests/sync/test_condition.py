@@ -9,6 +9,7 @@ from dsm.errors import InternalError, Status
 from dsm.sync.home import SyncHome
 from dsm.types import SyncObject
 from dsm.wire.calls import NO_RANK, NOTIFY_ALL, Cause, Op, cause_word, notify_word, undo_steps
+from helpers.matrix import repeats
 from helpers.sync_home import Home, has_departed, thread_of
 
 A, A2, B, C, D = (0, 1, 10), (0, 1, 11), (1, 1, 10), (2, 1, 10), (1, 2, 10)
@@ -378,4 +379,4 @@ class ConditionMachine(RuleBasedStateMachine):
 
 
 TestConditionMachine = ConditionMachine.TestCase
-TestConditionMachine.settings = settings(max_examples=100, stateful_step_count=60, deadline=None)
+TestConditionMachine.settings = settings(max_examples=repeats(100), stateful_step_count=60, deadline=None)

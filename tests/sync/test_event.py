@@ -7,6 +7,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from dsm.errors import Status
 from dsm.wire.calls import Op
+from helpers.matrix import repeats
 from helpers.sync_home import has_departed, home_of, thread_of
 
 A, B, C = (0, 1, 10), (1, 1, 10), (2, 1, 10)
@@ -114,4 +115,4 @@ class EventMachine(RuleBasedStateMachine):
 
 
 TestEventMachine = EventMachine.TestCase
-TestEventMachine.settings = settings(max_examples=30, stateful_step_count=40, deadline=None)
+TestEventMachine.settings = settings(max_examples=repeats(30), stateful_step_count=40, deadline=None)

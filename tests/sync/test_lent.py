@@ -26,6 +26,7 @@ from dsm.wire.calls import (
     returned_word,
 )
 from dsm.wire.header import Family, pack, unpack
+from helpers.matrix import repeats
 
 LOCK, CONDITION = 7, 8
 RETURN = SyncKind.RETURN
@@ -544,4 +545,4 @@ class LendingMachine(RuleBasedStateMachine):
 
 
 TestLendingMachine = LendingMachine.TestCase
-TestLendingMachine.settings = settings(max_examples=200, stateful_step_count=60, deadline=None)
+TestLendingMachine.settings = settings(max_examples=repeats(200), stateful_step_count=60, deadline=None)

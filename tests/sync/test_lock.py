@@ -11,6 +11,7 @@ from dsm.errors import Status
 from dsm.sync import queue
 from dsm.sync.queue import LOCAL_HANDOVERS, Party
 from dsm.wire.calls import NO_RANK, Cause, Op, cause_of, cause_word
+from helpers.matrix import repeats
 from helpers.sync_home import has_departed, home_of, thread_of
 
 A, A2, A3 = (0, 1, 10), (0, 1, 11), (0, 2, 10)
@@ -328,4 +329,4 @@ class LockMachine(RuleBasedStateMachine):
 
 
 TestLockMachine = LockMachine.TestCase
-TestLockMachine.settings = settings(max_examples=60, stateful_step_count=60, deadline=None)
+TestLockMachine.settings = settings(max_examples=repeats(60), stateful_step_count=60, deadline=None)

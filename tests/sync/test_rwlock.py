@@ -11,6 +11,7 @@ from dsm.errors import Status
 from dsm.sync import queue
 from dsm.sync.queue import LOCAL_HANDOVERS
 from dsm.wire.calls import NO_RANK, Cause, Op, cause_word
+from helpers.matrix import repeats
 from helpers.sync_home import has_departed, home_of, thread_of
 
 A, A2, B, C, D = (0, 1, 10), (0, 1, 11), (1, 1, 10), (2, 1, 10), (1, 2, 10)
@@ -318,4 +319,4 @@ class RWLockMachine(RuleBasedStateMachine):
 
 
 TestRWLockMachine = RWLockMachine.TestCase
-TestRWLockMachine.settings = settings(max_examples=80, stateful_step_count=60, deadline=None)
+TestRWLockMachine.settings = settings(max_examples=repeats(80), stateful_step_count=60, deadline=None)

@@ -8,6 +8,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from dsm.errors import Status
 from dsm.types import MAX_UNITS
 from dsm.wire.calls import Op
+from helpers.matrix import repeats
 from helpers.sync_home import has_departed, home_of, thread_of
 
 A, A2, B, C = (0, 1, 10), (0, 1, 11), (1, 1, 10), (2, 1, 10)
@@ -183,4 +184,4 @@ class SemaphoreMachine(RuleBasedStateMachine):
 
 
 TestSemaphoreMachine = SemaphoreMachine.TestCase
-TestSemaphoreMachine.settings = settings(max_examples=60, stateful_step_count=50, deadline=None)
+TestSemaphoreMachine.settings = settings(max_examples=repeats(60), stateful_step_count=50, deadline=None)

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from dsm.types import ArrayLayout, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.wire import control, heaps, membership
 from dsm.wire.control import Answer, Call, decode_answer, decode_call, encode
+from helpers.matrix import repeats
 
 DECODERS = {"call": decode_call, "answer": decode_answer}
 LAYOUT = ArrayLayout((4, 4), '"<f8"', "F")
@@ -105,7 +106,7 @@ def refuses_or_decodes(decode, data):
 
 @pytest.mark.parametrize("decode", DECODERS.values(), ids=DECODERS)
 class TestDecoding:
-    @settings(max_examples=300)
+    @settings(max_examples=repeats(300))
     @given(data=st.binary(max_size=200))
     def test_arbitrary_bytes(self, decode, data):
         refuses_or_decodes(decode, data)
@@ -123,7 +124,7 @@ class TestDecoding:
         )
         refuses_or_decodes(decode, msgspec.msgpack.encode({"number": 1, "body": {"type": name, **fields}}))
 
-    @settings(max_examples=300)
+    @settings(max_examples=repeats(300))
     @given(
         message=st.sampled_from([*CALLS, *ANSWERS]),
         flips=st.lists(st.tuples(st.integers(0), st.integers(1, 255))),

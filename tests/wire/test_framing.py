@@ -10,6 +10,7 @@ from dsm.wire import header
 from dsm.wire.framing import AFTER_BULK_BYTES, MESSAGE, NEED_MORE, RECEIVED, SINK, FrameReader
 from dsm.wire.header import HEADER_BYTES, Family
 from dsm.wire.membership import MetaKind
+from helpers.matrix import repeats
 
 SMALL_BUFFER = 256
 ASK = int(MetaKind.ASK)
@@ -132,7 +133,7 @@ def test_malformed_bytes_end_the_stream_for_good(frames, garbage, steps):
             again()
 
 
-@settings(max_examples=200)
+@settings(max_examples=repeats(200))
 @given(data=st.binary(max_size=600), steps=steps_strategy)
 def test_arbitrary_bytes_end_in_messages_or_wire_error(data, steps):
     receiver = Receiver(FrameReader(SMALL_BUFFER, SMALL_INLINE))

@@ -24,6 +24,7 @@ from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
 from dsm.manager.metadata.store import MemberRecord, MetadataStore
 from dsm.types import FENCE, ArrayLayout, HeapOptions, RegionOptions
+from helpers.matrix import repeats
 from simulator.metadata.etcd import SimulatedEtcd
 
 MEMBERS = (0, 1)
@@ -477,4 +478,4 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 TestStoreMachine = StoreMachine.TestCase
-TestStoreMachine.settings = settings(max_examples=30, stateful_step_count=30, deadline=None)
+TestStoreMachine.settings = settings(max_examples=repeats(30), stateful_step_count=30, deadline=None)
