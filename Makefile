@@ -11,7 +11,7 @@ SEEDS ?= 0:10000
 MODEL ?= sequential
 JOBS ?= $(shell nproc)
 CHAOS_SEED ?=
-CHAOS_EVENTS ?= 200
+CHAOS_EVENTS ?= 500
 HISTORY_SEED ?=
 HISTORY_RUNS ?= 10
 FUZZ_SECONDS ?= 60
@@ -107,6 +107,7 @@ simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 
 chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_EVENTS=50 CHAOS_SEED=7
 	@$(BIN)/python -m dsm.testing.chaos --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
+	@PYTHONPATH=tests $(BIN)/python -m survival --events $(CHAOS_EVENTS) $(if $(CHAOS_SEED),--seed $(CHAOS_SEED))
 
 histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
