@@ -9,6 +9,7 @@ import pytest
 
 from dsm.errors import PageLostError
 from dsm.testing import Cluster
+from dsm.testing.cluster import Worker
 from helpers.companies import kill_node, wait_protected
 from helpers.waiting import wait_value
 
@@ -179,3 +180,14 @@ def test_a_node_that_died_without_a_company_costs_no_pages():
         cluster.workers[0].call(_create_untouched)
         kill_node(cluster, 1)
         assert cluster.workers[0].call(_is_untouched)
+
+
+def test_a_node_that_joins_after_a_death_finds_all_pages():
+    with Cluster(2, replicas=1) as cluster:
+        cluster.workers[1].call(_write, 0, 1)
+        kill_node(cluster, 1)
+        wait_protected(cluster)
+        late = Worker(cluster.add_node().socket, 1, 2, None)
+        cluster.workers.append(late)
+        late.wait_attached(60)
+        late.call(_check, [1])
