@@ -1,6 +1,7 @@
 """With replicas, synchronization objects survive the death of their home."""
 
 import asyncio
+import contextlib
 import itertools
 import os
 import signal
@@ -12,6 +13,7 @@ from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.companies import kill_node, wait_protected
+from helpers.threads import InterruptAtStep
 from helpers.waiting import wait_value
 
 
@@ -127,3 +129,25 @@ def test_barriers_count_the_living_ranks_of_a_job_without_a_launcher():
         first.kill()
         wait_value(lambda: not ask_status(cluster.managers[0].socket).nodes[0].workers or None, 60, "it left")
         start_job(0, 0)
+
+
+def interrupt_unlocks(node):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    lock = node.lock("interrupted")
+    for step in itertools.count(1):
+        assert lock.acquire(timeout=30), step
+        interruption = InterruptAtStep(step, interrupt, ())
+        with contextlib.suppress(KeyboardInterrupt), interruption:
+            lock.release()
+        if interruption.left > 0:
+            return step
+        with contextlib.suppress(dsm.NotOwnerError):
+            lock.release()
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_an_unlock_can_be_repeated_after_an_interruption_at_any_step(replicas):
+    with Cluster(1 + replicas, replicas=replicas) as cluster:
+        assert cluster.workers[0].call(interrupt_unlocks) > 10

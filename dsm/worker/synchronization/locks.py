@@ -240,10 +240,12 @@ class RobustLock(SyncHandle):
         """Release the lock for the owner `token`; return False if that owner does not hold it."""
         hold = self._held.of(self._number, token)
         inconsistent = int(hold is LockHold.INCONSISTENT)
-        if hold is None or self._held.remove(self._number, token) is None:
+        if hold is None:
             return False
         confirmed: list[int] = []
         try:
+            if self._held.remove(self._number, token) is None:
+                return False
             request, what = (self._release_op, self._number, token, inconsistent), f"releasing {self._what}"
             if _native.worker_replicated():
                 calls.ask(
