@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 _TICKS = os.sysconf("SC_CLK_TCK")
-#: The kernel's process flag PF_FORKNOEXEC.
+#: The kernel's process flags PF_EXITING and PF_FORKNOEXEC.
+_EXITING = 0x4
 _FORKED = 0x40
 #: The personality flag ADDR_NO_RANDOMIZE.
 _NOT_RANDOMIZED = 0x40000
@@ -34,6 +35,12 @@ def process_state(pid: int) -> ProcessState:
     if not fields:
         return ProcessState("", 0.0, 0)
     return ProcessState(fields[0].decode(), (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[1]))
+
+
+def is_exiting(pid: int) -> bool:
+    """Return whether a process has begun to exit.  Its sockets close before its parent gets its status."""
+    fields = _read(pid, "stat").rpartition(b")")[2].split()
+    return bool(fields and int(fields[6]) & _EXITING)
 
 
 class Origin(NamedTuple):

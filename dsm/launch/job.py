@@ -30,6 +30,7 @@ from __future__ import annotations
 import errno
 import itertools
 import os
+import select
 import signal
 import stat
 import subprocess
@@ -38,7 +39,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from dsm import log
+from dsm import log, proc
 from dsm.config import host_failure_grace
 from dsm.launch import processes, tracebacks
 from dsm.launch.losses import NodeLosses
@@ -47,7 +48,7 @@ from dsm.launch.processes import LaunchedWorker, worker_environment
 from dsm.launch.signals import Signals
 from dsm.launch.streams import Cursor, Keyboard, Relay, Sink
 from dsm.loop import Loop
-from dsm.manager_process import RosterReport, manager_command
+from dsm.manager_process import DRAINED_STATUS, RosterReport, manager_command
 
 #: How many seconds a worker has to exit after SIGTERM before it is killed.
 STOP_S = 1.0
@@ -253,13 +254,24 @@ class _ProgramRun:
         """With replicas, end the processes of a node that died or was declared dead."""
         node, losses = manager.node, self._losses
         workers = [worker for worker in self._workers if worker.node == node]
-        has_left = node in losses.drained and all(worker.status in (None, 0) for worker in workers)
-        if node in losses.lost or has_left or self._ending:
+        if node in losses.lost or self._ending:
             return
-        has_ended = manager.has_ended()
+        if proc.is_exiting(manager.pid):
+            exited = select.poll()
+            exited.register(manager.pidfd)
+            exited.poll(STOP_S * 1000)
+        if has_ended := manager.has_ended():
+            has_left = manager.status == DRAINED_STATUS
+        else:  # this runs again when it exits
+            has_left = node in losses.drained and proc.process_state(manager.pid).letter.upper() != "T"
+        if has_left and all(worker.status in (None, 0) for worker in workers):
+            return
+        losses.unfinished += sum(worker.status != 0 for worker in workers)
         losses.lost[node] = (
             f"its manager ended with {manager.describe_end()}" if has_ended else "it stopped answering"
         )
+        if has_left:
+            losses.lost[node] = "it was drained before its ranks had finished"
         self._doubtful = [worker for worker in self._doubtful if worker.node != node]
         if losses.is_fatal:
             self._stop(signal.SIGTERM)

@@ -23,6 +23,8 @@ class NodeLosses:
         self.drained: set[int] = set()
         #: Lost node -> what happened to it.
         self.lost: dict[int, str] = {}
+        #: The number of ranks that had not finished when their node was lost.
+        self.unfinished = 0
 
     @property
     def has_replicas(self) -> bool:
@@ -42,7 +44,7 @@ class NodeLosses:
     def update(self, report: RosterReport) -> None:
         """Record a manager's report."""
         self.report = max(self.report, report)
-        self.drained.update(report.draining)
+        self.drained = self.drained.intersection(self.report.dead).union(self.report.draining)
 
     def exit_status(self) -> int:
         """Return the job's status if no rank on a living node has failed."""
@@ -69,5 +71,5 @@ class NodeLosses:
             yield "data was lost, because a node died with all its complete backups. Raise --replicas"
         elif self.lost and has_finished:
             size = self._ranks[-1].stop
-            left = size - sum(len(self._ranks[node]) for node in self.lost)
+            left = size - self.unfinished
             yield f"{left} of {size} ranks finished; exit status {SURVIVED_STATUS} reports the loss"

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dsm import log
+from dsm.companies.planning import survives
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
 from dsm.launch.etcd import provide_etcd
@@ -199,13 +200,20 @@ def describe_loss(cluster: ClusterStatus, number: int) -> str:
     number
         The node's number.
     """
-    if number == 0 and not any(node.etcd and len(node.members) > 1 for node in cluster.nodes):
+    is_last = any(node.members == (number,) for node in cluster.nodes)
+    if is_last or (number == 0 and not any(node.etcd for node in cluster.nodes)):
         sizes = {region.region: region.nbytes for node in cluster.nodes for region in node.regions}
         if not sizes:
             return ""
         arrays = f"{len(sizes)} array{'' if len(sizes) == 1 else 's'} ({show_bytes(sum(sizes.values()))})"
-        return f"the cluster shuts down with its first node, losing {arrays}"
-    regions = [region for node in cluster.nodes if node.node == number for region in node.regions]
+        return f"the cluster shuts down with its {'last' if number else 'first'} node, losing {arrays}"
+    regions = [
+        region
+        for node in cluster.nodes
+        if node.node == number
+        for region in node.regions
+        if not (region.replicas and survives(node.roster, set(node.members) - {number}))
+    ]
     size = sum(max(0, region.exclusive) * region.page_size for region in regions)
     if not size:
         return ""

@@ -14,6 +14,7 @@ from collections.abc import Callable
 import numpy as np
 
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.companies.planning import survives
 from dsm.errors import AuthenticationError, Status, UsageError
 from dsm.log import logger
 from dsm.manager.membership import Membership
@@ -125,11 +126,8 @@ class AdminRequests:
     def _drain(self, report: Report) -> None:
         node = self._members.node
 
-        def refused() -> bool:
-            reason = self._reason_to_stay()
-            if reason:
-                report(Failed(Status.USAGE, f"cannot drain node {node}: {reason}"))
-            return bool(reason)
+        def refuse(reason: str) -> None:
+            report(Failed(Status.USAGE, f"cannot drain node {node}: {reason}"))
 
         def replaced(reply: meta.Reply) -> None:
             if isinstance(reply, Failed):
@@ -138,12 +136,19 @@ class AdminRequests:
                 self._release(leave)  # workers may have exited without releasing their last writes
 
         def leave() -> None:
-            if not refused():  # a worker or an array may have been added in the meantime
+            reason = self._reason_to_stay()  # a worker or an array may have been added in the meantime
+            if not survives(self._members.roster, set(self._members.nodes) - {node}):
+                reason = "the nodes that were to take its data have died. Check `dsm status`, then try again"
+            if reason:
+                self._coordinator.ask(-1, wire.CancelDrain(), lambda _: refuse(reason))
+            else:
                 report(wire.Administered(f"node {node} has handed over its data and is shutting down"))
                 self.drained = True
                 self._stop()
 
-        if not refused():
+        if reason := self._reason_to_stay():
+            refuse(reason)
+        else:
             self._coordinator.ask(-1, wire.DrainNode(node), replaced)
 
     def _reason_to_stay(self) -> str | None:

@@ -110,6 +110,7 @@ class Coordinator:
             administration.AddBackup: self._add_backup,
             administration.RemoveBackup: self._remove_backup,
             administration.DrainNode: self._drain,
+            administration.CancelDrain: self._cancel_drain,
             administration.EndLease: self._end_lease,
             meta.ListNamed: self._list_named,
             control.LocateNode: self._locate,
@@ -268,6 +269,10 @@ class Coordinator:
                 "with --metadata etcd"
             )
         self.companies.drain(body.node, lambda: answer(meta.Finished()))
+
+    def _cancel_drain(self, worker: WorkerId, _body: administration.CancelDrain, answer: Answer) -> None:
+        self.companies.cancel_drain(worker[0])
+        answer(meta.Finished())
 
     def _end_lease(self, _worker: WorkerId, body: administration.EndLease, answer: Answer) -> None:
         region = next((row.region for row in self.leases.rows() if show_id(row.id) == body.id), None)

@@ -60,6 +60,8 @@ class Membership:
         self._handlers: dict[int, tuple[Sender, Handler]] = {}
         self._announcements: dict[int, AnnouncementHandler] = {}
         self._past_traffic = Traffic()
+        #: Nodes that have sent LEAVE.  They tell the coordinator themselves.
+        self._left: set[int] = set()
         inbox.families[Family.METADATA] = self._receive
         inbox.lost = self.link_lost
         self.node = 0
@@ -211,6 +213,7 @@ class Membership:
         if node >= 0:
             if link.leaving:
                 logger.info("node %d left", node)
+                self._left.add(node)
             self.on_unreachable(link, reason)
             self.on_suspect(node, link.leaving)
 
@@ -227,7 +230,7 @@ class Membership:
 
     def _report(self, node: int) -> None:
         coordinator = self.links.get(self.coordinator)
-        if coordinator is not None:
+        if coordinator is not None and node not in self._left:
             self.send(coordinator, MetaKind.LOST, number=node)
 
     def _announced(self, link: Link, _request: int, members: meta.Members) -> None:

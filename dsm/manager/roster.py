@@ -101,6 +101,12 @@ class RosterKeeper:
         self._waiting.append(then)
         self.replan(replace(roster, draining=tuple(sorted({*roster.draining, node}))))
 
+    def cancel_drain(self, node: int) -> None:
+        """Let a draining node be a backup again."""
+        roster = self._store.roster()
+        if node in roster.draining:
+            self.replan(replace(roster, draining=tuple(each for each in roster.draining if each != node)))
+
     def _staying(self) -> set[int]:
         return set(self._store.nodes()) - set(self._store.roster().draining)
 

@@ -330,6 +330,7 @@ class _Part:
                 exclusive,
                 lost,
                 region.options.consistency,
+                region.options.replicas or 0,
             )
 
     def transactions(self) -> Iterable[TransactionStatus]:

@@ -19,6 +19,10 @@ class DrainNode(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=Tru
     node: NodeNumber
 
 
+class CancelDrain(msgspec.Struct, frozen=True, tag=True):
+    """Tells the coordinator that the sending node has to stay after all."""
+
+
 class MoveHomes(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
     """Make a node the home of `count` pages of a region, by default all from `page` on."""
 

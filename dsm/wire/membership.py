@@ -14,7 +14,7 @@ from dsm.coherence.messages import TitleReport
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
-from dsm.wire.administration import Administered, CoordinatorAction, NodeAction
+from dsm.wire.administration import Administered, CancelDrain, CoordinatorAction, NodeAction
 from dsm.wire.companies import Roster
 from dsm.wire.control import (
     CountWorkers,
@@ -232,7 +232,7 @@ class PageTablePart(msgspec.Struct, frozen=True):
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
-    | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction
+    | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress

@@ -70,6 +70,7 @@ class RegionStatus(msgspec.Struct, frozen=True):
     #: Number of lost pages whose directory node is this node; -1 if there are too many to count.
     lost: int = 0
     consistency: str = ""
+    replicas: int = 0
 
 
 class LeaseStatus(msgspec.Struct, frozen=True):

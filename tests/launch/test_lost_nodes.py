@@ -5,6 +5,8 @@ import textwrap
 
 import pytest
 
+from dsm.launch.losses import NodeLosses
+from dsm.manager_process import RosterReport
 from helpers.commands import CommandProcess
 
 PREAMBLE = """
@@ -98,3 +100,65 @@ def test_each_backup_needs_a_node(run):
     job = run("-n 2 --nodes 2 --replicas 2")
     assert job.status() == 2
     assert "Use --nodes 3 or more" in job.stderr
+
+
+#: Rank 1 writes without a release and exits.  Rank 0 continues once it has got rank 1's lock.
+RANK_1_FINISHES = """
+        import select
+        from dsm.dashboard.contact import ClusterContact
+        from dsm.inspection import ask_status
+        from dsm.wire.administration import DrainNode
+        node = dsm.attach()
+        arrays = [node.array(model, 5000, consistency=model) for model in ("sequential", "release")]
+        other = ask_status(os.environ["DSM_NODE"]).nodes[1].pid
+        lock = node.lock("held at exit")
+        if rank == 1:
+            node.atomic("pid").store(os.getpid())
+            lock.acquire()
+        node.barrier()
+        if rank == 1:
+            for array in arrays:
+                array[:] = 1
+            raise SystemExit
+        select.select([os.pidfd_open(node.atomic("pid").load())], [], [])
+        try:
+            lock.acquire()
+        except dsm.OwnerDiedError:
+            {}
+        while 1 in node.nodes:
+            time.sleep(0.01)
+        print(*(array.sum() for array in arrays))
+"""
+
+
+def test_a_rank_that_finished_before_its_node_died_counts_and_keeps_its_writes(run):
+    job = run("-n 2 --nodes 2 --replicas 1", RANK_1_FINISHES.format("os.kill(other, signal.SIGKILL)"))
+    assert (job.status(), job.stdout) == (75, "5000.0 5000.0\n"), job.stderr
+    lost, finished = job.stderr.splitlines()[-2:]
+    assert "SIGKILL" in lost and "2 of 2 ranks finished" in finished
+
+
+def test_a_drained_node_is_not_reported_as_lost(run):
+    drain = """
+            contact = ClusterContact(os.environ["DSM_NODE"])
+            contact.find()
+            with open("secret", "rb") as secret:
+                contact.administer(DrainNode(1), secret.read().strip())
+    """
+    job = run("-n 2 --nodes 2 --replicas 1 --secret-file secret", RANK_1_FINISHES.format(drain))
+    assert (job.status(), job.stdout, job.stderr) == (0, "5000.0 5000.0\n", "")
+
+
+def test_a_node_whose_drain_was_cancelled_can_still_be_lost():
+    losses = NodeLosses([range(1), range(1, 2), range(2, 3)])
+    losses.update(RosterReport(5, draining=[1, 2]))
+    losses.update(RosterReport(6, dead=[2]))
+    losses.update(RosterReport(5, draining=[1, 2]))  # from a slower manager
+    assert losses.drained == {2}
+
+
+def test_the_loss_of_a_whole_company_fails_the_job():
+    losses = NodeLosses([range(1), range(1, 2), range(2, 3)])
+    losses.update(RosterReport(6, dead=[1, 2], lost=[1]))
+    assert losses.exit_status() == 1
+    assert "data was lost" in list(losses.summary(True))[-1]
