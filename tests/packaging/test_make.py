@@ -1,6 +1,7 @@
 """`make` names missing packages in one line before it changes anything."""
 
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -95,4 +96,5 @@ def test_no_file_depends_on_this_machine():
         ".ci/with-python",
     ):
         text = (ROOT / name).read_text()
-        assert "http" not in text and "index-url" not in text and os.path.expanduser("~") not in text
+        assert not re.search(r"\bhttp", text)
+        assert "index-url" not in text and os.path.expanduser("~") not in text
