@@ -132,6 +132,7 @@ class ClusterMonitor:
         nodes = with_lent(tuple(part.status for part in parts))
         cluster = ClusterStatus(seen.cluster, newest.status.epoch, nodes, seen.silent)
         waits = (wait for node in nodes for worker in node.workers for wait in worker.waits)
+        is_stuck = any(wait.since_s >= MIN_WAIT_S for wait in waits)
         affordable_s = max(part.cost_s for part in parts) / _COST_SHARE
         view = ClusterOverview(
             cluster=seen.cluster,
@@ -150,7 +151,7 @@ class ClusterMonitor:
             leases=[it for node in nodes for it in node.leases],
             pools=[it for node in nodes if node.depot for it in node.depot.pools],
             types=[it for node in nodes if node.depot for it in node.depot.types],
-            diagnosis=diagnose(cluster) if any(wait.since_s >= MIN_WAIT_S for wait in waits) else [],
+            diagnosis=diagnose(cluster) if is_stuck or any(node.etcd_trouble for node in nodes) else [],
             left_out=sum(node.left_out for node in nodes),
         )
         troubled = ("silent",) if view.replicas else ("silent", "dead")
