@@ -84,7 +84,7 @@ newer: setup  ## run the tests that depend on the interpreter with a Python newe
 
 versions: setup  ## run the test suite with every version of Python: VERSIONS="3.13 3.12"
 	@failed=; for version in $(VERSIONS); do \
-		.ci/with-python $$version 'test examples bench' $(PYTEST_ARGS) || failed="$$failed $$version"; \
+		.ci/with-python $$version 'test examples bench dashboard' $(PYTEST_ARGS) || failed="$$failed $$version"; \
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
 
 libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
