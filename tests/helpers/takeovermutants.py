@@ -53,7 +53,8 @@ def lock_stays_lent(return_all, lending):
 def only_the_last_death(remove_node, replicas, node):
     """A new leader learns only of the latest death."""
     for machine in replicas.homes.led.values():
-        machine._dead |= set(range(len(replicas._replicator.roster.companies))) - replicas._living() - {node}
+        roster = replicas._replicator.roster
+        machine._dead |= set(range(len(roster.companies))) - set(roster.nodes) - {node}
     remove_node(replicas, node)
 
 
