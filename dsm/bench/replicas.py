@@ -12,7 +12,7 @@ from dsm.bench.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import DSMError
 from dsm.testing import Cluster
 
-_RELEASES = 200
+_RELEASES = 40
 #: Label -> number of pages, and bytes changed in each.
 _CHANGES = {"one word": (1, 8), "one word in each of 256 pages": (256, 8), "1 MiB": (256, 4096)}
 
