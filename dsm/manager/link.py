@@ -92,9 +92,8 @@ class Link:
         self.reader = FrameReader()
         self.traffic = Traffic()
         self._inbox = inbox
-        #: Headers and payloads that `flush` will send, and the headers of `send_later`.
+        #: Headers and payloads that `flush` will send.
         self._gathered: list[bytes | memoryview] = []
-        self._later: list[bytes] = []
         #: True if the loop will flush this link at the end of its current round.
         self._is_dirty = False
         #: Data that did not fit into the socket, in order.
@@ -137,20 +136,17 @@ class Link:
     def send_later(self, header: bytes) -> None:
         """Send a non-urgent message along with the next message, or on its own after a few microseconds.
 
-        Later messages may overtake it.
+        It keeps its place in the order, so that it cannot arrive after a newer epoch (ordering rule 31).
         """
-        if not self._later and not self._is_dirty:
+        if not self._gathered:
             self.loop.deferred.append(self)
         self.traffic.messages_out += 1
-        self._later.append(header)
+        self._gathered.append(header)
 
     def flush(self) -> None:
         """Pass the buffered messages to the kernel, and queue whatever does not fit into the socket."""
         gathered = self._gathered
         self._is_dirty = False
-        if self._later:
-            gathered += self._later
-            self._later = []
         if not gathered or self.closed:
             return
         self._gathered = []

@@ -143,3 +143,11 @@ def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread):
         assert 1 not in data
         left -= len(data)
     assert link.unread == 0
+
+
+def test_a_deferred_message_is_not_overtaken(unread):
+    _, link, _, peer = unread
+    link.send_later(b"old epoch,")
+    link.send(b"new epoch")
+    link.flush()
+    assert peer.recv(19, socket.MSG_WAITALL) == b"old epoch,new epoch"
