@@ -143,7 +143,7 @@ def metadata(environ: Mapping[str, str]) -> str:
     Raises
     ------
     UsageError
-        DSM_METADATA is none of these.
+        DSM_METADATA has any other value.
     """
     text = environ.get("DSM_METADATA", "").strip() or "embedded"
     if text not in ("embedded", "etcd"):

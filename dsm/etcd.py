@@ -34,7 +34,7 @@ class EtcdClient:
         self._connected = 0
 
     def check(self) -> None:
-        """Find an endpoint that answers; raise `NodeLostError` if there is none."""
+        """Find an endpoint that answers; raise `NodeLostError` if all are unreachable."""
         for _ in self._endpoints:
             try:
                 self.call("kv/range", {"key": "AA=="}, _CHECK_TIMEOUT_S)

@@ -111,7 +111,7 @@ class _Choice:
             self._load[node] += 1
 
     def _improve(self, company: Company) -> bool:
-        """Replace one backup with a better one; return False if there is none."""
+        """Replace one backup with a better one; return whether one was replaced."""
         wanted = self.wanted[company.number]
         for place, node in enumerate(wanted.copy()):
             if node in company.added:

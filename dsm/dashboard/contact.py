@@ -40,7 +40,7 @@ class ClusterContact:
         self._sockets: list[str] = []
 
     def find(self) -> bool:
-        """Choose the cluster to watch; return False if there is none.
+        """Choose the cluster to watch; return False if no cluster is running.
 
         Raises
         ------

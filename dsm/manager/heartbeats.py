@@ -69,10 +69,10 @@ class Heartbeats:
         silent = [node for node, (_, ticks) in self._heard.items() if ticks >= limit]
         if not silent:
             return
+        # Nodes that failed together reach the limit a few ticks apart, so half of it makes a node suspect.
         healthy = {members.node} | {node for node, (_, ticks) in self._heard.items() if ticks < limit // 2}
-        if any(map(self._is_essential, set(members.nodes) - healthy)) or not survives(
-            members.roster, healthy
-        ):
+        suspects = set(members.nodes) - healthy
+        if any(map(self._is_essential, suspects)) or not survives(members.roster, healthy):
             return
         for node in silent:
             if node in members.links:

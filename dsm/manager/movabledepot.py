@@ -86,7 +86,7 @@ class MovableDepot(DepotDriver):
                 self._feed(link)
 
     def _feed(self, link: Link) -> None:
-        """Send what fits.  Many large pages at once would exceed the link's limit and close it."""
+        """Send what fits.  A burst of large pages would exceed the link's limit and close it."""
         queue, members = self._queues[link], self._members
         while queue and link.unread < CHAIN_WINDOW_BYTES:
             kind, (serial, seen, connection, number, body) = queue.popleft()

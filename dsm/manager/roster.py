@@ -60,7 +60,7 @@ class RosterKeeper:
         if replicas > roster.replicas:
             self._waiting.append(then)
             self.replan(replace(roster, replicas=replicas))
-        elif replicas and self._waiting:
+        elif replicas and self._waiting:  # an earlier request may still be waiting for these backups
             self._waiting.append(then)
         else:
             then()

@@ -60,7 +60,7 @@ class Savepointer:
         self._saving: dict[RegionBase, set[int]] = {}
         self._lowering: dict[RegionBase, int] = {}
         self._parts: deque[tuple[RegionBase, Pages]] = deque()
-        #: Callbacks that wait for the current savepoint (empty if there is none), and for the next.
+        #: Callbacks that wait for the current savepoint (empty between savepoints), and for the next.
         self._current: list[Callable[[], None]] = []
         self._next: list[Callable[[], None]] = []
         #: Saved pages of which other companies may still keep older contents.

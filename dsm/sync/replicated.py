@@ -2,7 +2,7 @@
 
 The leader records each input, and holds the replies back until the backups have it (ordering rule 27).
 
-A worker's departure changes all objects at once, so a snapshot must show them all at one instant.  The leader
+A worker's departure changes all objects together, so a snapshot must show them at one instant.  The leader
 saves the whole machine and sends it in pieces.  A new backup skips the inputs before the first piece, and
 queues the later ones until it has the last.
 """

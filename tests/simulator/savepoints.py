@@ -338,7 +338,7 @@ class CrashesInSavepoints(FaultsAndReleases):
 
 
 class OnlyNodeZeroSurvives(FaultsAndReleases):
-    """All other nodes crash at once."""
+    """All other nodes crash at the same time."""
 
     def plan(self, cluster: Any) -> None:
         """Schedule the crashes."""

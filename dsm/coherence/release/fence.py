@@ -57,7 +57,7 @@ class Fence:
         self._current: list[Ticket] = []
         self._target: Time = ()
         self._is_advancing = False
-        #: ``savepoint(then)`` saves the dirty pages of other regions with replicas; None if there are none.
+        #: ``savepoint(then)`` saves the dirty pages of replicated `sequential` and `bounded` regions.
         self.savepoint: Callable[[Callable[[], None]], None] | None = None
         self._is_saving = False
         self._phase = Phase.RUNNING
