@@ -1,0 +1,67 @@
+/* Short paths: C code that handles common requests and messages inside dsm_board_wait, without returning to Python.
+ *
+ * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
+ * returns true, or changes nothing and returns false.  If no hook takes an item, the wait offers nothing more and
+ * returns to Python.  So a hook never overtakes an item that was left for Python, and never runs while Python does.
+ * Python must be able to handle every item, because any item may come after one that was left.
+ *
+ * Hooks record what they did in one log.  Whenever the wait returns, Python replays the log before it does anything
+ * else (paths.py).
+ */
+#ifndef DSM_PATHS_H
+#define DSM_PATHS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* The header of a message between nodes (dsm/wire/header.py). */
+struct dsm_header {
+  uint16_t magic;
+  uint8_t version, family, kind, flags;
+  uint16_t node;
+  uint32_t epoch, length, region, count, request, zero;
+  uint64_t page, value;
+};
+_Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "the layout on the wire");
+
+#define DSM_FAMILY_COHERENCE 1u
+#define DSM_FAMILY_SYNC 2u
+#define DSM_FAMILY_METADATA 3u
+
+#define DSM_INLINE_BYTES 65536u               /* hooks are offered payloads up to this size */
+#define DSM_LOG_BYTES (4u * DSM_INLINE_BYTES) /* one call of a hook may log this much */
+
+/* What a worker has posted.  Only `worker` and `slot` are known to be valid.  For DSM_OP_DONE, a is commands_done. */
+struct dsm_event {
+  uint64_t worker, slot, op, object, a, b, c, ip;
+};
+
+/* A short path makes this the first member of its state, and sets the hooks that it needs. */
+struct dsm_path {
+  /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
+  bool (*event)(struct dsm_path *path, const struct dsm_event *event);
+  /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
+   * The payload is not aligned, and is valid only during the call. */
+  bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
+  /* Called before the wait yields or sleeps.  Returns the time by which it must be called again; 0 for none. */
+  uint64_t (*tick)(struct dsm_path *path, uint64_t now);
+  /* Set when the path is added: */
+  struct dsm_board *board; /* for dsm_complete */
+  struct dsm_paths *paths;
+  uint32_t number;
+};
+
+/* True if this node has a link to `node`.  If not, leave the item to Python. */
+bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
+/* Send a message after all that C or Python has sent to `node` so far.  This fills in magic, version and epoch, and
+ * copies the header and header->length bytes of payload.  Messages leave together before the wait polls again or
+ * returns.  With `later`, the message waits a few microseconds for another one.  If sending fails, Python loses the
+ * link. */
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
+                   bool later);
+/* Append bytes to the log.  Python gets consecutive records of one path joined, in a single call. */
+void dsm_path_log(struct dsm_path *path, const void *record, uint32_t bytes);
+/* Offer nothing more and return to Python, because it must act on the log now. */
+void dsm_path_alert(struct dsm_path *path);
+
+#endif
