@@ -33,6 +33,41 @@ SIGNAL_SAFE void dsm_pause(void) {
   nanosleep(&pause, NULL);
 }
 
+/* A thread that yields to a computing thread loses the processor for a whole time slice.  An answer cannot wake it,
+ * because it is not asleep.  So after a slow yield, the thread stops polling for a while.  Each new attempt may cost
+ * another slice, so the break grows as long as the attempts fail. */
+#define SLOW_YIELD_NS 500000 /* less than a time slice, more than a manager needs for a request */
+#define SHORTEST_BREAK_NS (SECOND / 64)
+#define LONGEST_BREAK_NS SECOND
+#define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
+
+THREAD_LOCAL struct {
+  uint64_t resume_at; /* when the break ends; 0: there is no break */
+  uint64_t break_ns;  /* length of the last break */
+  uint64_t polled_ns; /* time in quick yields since then */
+} polling;
+
+SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
+  if (waited_ns >= spin_ns) return false;
+  uint64_t before = dsm_now();
+  if (before < polling.resume_at) return false;
+  polling.resume_at = 0;
+  sched_yield();
+  uint64_t after = dsm_now();
+  if (after - before < SLOW_YIELD_NS) {
+    polling.polled_ns += after - before;
+    return true;
+  }
+  if (!polling.break_ns || polling.polled_ns >= SUCCESS_NS) {
+    polling.break_ns = SHORTEST_BREAK_NS;
+  } else if (polling.break_ns < LONGEST_BREAK_NS) {
+    polling.break_ns *= 8;
+  }
+  polling.polled_ns = 0;
+  polling.resume_at = after + polling.break_ns;
+  return true;
+}
+
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns) {
   struct timespec limit = {(time_t)(timeout_ns / SECOND), (long)(timeout_ns % SECOND)};
   return syscall(SYS_futex, word, FUTEX_WAIT, value, &limit, NULL, 0) == 0 ? 0 : -errno;

@@ -210,10 +210,7 @@ static void *serve(void *unused) {
       dsm_maps_reserve();
       last_upkeep = dsm_now();
     }
-    if (now - last_work < spin_ns && !load_relaxed(&dsm_worker.service_realtime)) {
-      sched_yield();
-      continue;
-    }
+    if (!load_relaxed(&dsm_worker.service_realtime) && dsm_poll_again(now - last_work, spin_ns)) continue;
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;

@@ -131,9 +131,8 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   if (is_over(slot, generation, status, result)) return 1;
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
-  for (uint64_t waited = 0; waited < spin_ns; waited = dsm_now() - start) {
-    if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
-    sched_yield();
+  if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
+  for (uint64_t waited = 0; dsm_poll_again(waited, spin_ns); waited = dsm_now() - start) {
     if (is_over(slot, generation, status, result)) return 1;
   }
   for (;;) {
