@@ -110,9 +110,11 @@ static uint8_t *write_runs(const uint64_t *changed, const uint8_t *snapshot, uin
 
 /* Write the entry of a block and return its size, 0 if nothing changed. */
 static uint64_t diff_block(const uint8_t *frame, uint8_t *twin, bool keep, uint32_t block, uint8_t *out) {
-  _Alignas(64) uint8_t snapshot[DSM_BLOCK + 8]; /* write_runs and dsm_gather read up to 7 bytes more */
+  _Alignas(64) uint8_t snapshot[DSM_BLOCK];
   uint64_t changed[DSM_WORDS], any = 0, all = UINT64_MAX;
   for (uint32_t i = 0; i < DSM_WORDS; i++) {
+    dsm_prefetch_next_block(frame + 64 * i);
+    dsm_prefetch_next_block(twin + 64 * i);
     changed[i] = dsm_take(frame + 64 * i, twin + 64 * i, snapshot + 64 * i, keep);
     any |= changed[i];
     all &= changed[i];
@@ -160,6 +162,23 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
     }
   }
   return (int64_t)used;
+}
+
+int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift,
+                    const uint64_t *runs, uint64_t count, int keep, uint64_t *changed) {
+  uint64_t rows = 0, bytes = UINT64_C(1) << page_shift;
+  for (uint64_t i = 0; i < count; i++) {
+    uint64_t first = runs[2 * i], length = runs[2 * i + 1];
+    if (first >= pages || length > pages - first) return -EINVAL;
+    for (uint64_t page = first; page < first + length; page++) {
+      void *frame = (void *)(frames + page * bytes), *twin = (void *)(twins + page * bytes);
+      if (memcmp(frame, twin, bytes) == 0) continue;
+      /* This second look at the frame loses no write, because the whole page is reported as changed. */
+      if (keep) memcpy(twin, frame, bytes);
+      note_page(page, changed, &rows);
+    }
+  }
+  return (int64_t)rows;
 }
 
 /* ---- checking a diff ---- */
@@ -251,7 +270,7 @@ static void store_runs(uint8_t *frame, const uint8_t *body) {
 static void store(uint8_t *frame, const struct part *part) {
   switch (part->entry.encoding) {
     case RUNS: store_runs(frame, part->body); break;
-    case MASK: dsm_scatter(part->body, frame, part->body + MASK_BYTES, part->body + part->entry.length); break;
+    case MASK: dsm_scatter(part->body, frame, part->body + MASK_BYTES); break;
     default: memcpy(frame, part->body, DSM_BLOCK);
   }
 }

@@ -7,6 +7,7 @@ ascending order and with gaps between the runs.
 from __future__ import annotations
 
 import errno
+import re
 from typing import TypeAlias
 
 import numpy as np
@@ -25,6 +26,7 @@ ENTRY_MAX: int = lib.dsm_entry_max()
 _ENTRY_MIN = 16
 #: The state of a page that has a twin (``twin.c``).
 _LIVE = 1
+_ALIKE = re.compile(b"(%c+)|[^%c]+" % (_LIVE, _LIVE))
 
 
 def address_of(buffer: memoryview) -> int:
@@ -77,6 +79,18 @@ class TwinTable:
     def has_any(self, page: int, count: int) -> bool:
         """Return whether any page of a range has a twin."""
         return _LIVE in ffi.buffer(self._states)[page : page + count]
+
+    def split(self, page: int, count: int) -> list[tuple[bool, int, int]]:
+        """Split a range into runs with and without twins, as (has twins, first, end)."""
+        runs = _ALIKE.finditer(ffi.buffer(self._states), page, page + count)
+        return [(run.lastindex == 1, *run.span()) for run in runs]
+
+    def compare(self, runs: Runs, keep: bool) -> Runs:
+        """Return the pages of `runs` that differ from their twins.  With `keep`, update these twins."""
+        changed: Runs = np.empty((sum(runs[:, 1].tolist()), 2), np.int64)
+        region = self._arguments[0], self.twins, self._pages, self._shift
+        rows = lib.dsm_compare(*region, words(runs), len(runs), keep, words(changed))
+        return changed[: check(rows, "compare pages with their twins")].copy()
 
     def end(self, runs: Runs) -> int:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""

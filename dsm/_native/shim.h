@@ -92,6 +92,9 @@ uint64_t dsm_entry_max(void);
  * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                  uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
+/* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
+int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
+                    uint64_t count, int keep, uint64_t *changed);
 
 /* The next three return -EBADMSG, and have no effect, if the payload is malformed or has blocks outside the region. */
 

@@ -31,20 +31,28 @@ static inline uint32_t dsm_run(uint64_t word) { return ~word ? (uint32_t)__built
 /* Clear the lowest `count` bits, 1 to 64. */
 static inline uint64_t dsm_above(uint64_t word, uint32_t count) { return count == 64 ? 0 : word & UINT64_MAX << count; }
 
+/* The processor's own prefetching stops at the end of a page.  A prefetch never faults. */
+static inline void dsm_prefetch_next_block(const uint8_t *at) {
+  __builtin_prefetch((const void *)((uintptr_t)at + DSM_BLOCK));
+}
+
 /* Compare 64 bytes of a frame with its twin and return the mask of those that differ.  If any does, the loaded bytes
  * are stored in `snapshot`, and with `keep` in the twin.  Each byte of the frame is loaded once, hence `volatile`. */
 #ifdef DSM_X86
 static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
   __m128i now[4];
   uint64_t same = 0;
+#pragma GCC unroll 4
   for (int i = 0; i < 4; i++) {
     now[i] = ((const volatile __m128i *)(const void *)frame)[i];
     __m128i equal = _mm_cmpeq_epi8(now[i], ((const __m128i *)(const void *)twin)[i]);
     same |= (uint64_t)(uint32_t)_mm_movemask_epi8(equal) << 16 * i;
   }
   if (~same == 0) return 0;
+#pragma GCC unroll 4
   for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = now[i];
   if (keep) {
+#pragma GCC unroll 4
     for (int i = 0; i < 4; i++) ((__m128i *)(void *)twin)[i] = now[i];
   }
   return ~same;
@@ -74,10 +82,56 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
 }
 #endif
 
-/* Up to this many runs in 64 bytes are moved run by run; otherwise it is faster to move single bytes.  Eight numbers
- * whose high bytes did not change have 8 runs. */
-#define DSM_FEW_RUNS 10
-static inline bool dsm_has_few_runs(uint64_t word) { return dsm_bits(word & ~(word << 1)) <= DSM_FEW_RUNS; }
+/* How to copy the selected bytes of an 8-byte word: with 8 / width moves of `width` bytes, which may overlap or repeat.
+ * The number of changed bytes varies at random between floating-point numbers, but the width rarely does.  So unlike a
+ * loop over runs, these moves cause few mispredicted branches. */
+struct dsm_moves {
+  _Alignas(32) uint8_t width; /* 4, 2 or 1; 0 if no byte is selected */
+  uint8_t bytes;              /* number of selected bytes */
+  uint8_t spread[8];          /* offset of each move in the word ... */
+  uint8_t packed[8];          /* ... and among the selected bytes */
+};
+static struct dsm_moves dsm_moves_by_mask[256];
+
+/* Plan moves of one width.  Return false if they cannot cover exactly the selected bytes. */
+static bool dsm_plan_moves(uint32_t mask, uint32_t width, struct dsm_moves *moves) {
+  uint32_t left = mask, ones = (1u << width) - 1, at = 0;
+  for (uint32_t i = 0; i < 8 / width; i++) {
+    if (left) at = (uint32_t)__builtin_ctz(left);
+    while ((mask >> at & ones) != ones) {
+      if (at-- == 0) return false;
+    }
+    moves->spread[i] = (uint8_t)at;
+    moves->packed[i] = (uint8_t)dsm_bits(mask & ((1u << at) - 1));
+    left &= ~(ones << at);
+  }
+  moves->width = (uint8_t)width;
+  moves->bytes = (uint8_t)dsm_bits(mask);
+  return !left;
+}
+
+__attribute__((constructor)) static void dsm_plan_all_moves(void) {
+  for (uint32_t mask = 1; mask < 256; mask++) {
+    for (uint32_t width = 4; !dsm_plan_moves(mask, width, &dsm_moves_by_mask[mask]);) width /= 2;
+  }
+}
+
+__attribute__((always_inline)) static inline void dsm_move(uint32_t width, uint8_t *to, const uint8_t *to_offsets,
+                                                           const uint8_t *from, const uint8_t *from_offsets) {
+  if (__builtin_expect(width == 4, 1)) {
+#pragma GCC unroll 2
+    for (int i = 0; i < 2; i++) memcpy(to + to_offsets[i], from + from_offsets[i], 4);
+  } else if (width == 2) {
+#pragma GCC unroll 4
+    for (int i = 0; i < 4; i++) memcpy(to + to_offsets[i], from + from_offsets[i], 2);
+  } else if (width == 1) {
+#pragma GCC unroll 8
+    for (int i = 0; i < 8; i++) to[to_offsets[i]] = from[from_offsets[i]];
+  }
+}
+
+/* Return whether no two selected bytes are neighbours.  It is then faster to move single bytes. */
+static inline bool dsm_is_sparse(uint64_t word) { return !(word & word << 1); }
 
 #define DSM_GATHER_EXTRA 64 /* dsm_gather may overwrite this many bytes after those that it appends */
 
@@ -85,62 +139,65 @@ static inline bool dsm_has_few_runs(uint64_t word) { return dsm_bits(word & ~(wo
 static inline uint8_t *dsm_gather_plain(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, snapshot += 64) {
     uint64_t word = changed[i];
-    if (dsm_has_few_runs(word)) {
-      while (word) {
-        uint32_t low = (uint32_t)__builtin_ctzll(word), length = dsm_run(word >> low);
-        for (uint32_t at = 0; at < length; at += 8) memcpy(out + at, snapshot + low + at, 8);
-        out += length;
-        word = dsm_above(word, low + length);
-      }
-    } else {
+    if (dsm_is_sparse(word)) {
       for (; word; word &= word - 1) *out++ = snapshot[__builtin_ctzll(word)];
+      continue;
+    }
+    for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
+      const struct dsm_moves *moves = &dsm_moves_by_mask[word & 255];
+      dsm_move(moves->width, out, moves->packed, snapshot + at, moves->spread);
+      out += moves->bytes;
     }
   }
   return out;
 }
 
-/* Store the lowest `length` bytes of `value`, 1 to 8. */
-static inline void dsm_store(uint8_t *to, uint64_t value, uint32_t length) {
-  if (length == 8) {
-    memcpy(to, &value, 8);
-    return;
-  }
-  if (length & 4) {
-    memcpy(to, &value, 4);
-    to += 4;
-    value >>= 32;
-  }
-  if (length & 2) {
-    memcpy(to, &value, 2);
-    to += 2;
-    value >>= 16;
-  }
-  if (length & 1) *to = (uint8_t)value;
-}
-
-/* Store the changed bytes of a block, given at [from, end).  `mask` may have any alignment. */
-static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const uint8_t *from, const uint8_t *end) {
+/* Store the changed bytes of a block, given at `from`.  `mask` may have any alignment. */
+static inline void dsm_scatter_plain(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
   for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64) {
     uint64_t word;
     memcpy(&word, mask + 8 * i, sizeof word);
-    if (end - from >= 64 + 8 && dsm_has_few_runs(word)) { /* up to 7 bytes more are read */
-      while (word) {
-        uint32_t low = (uint32_t)__builtin_ctzll(word), length = dsm_run(word >> low);
-        for (uint32_t at = 0; at < length; at += 8) {
-          uint64_t value;
-          memcpy(&value, from + at, sizeof value);
-          dsm_store(frame + low + at, value, length - at < 8 ? length - at : 8);
-        }
-        from += length;
-        word = dsm_above(word, low + length);
-      }
-    } else {
+    if (!word) continue;
+    dsm_prefetch_next_block(frame);
+    if (dsm_is_sparse(word)) {
       for (; word; word &= word - 1) frame[__builtin_ctzll(word)] = *from++;
+      continue;
+    }
+#pragma GCC unroll 8
+    for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
+      const struct dsm_moves *moves = &dsm_moves_by_mask[word & 255];
+      dsm_move(moves->width, frame + at, moves->spread, from, moves->packed);
+      from += moves->bytes;
     }
   }
 }
 
 #ifdef DSM_X86
+/* For each mask of 8 bits, the offsets of the selected bytes. */
+static uint8_t dsm_shuffles[256][8];
+
+__attribute__((constructor)) static void dsm_plan_shuffles(void) {
+  for (uint32_t mask = 1; mask < 256; mask++) {
+    uint8_t *offset = dsm_shuffles[mask];
+    for (uint32_t left = mask; left; left &= left - 1) *offset++ = (uint8_t)__builtin_ctz(left);
+  }
+}
+
+__attribute__((target("ssse3"))) static uint8_t *dsm_gather_ssse3(const uint64_t *changed, const uint8_t *snapshot,
+                                                                  uint8_t *out) {
+  for (uint32_t i = 0; i < DSM_WORDS; i++, snapshot += 64) {
+    uint64_t word = changed[i];
+    if (!word) continue;
+#pragma GCC unroll 8
+    for (uint32_t at = 0; at < 64; at += 8, word >>= 8) {
+      __m128i bytes = _mm_loadl_epi64((const void *)(snapshot + at));
+      _mm_storel_epi64((void *)out, _mm_shuffle_epi8(bytes, _mm_loadl_epi64((const void *)dsm_shuffles[word & 255])));
+      out += dsm_moves_by_mask[word & 255].bytes;
+    }
+  }
+  return out;
+}
+
 #define DSM_AVX512 __attribute__((target("avx512f,avx512bw,avx512vbmi2,popcnt")))
 
 /* Return whether the processor has instructions that move the bytes selected by a mask. */
@@ -173,18 +230,19 @@ DSM_AVX512 static void dsm_scatter_avx512(const uint8_t *mask, uint8_t *frame, c
 static inline uint8_t *dsm_gather(const uint64_t *changed, const uint8_t *snapshot, uint8_t *out) {
 #ifdef DSM_X86
   if (dsm_has_avx512()) return dsm_gather_avx512(changed, snapshot, out);
+  if (__builtin_cpu_supports("ssse3")) return dsm_gather_ssse3(changed, snapshot, out);
 #endif
   return dsm_gather_plain(changed, snapshot, out);
 }
 
-static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_t *from, const uint8_t *end) {
+static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
 #ifdef DSM_X86
   if (dsm_has_avx512()) {
     dsm_scatter_avx512(mask, frame, from);
     return;
   }
 #endif
-  dsm_scatter_plain(mask, frame, from, end);
+  dsm_scatter_plain(mask, frame, from);
 }
 
 #endif

@@ -116,10 +116,12 @@ class ReleaseDriver:
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
-        payloads, changed = self.twins_of(effect.region).diff(effect.runs, effect.keep)
-        node = pages.engine.node
-        is_needed = effect.node != node or frames.region.options.replicas
-        parts = [(frames.named(payload), payload) for payload in payloads if is_needed]
+        twins, node = self.twins_of(effect.region), pages.engine.node
+        if effect.node != node or frames.region.options.replicas:
+            payloads, changed = twins.diff(effect.runs, effect.keep)
+        else:
+            payloads, changed = [], twins.compare(effect.runs, effect.keep)
+        parts = [(frames.named(payload), payload) for payload in payloads]
         for runs, payload in parts if effect.node != node else ():
             self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())

@@ -16,7 +16,7 @@ import numpy as np
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
-from dsm.coherence.release.runs import equal_runs, pages_of, runs_of
+from dsm.coherence.release.runs import pages_of, runs_of
 from dsm.errors import InternalError, LimitError
 from dsm.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.manager.frames import Frames
@@ -91,12 +91,9 @@ class Twins:
         InternalError
             One of the pages has no twin.
         """
-        frames, table = self._frames, self._table
         if not len(runs):
             return [], runs
-        if table is None or not table.has(runs):
-            low, high = runs[0, 0], runs[-1].sum()
-            raise InternalError(f"cannot compare {self._which(low, high - low)}: one of them has no twin")
+        frames, table = self._frames, self._table_with(runs)
         runs = np.ascontiguousarray(runs)
         pages = int(runs[:, 1].sum())
         most = pages * (frames.page_size // OS_PAGE_BYTES) * diffs.ENTRY_MAX
@@ -116,6 +113,20 @@ class Twins:
         if not keep:
             self._drop(table, runs)
         return payloads, comparison.changed
+
+    def compare(self, runs: Runs, keep: bool = False) -> Runs:
+        """Like `diff`, but return only the changed pages, which is much faster."""
+        table = self._table_with(runs)
+        changed = table.compare(runs, keep)
+        if not keep:
+            self._drop(table, runs)
+        return changed
+
+    def _table_with(self, runs: Runs) -> diffs.TwinTable:
+        if self._table is None or not self._table.has(runs):
+            low, high = runs[0, 0], runs[-1].sum()
+            raise InternalError(f"cannot compare {self._which(low, high - low)}: one of them has no twin")
+        return self._table
 
     def patch(self, payload: memoryview, runs: Runs) -> None:
         """Apply another node's diff to existing twins, so that they differ only by this node's writes."""
@@ -156,10 +167,10 @@ class Twins:
         """Split a range into runs (page, count), each with its twins or None."""
         if self._table is None or self._map is None:
             return [((page, count), None)]
-        pages, size, twins = np.arange(page, page + count), self._frames.page_size, memoryview(self._map)
+        size, twins = self._frames.page_size, memoryview(self._map)
         return [
-            ((low, number), twins[low * size : (low + number) * size] if exist else None)
-            for exist, low, number in equal_runs(pages, self._table.exist(pages))
+            ((low, high - low), twins[low * size : high * size] if exist else None)
+            for exist, low, high in self._table.split(page, count)
         ]
 
     def drop(self, runs: Runs) -> None:

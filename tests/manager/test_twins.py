@@ -225,3 +225,13 @@ def test_a_lack_of_addresses_for_twins_is_reported(side, monkeypatch):
     monkeypatch.setattr(module.mmap, "mmap", refuse)
     with pytest.raises(LimitError, match="twins of region 1"):
         writer.twins.make(0, 1)
+
+
+def test_a_comparison_lists_each_change_once(side):
+    home = side(page_size=2 * PAGE)
+    home.twins.make(2, 6)
+    home.bytes[[6 * PAGE - 1, 6 * PAGE, 14 * PAGE]] = 1
+    assert home.twins.compare(rows((2, 6)), keep=True).tolist() == [[2, 2], [7, 1]]
+    home.bytes[6 * PAGE] = 0
+    assert home.twins.compare(rows((2, 6))).tolist() == [[3, 1]]
+    assert not home.twins.has_any(2, 6)

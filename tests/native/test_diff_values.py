@@ -78,3 +78,12 @@ def test_the_largest_entries_arrive(machine, same):
     new = np.ones(PAGE, np.uint8)
     new[1 : 1 + 2 * same : 2] = 0
     assert (_carry(machine, old, new) == new).all()
+
+
+def test_every_selection_of_bytes_in_a_word_is_stored_exactly(machine):
+    changed = np.unpackbits(np.tile(np.arange(256, dtype=np.uint8), 2)).astype(bool)
+    frames, twins, home = (aligned(len(changed)) for _ in range(3))
+    frames[changed] = np.arange(changed.sum()) % 200 + 1
+    home[:] = 255
+    machine.patch(home, machine.diff(frames, twins))
+    assert np.array_equal(home, np.where(changed, frames, 255))
