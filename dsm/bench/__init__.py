@@ -4,7 +4,11 @@ Absolute times mean little on shared machines, so every row has a baseline (its 
 the same run.
 
 ============  ========================================================================================
-`basic`       single operations: faults, scans, locks, barriers, atomics, local access, metadata
+`basic`       single operations: scans, locks, barriers, atomics, local access, metadata
+`faults`      cold page faults, also while all processors compute
+`steps`       the time, system calls and copies of each step of a fault
+`topology`    a C program with dsm's processes and sockets, but no protocol
+`compiler`    compiles the C files of the previous two
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
@@ -17,6 +21,7 @@ the same run.
 `objects`     a one-sided get, against a TCP stream
 `programs`    the examples on several nodes, each run under `tally`
 `rows`        combines repeated measurements into a row, and prints rows
+`noise`       detects other work on the machine
 `floors`      what the machine can do without dsm
 ============  ========================================================================================
 """
@@ -25,16 +30,19 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import os
 import sys
+from functools import partial
 from pathlib import Path
 
 __all__ = ["add_arguments", "run"]
 
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {
-    **dict.fromkeys(
-        ("hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"), "basic"
-    ),
+    **dict.fromkeys(("hit", "scan", "lock", "barrier", "atomic", "metadata"), "basic"),
+    **dict.fromkeys(("fault", "fault --write", "busy"), "faults"),
+    "steps": "steps",
+    "topology": "topology",
     **dict.fromkeys(("save", "syscalls"), "files"),
     "jacobi": "jacobi",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
@@ -48,7 +56,8 @@ ROWS = {
 }
 #: Names for several rows.
 GROUPS = {
-    "basic": [row for row, module in ROWS.items() if module == "basic"],
+    "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
+    "goals": ["fault", "busy", "lock", "barrier", "jacobi"],
     "release": ["jacobi", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
@@ -92,32 +101,41 @@ def run(options: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         return 2
-    names = [row for name in asked for row in _expand(name, options.write)]
+    names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
 
     import msgspec
 
+    from dsm.bench.noise import notice, other_load
     from dsm.bench.rows import BenchRow, format_table
     from dsm.errors import DSMError
 
     rows: list[BenchRow] = []
     status = 0
-    for name in dict.fromkeys(names):
+    loads = [other_load()]
+    for number, name in enumerate(names, 1):
+        position = f"[{number}/{len(names)}] "
+        if len(names) > 1 and not sys.stderr.isatty():
+            print(position + name, file=sys.stderr, flush=True)
         measure = importlib.import_module(f"dsm.bench.{ROWS[name]}").ROWS[name]
         try:
-            rows.extend(measure(_show_progress))
+            rows.extend(measure(partial(_show_progress, position=position)))
         except DSMError as error:
             _show_progress("")
             print(f"dsm bench: {name}: {error}", file=sys.stderr)
             status = 1
+        loads.append(other_load())
     _show_progress("")
     if rows:
         print(format_table(rows))
+        around = {name: max(loads[number : number + 2]) for number, name in enumerate(names)}
+        if warning := notice(around, len(os.sched_getaffinity(0))):
+            print(f"\n{warning}")
     if options.json is not None:
         options.json.write_bytes(msgspec.json.format(msgspec.json.encode(rows)) + b"\n")
         print(f"written to {options.json}")
     return status
 
 
-def _show_progress(text: str) -> None:
+def _show_progress(text: str, position: str = "") -> None:
     if sys.stderr.isatty():
-        print(f"\r\033[K{text}", end="", file=sys.stderr, flush=True)
+        print(f"\r\033[K{position}{text}", end="", file=sys.stderr, flush=True)

@@ -1,4 +1,4 @@
-"""Benchmarks of single operations: faults, scans, locks, barriers, atomics, local access, metadata.
+"""Benchmarks of single operations: scans, locks, barriers, atomics, local access, metadata.
 
 Each benchmark starts a cluster of two nodes.  The functions that run in the workers are at the end.
 """
@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import random
-import statistics
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -22,30 +20,9 @@ from dsm.bench import floors
 from dsm.bench.rows import BenchRow, Progress, combine, placements, rounds
 from dsm.testing import Cluster
 
-_FAULT_BYTES = 16 << 20
 _SCAN_BYTES = 256 << 20
 _METADATA_PAGES = 1 << 20
 _OPERATIONS = 1000
-#: Number of 8-byte items in a 4 KiB page.
-_ITEMS_PER_PAGE = 512
-
-
-def _fault(write: bool, progress: Progress) -> Iterator[BenchRow]:
-    """Compare faults on random remote pages with a TCP round trip plus a bare fault."""
-    kind = "fault --write" if write else "fault"
-    for placement, cpus in placements():
-        for mapped in (False, True):
-            values, bases = [], []
-            name = f"{kind}, mapped by its owner's worker" if mapped else kind
-            with floors.Pair(64, 4096, cpus) as pair, Cluster(nodes=2, cpus=cpus) as cluster:
-                reader, owner = cluster.workers
-                for number in rounds(f"{name}, {placement}", progress):
-                    array = f"pages {number}"
-                    owner.call(fill, array, _FAULT_BYTES, not mapped)
-                    samples = reader.call(_fault_samples, array, _FAULT_BYTES, write, number)
-                    values.append(statistics.median(samples) / 1000)
-                    bases.append(pair.p50_us() + floors.bare_fault_us())
-            yield combine(name, "us", values, bases, target=2.2 if write else 2.0, placement=placement)
 
 
 def _scan(progress: Progress) -> Iterator[BenchRow]:
@@ -124,8 +101,6 @@ def _anonymous_bytes(pid: int) -> int:
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
     "hit": _hit,
-    "fault": partial(_fault, False),
-    "fault --write": partial(_fault, True),
     "scan": _scan,
     "lock": partial(_synchronization, "lock", _lock_us, 4.0),
     "barrier": partial(_synchronization, "barrier", _barrier_us, 3.0),
@@ -149,28 +124,6 @@ def fill(node: Any, name: str, nbytes: int, leave: bool = False) -> None:
 
 def destroy(node: Any, name: str) -> None:
     node.destroy(name)
-
-
-def _fault_samples(node: Any, name: str, nbytes: int, write: bool, seed: int) -> list[int]:
-    """Touch pages in random order; return the duration of each access in nanoseconds."""
-    array = node.array(name, nbytes // 8, "f8")
-    # Skip adjacent pages, because accessing two of them in a row would trigger read-ahead.
-    pages = list(range(0, len(array) // _ITEMS_PER_PAGE, 3))
-    random.Random(seed).shuffle(pages)
-    items = [page * _ITEMS_PER_PAGE for page in pages]
-    clock = time.perf_counter_ns
-    samples = []
-    if write:
-        for item in items:
-            start = clock()
-            array[item] = 2.0
-            samples.append(clock() - start)
-    else:
-        for item in items:
-            start = clock()
-            array[item]
-            samples.append(clock() - start)
-    return samples
 
 
 def scan_seconds(node: Any, name: str, nbytes: int) -> float:

@@ -80,7 +80,7 @@ def _placement(progress: Progress) -> Iterator[BenchRow]:
         other = f"node {best}" if best.isdecimal() else best
         row = _row(f"placement: {_label(name)}, default against {other}", runs[None], runs[best], 1.1)
         value, floor = times[None], times[best]
-        yield msgspec.structs.replace(row, value=value, floor=floor, ratio=value / floor)
+        yield msgspec.structs.replace(row, value=value, floor=floor, ratio=value / floor, ratio_range=None)
 
 
 def _label(name: str) -> str:

@@ -43,6 +43,8 @@ class BenchRow(msgspec.Struct, frozen=True):
         Total traffic between nodes, if the benchmark measures it.
     note : str
         A remark, such as the reason why there is no floor.
+    ratio_range : (float, float) or None
+        The smallest and the largest ratio of a round.
     """
 
     row: str
@@ -58,6 +60,7 @@ class BenchRow(msgspec.Struct, frozen=True):
     messages: int | None = None
     bytes: int | None = None
     note: str = ""
+    ratio_range: tuple[float, float] | None = None
 
     @property
     def reached(self) -> bool | None:
@@ -112,14 +115,18 @@ def combine(
     if not floors:
         return BenchRow(name, value, unit, placement=placement, fabric=fabric, note=missing)
     floor = statistics.median(floors)
-    ratio = statistics.median(v / f for v, f in zip(values, floors, strict=True))
+    ratios = [v / f for v, f in zip(values, floors, strict=True)]
     spread = (max(floors) - min(floors)) / floor
-    return BenchRow(name, value, unit, floor, ratio, target, spread, placement=placement, fabric=fabric)
+    row = BenchRow(name, value, unit, floor, statistics.median(ratios), target, spread)
+    return msgspec.structs.replace(
+        row, placement=placement, fabric=fabric, ratio_range=(min(ratios), max(ratios))
+    )
 
 
 def format_table(rows: Sequence[BenchRow]) -> str:
     """Return the rows as a table, without columns that are empty in all of them."""
-    head = ["row", "placement", "value", "floor", "unit", "ratio", "target", "spread", "messages", "MiB", ""]
+    head = ["row", "placement", "value", "floor", "unit", "ratio", "range", "target", "spread"]
+    head += ["messages", "MiB", ""]
     lines = [head]
     for r in rows:
         lines.append(
@@ -130,11 +137,14 @@ def format_table(rows: Sequence[BenchRow]) -> str:
                 "" if r.floor is None else f"{r.floor:.4g}",
                 r.unit,
                 "" if r.ratio is None else f"{r.ratio:.2f}",
+                "" if r.ratio_range is None else "{:.2f}-{:.2f}".format(*r.ratio_range),
                 "" if r.target is None else f"{r.target:g}",
                 "" if r.spread is None else f"{r.spread:.0%}",
                 "" if r.messages is None else str(r.messages),
                 "" if r.bytes is None else f"{r.bytes / 2**20:.2f}",
-                {None: r.note, True: "reached", False: "NOT reached"}[r.reached],
+                "; ".join(
+                    filter(None, [{None: "", True: "reached", False: "NOT reached"}[r.reached], r.note])
+                ),
             ]
         )
     shown = [i for i in range(len(head)) if any(line[i] for line in lines[1:])]

@@ -12,19 +12,21 @@ from pathlib import Path
 import pytest
 
 from dsm import bench
-from dsm.bench import GROUPS, ROWS, jacobi, programs
+from dsm.bench import GROUPS, ROWS, jacobi, noise, programs
 from dsm.bench.rows import BenchRow, combine, format_table
+from dsm.bench.steps import Activity, Moment, divide
 from dsm.errors import UsageError
 from helpers.matrix import EVERYTHING
 
 KEYS = ["row", "value", "unit", "floor", "ratio", "target", "spread", "pager", "fabric", "placement"]
-KEYS += ["messages", "bytes", "note"]
+KEYS += ["messages", "bytes", "note", "ratio_range"]
 
 
 def test_value_floor_and_ratio_are_medians_of_the_rounds():
     row = combine("x", "us", [10.0, 30.0, 24.0], [10.0, 10.0, 12.0], target=2.0)
     assert (row.value, row.floor, row.ratio) == (24.0, 10.0, 2.0)
     assert row.spread == pytest.approx(0.2)
+    assert row.ratio_range == (1.0, 3.0)
     assert row.reached
 
 
@@ -59,6 +61,29 @@ def test_the_table_omits_empty_columns():
     assert head.split() == ["row", "placement", "value", "unit", "messages", "MiB"]
     assert first.split() == ["x", "unpinned", "1", "ms"]
     assert second.split() == ["y", "unpinned", "1", "ms", "7", "3.00", "no", "floor:", "why"]
+
+
+def test_the_notice_names_only_the_rows_with_other_load():
+    assert noise.notice({"fault": 0.05, "lock": 0.1}, 2) == ""
+    assert "1.5 of 2 processors just before or after lock." in noise.notice({"fault": 0.05, "lock": 1.5}, 2)
+
+
+def test_the_steps_add_up_to_the_fault_even_if_a_call_is_preempted():
+    timeline = [
+        Moment(500, 2, Activity.SEND, 0),  # before the fault
+        Moment(2000, 2, Activity.SEND, 0),
+        Moment(5000, 1, Activity.SWITCH, 0),
+        Moment(6000, 2, Activity.CODE, 4144),
+    ]
+    steps = divide(timeline, [(1000, 9000)], {1: "worker 0", 2: "manager 1"})
+    assert steps["manager 1: send DATA"] == [3, 1, 4144]
+    assert steps["total"] == [8, 2, 4144]
+
+
+def test_a_missing_compiler_is_explained(monkeypatch, tmp_path):
+    monkeypatch.setenv("CC", str(tmp_path / "cc"))
+    with pytest.raises(UsageError, match="Install a C compiler, or set CC"):
+        next(importlib.import_module("dsm.bench.topology").ROWS["topology"](print))
 
 
 def test_every_row_is_in_the_module_that_is_listed():
@@ -120,7 +145,9 @@ if quick:
 from dsm.bench import ROWS, basic, files, jacobi, memory, objects, pages, programs, release, watched
 from dsm.bench import replicas
 rows.ROUNDS, replicas._RELEASES = 1, 2
-basic._FAULT_BYTES, basic._SCAN_BYTES = 1 << 20, 8 << 20
+from dsm.bench import faults, steps, topology
+faults._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
+steps._CASES = {"mapped": (True, "1")}
 basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
 files._SAVE_BYTES, files._CALLS = 1 << 20, 10
 jacobi._SIZE, jacobi._SWEEPS = 64, 3
@@ -162,8 +189,9 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, unbuilt_clone, tmp_
         pytest.importorskip("aiohttp")
     script = tmp_path / "small.py"
     script.write_text(SMALL)
-    # By default, only one row uses both placements and starts its clusters without the fork server.
-    mode = "full" if EVERYTHING or name == "barrier" else "quick"
+    # By default, only one row starts its clusters without the fork server.
+    # That row is `steps`, because a forked process cannot preload its library.
+    mode = "full" if EVERYTHING or name == "steps" else "quick"
     done = subprocess.run(
         [sys.executable, script, name, mode], cwd=unbuilt_clone, timeout=100, capture_output=True, text=True
     )

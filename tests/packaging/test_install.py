@@ -127,7 +127,9 @@ def test_wheel(sources, python, tmp_path):
     assert "dsm/py.typed" in names
     assert {"dsm/dashboard/static/index.html", "dsm/dashboard/static/main.js"} <= set(names)
     assert not [
-        name for name in names if name.endswith((".c", ".h")) or name.startswith(("tests", "examples"))
+        name
+        for name in names
+        if (name.endswith((".c", ".h")) and "/bench/" not in name) or name.startswith(("tests", "examples"))
     ]
     _pip(python, "install", "--no-deps", wheel, cwd=tmp_path)
     _works(python, tmp_path)
