@@ -9,6 +9,7 @@
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
+``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 
@@ -175,6 +176,17 @@ def etcd_endpoints(url: str) -> list[tuple[str, int] | str]:
     return endpoints
 
 
+def direct_copy(environ: Mapping[str, str]) -> bool:
+    """Return whether nodes on one host may copy pages from each other's frames.
+
+    Raises
+    ------
+    UsageError
+        DSM_DIRECT_COPY is neither on nor off.
+    """
+    return _switch(environ, "DSM_DIRECT_COPY")
+
+
 def syscalls(environ: Mapping[str, str]) -> bool:
     """Return whether system calls on shared memory should fetch absent pages.
 
@@ -183,10 +195,14 @@ def syscalls(environ: Mapping[str, str]) -> bool:
     UsageError
         DSM_SYSCALLS is neither on nor off.
     """
-    text = environ.get("DSM_SYSCALLS") or "on"
+    return _switch(environ, "DSM_SYSCALLS")
+
+
+def _switch(environ: Mapping[str, str], name: str) -> bool:
+    text = environ.get(name) or "on"
     enabled = {"on": True, "1": True, "off": False, "0": False}.get(text.strip().lower())
     if enabled is None:
-        raise UsageError(f"DSM_SYSCALLS is {text!r}; it must be on or off")
+        raise UsageError(f"{name} is {text!r}; it must be on or off")
     return enabled
 
 

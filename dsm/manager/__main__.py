@@ -17,7 +17,7 @@ import signal
 import socket
 import sys
 
-from dsm import log
+from dsm import config, log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.rankscripts import RankScripts
@@ -155,6 +155,7 @@ def main(argv: list[str]) -> int:
     options = _arguments(argv)
     try:
         log.configure(os.environ)
+        config.direct_copy(os.environ)  # refuse an invalid value before joining a cluster
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"

@@ -81,6 +81,22 @@ class Frames:
             data = data[written:]
             at += written
 
+    def read_file(self, page: int, count: int, fd: int, offset: int) -> bool:
+        """Fill frames from another memory file, starting at `offset`; return False if it is too short."""
+        at, length = page * self.page_size, count * self.page_size
+        # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
+        if self._is_hole(at) and hasattr(os, "copy_file_range"):
+            with contextlib.suppress(OSError):
+                if os.copy_file_range(fd, self.frames_fd, length, offset, at) == length:
+                    return True
+        return os.preadv(fd, [self.view(page, count)], offset) == length
+
+    def _is_hole(self, at: int) -> bool:
+        try:
+            return os.lseek(self.frames_fd, at, os.SEEK_DATA) != at
+        except OSError:  # no data follows
+            return True
+
     def copy(self, page: int, count: int) -> memoryview:
         """Return a copy of frames that workers may be writing."""
         return memoryview(_native.load_words(self.view(page, count)))

@@ -11,6 +11,7 @@ engine then returns `Raise`, which grants access, and `Wake`, which ends the fau
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -39,6 +40,7 @@ from dsm.coherence.messages import (
     WhenSafe,
 )
 from dsm.companies.replicator import Replicator
+from dsm.config import direct_copy
 from dsm.errors import LimitError, Status, WireError
 from dsm.log import logger
 from dsm.manager import resources, validation
@@ -46,6 +48,7 @@ from dsm.manager.access import WorkerAccess
 from dsm.manager.backuppages import BackupPages
 from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
+from dsm.manager.loans import FrameLoans
 from dsm.manager.payloads import Payloads
 from dsm.manager.twins import Twins
 from dsm.savepoints.service import SavepointService
@@ -114,6 +117,7 @@ class PageDriver:
         self.links = links
         self._board = board
         self._payloads = Payloads(self.engine, self.frames)
+        self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
         #: Regions with discarded frames whose memory must be returned to the system.
         self._reclaim: set[int] = set()
         #: Frames of destroyed regions whose memory has not been freed yet.
@@ -146,6 +150,7 @@ class PageDriver:
         self.on_dropped: Callable[[int], None]
         inbox.families[Family.COHERENCE] = self.message
         inbox.families[Family.SAVEPOINTS] = lambda link, _, data: self.savepoints.receive(link.node, data)
+        inbox.families[Family.LOANS] = self.loans.receive
         inbox.pages = self.pages
         inbox.received = self.received
 
@@ -185,6 +190,7 @@ class PageDriver:
             done()
             return
         self._payloads.drop_region(number)
+        self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].invalidations
         self.engine.drop_region(number)
         self.perform()
@@ -307,6 +313,12 @@ class PageDriver:
         else:
             self.on_diff(message, diff, frames)
 
+    def _borrow(self, link: Link, fields: Fields) -> None:
+        """Handle a `DATA` message whose pages are still in the frames of a node on this host."""
+        message = self._checked(link, fields)
+        self.loans.copy(link, message, self.engine.wanted_runs(message))
+        self._installed(message, self.frames[message.region])
+
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
@@ -338,6 +350,7 @@ class PageDriver:
     def link_lost(self, link: Link) -> None:
         """Discard the payload that was arriving over a link that has closed."""
         self._payloads.link_lost(link)
+        self.loans.link_lost(link)
 
     def node_lost(self, node: int) -> None:
         """Recover from the death of another node."""
@@ -415,6 +428,11 @@ class PageDriver:
         if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
             self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
             return
+        link = self.links.get(effect.node)
+        if link is not None and self.loans.lend(link, message, self.epoch):
+            self.pages_out += message.count
+            self.bytes_out += message.count * frames.page_size
+            return
         read = frames.copy if effect.live else frames.view
         self.send_data(effect.node, message, read(message.page, message.count))
 
@@ -490,8 +508,9 @@ class PageDriver:
         if any(link.sending for link in self.links.values()):
             return
         for number in self._reclaim:
-            if number in self.frames:
-                self.frames[number].reclaim(self.engine.regions[number].table.unreachable())
+            if frames := self.frames.get(number):
+                self.loans.recall(frames, 0, frames.region.pages)
+                frames.reclaim(self.engine.regions[number].table.unreachable())
         self._reclaim.clear()
         self._closing = [frames for frames in self._closing if not frames.close()]
 

@@ -51,6 +51,7 @@ class StatisticsRequests:
         values = {
             "pages_in": pages.pages_in,
             "pages_out": pages.pages_out,
+            "pages_direct": pages.loans.pages_in,
             "bytes_in": pages.bytes_in,
             "bytes_out": pages.bytes_out,
             "messages_in": traffic.messages_in,

@@ -14,6 +14,7 @@ from dsm.log import logger
 from dsm.manager.link import Inbox, Link
 from dsm.manager.pages import PageDriver
 from dsm.wire.header import Family, Fields, unpack_coherence
+from dsm.wire.loans import LoanKind
 
 _KINDS = {int(kind): kind.name for kind in Kind}
 
@@ -36,8 +37,14 @@ def trace(driver: PageDriver, inbox: Inbox) -> None:
         _log_received(fields)
         pages(link, fields)
 
+    def traced_loan(link: Link, fields: Fields, payload: memoryview) -> None:
+        if fields[3] == LoanKind.LEND:
+            _log_received((*fields[:3], Kind.DATA, *fields[4:]))
+        driver.loans.receive(link, fields, payload)
+
     setattr(driver, "fault", traced_fault)  # noqa: B010 (mypy refuses to assign a method)
     inbox.families[Family.COHERENCE] = traced_message
+    inbox.families[Family.LOANS] = traced_loan
     inbox.pages = traced_pages
     for effect in (Send, SendPages):
         driver.effects[effect] = _traced_send(driver.effects[effect])

@@ -220,6 +220,8 @@ class Cluster:
         Number of backups, as in ``dsm run --replicas``.
     metadata : str, optional
         ``"embedded"``, ``"etcd"`` or etcd's URL, as in ``dsm run --metadata``; default: DSM_METADATA.
+    direct_copy : bool, optional
+        False to send all pages through TCP; default: DSM_DIRECT_COPY.
 
     Attributes
     ----------
@@ -242,6 +244,7 @@ class Cluster:
         network: Network | None = None,
         replicas: int | None = None,
         metadata: str | None = None,
+        direct_copy: bool | None = None,
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
@@ -251,6 +254,8 @@ class Cluster:
         self.workers: list[Worker] = []
         self._secret = secrets.token_hex(32)
         self._settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
+        if direct_copy is not None:
+            self._settings["DSM_DIRECT_COPY"] = "on" if direct_copy else "off"
         self._size = nodes * workers
         self._cpus = cpus
         self._network = network

@@ -27,6 +27,7 @@ from dsm.wire.calls import Op, SyncKind
 from dsm.wire.companies import ChainKind
 from dsm.wire.depot import ForwardKind
 from dsm.wire.handshake import VERSION
+from dsm.wire.loans import MAX_OFFER_BYTES, LoanKind
 from dsm.wire.membership import PAYLOAD_LIMITS
 from dsm.wire.savepoints import REPORT_KIND
 
@@ -50,6 +51,7 @@ class Family(IntEnum):
     CHAIN = 4
     SAVEPOINTS = 5
     DEPOT = 6
+    LOANS = 7
 
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
@@ -63,6 +65,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
+    **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
     Family.SAVEPOINTS << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
 }
 

@@ -39,6 +39,8 @@ class Statistics:
     latency_ns_log2
         Histogram of fault latencies.  The entry with index k counts faults that took 2^k to 2^(k+1)
         nanoseconds.
+    pages_direct
+        The part of `pages_in` that was copied directly from the memory of a node on the same host.
     """
 
     faults_read: int = 0
@@ -58,6 +60,7 @@ class Statistics:
     poisoned: int = 0
     lease_late_ns: int = 0
     latency_ns_log2: tuple[int, ...] = ()
+    pages_direct: int = 0
 
     @property
     def faults(self) -> int:

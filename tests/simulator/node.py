@@ -29,10 +29,10 @@ from dsm.coherence.messages import (
 )
 from dsm.companies.replicator import Replicator
 from dsm.errors import Status
-from dsm.types import RegionInfo
+from dsm.types import RegionInfo, RegionOptions
 from dsm.wire.companies import ChainMessage
 from simulator.failures import BackupsComplete, EpochBegan, Losses, NodeDeclaredDead, SimulatedMembership
-from simulator.network import SimulatedNetwork, Transfer
+from simulator.network import LentPages, SimulatedNetwork, Transfer
 from simulator.program import PIN, PREFETCH, ProgramCall
 from simulator.thread import Thread
 from simulator.trace import What, message_text
@@ -109,6 +109,7 @@ class SimulatedNode:
         self.number = number
         self.engine = engine
         self.regions: dict[int, NodeRegion] = {}
+        self.options: dict[int, RegionOptions] = {}
         self.workers: list[SimulatedWorker] = []
         #: Waiter -> the thread whose slot it is.
         self.slots: dict[int, Thread] = {}
@@ -144,6 +145,7 @@ class SimulatedNode:
             NodeDeclaredDead: lambda _, message: self.lost(message.node),
             EpochBegan: self._announced,
             BackupsComplete: lambda _, message: self.membership.replan(message),
+            LentPages: self.borrow,
             ChainMessage: self.replicator.receive,
         }
         #: Effects that happen immediately.
@@ -164,6 +166,7 @@ class SimulatedNode:
     def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
         """Add a region, and map it in every worker."""
         home = self.regions[region.region] = self.make_region(region, truth, fill)
+        self.options[region.region] = region.options
         self.engine.add_region(region)
         if region.members == (self.number,) and not region.options.fill:
             # The engine relies on a new memory file reading as zeros if no other node uses the region.
@@ -366,6 +369,7 @@ class SimulatedNode:
         home = self.live(effect.region, effect)
         for page in range(effect.page, effect.page + effect.count):
             home.truth.overwritten(self.number, page, "discards")
+            self.recall(home, page)
             if page in home.sending:
                 home.to_discard.add(page)
             else:
@@ -577,6 +581,21 @@ class SimulatedNode:
                 home.changed(page)
                 home.to_discard.discard(page)
                 home.frames[page][:words] = transfer.payload[page - message.page][:words]
+
+    def borrow(self, sender: int, lent: LentPages) -> None:
+        """Copy pages from the sender's frames, or close the link if it has cancelled the loan."""
+        link = self.network.link(sender, self.number)
+        if lent.transfer in link.cancelled:
+            self.close(sender)
+            return
+        link.settle(lent.transfer)
+        self.header(lent.transfer)
+        self.end(lent.transfer)
+
+    def recall(self, home: NodeRegion, page: int) -> None:
+        """Save the contents of the loans that include a page."""
+        for transfer in list(home.sending.get(page, ())):
+            self.network.link(self.number, transfer.receiver.number).settle(transfer)
 
     def sent(self, transfer: Transfer) -> None:
         """Release the frames of a transfer whose last byte has left."""
