@@ -2,10 +2,10 @@
 
 Managers, lease servers and launchers do all their work in callbacks of a `Loop`, so a callback must never
 block.  A manager also receives work through shared memory.  It therefore gives its loop a function that waits
-for descriptors and shared memory in one system call, which saves a second system call for each page fault.
+for descriptors and shared memory together, and serves the links to other nodes meanwhile.
 
 In each round, the loop handles posted work first, then descriptors in the order in which they became ready,
-and then timers that are due.  Finally it calls `on_round` and flushes buffered output.
+and then timers that are due.  Finally it calls `on_round`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import select
 import socket
 import time
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import Final
 
 from dsm.limits import FAIR_SHARE
 
@@ -28,18 +28,10 @@ HANGUP: Final = select.EPOLLHUP | select.EPOLLERR
 ACCEPT_PAUSE_S: Final = 1.0
 #: The longest time that the loop sleeps.  With this limit, a lost wake-up only delays work.
 _SLEEP_MAX_NS = 1_000_000_000
-#: How long deferred output can wait for more output, so that both are sent together.
-_DEFER_NS = 10_000
 
 #: ``wait(epoll_fd, spin_ns, timeout_ns)`` returns a list of posted words and a list of (descriptor, events).
+#: If `epoll_fd` is -1, it only returns what has already been posted.
 Wait = Callable[[int, int, int], tuple[list[int], list[tuple[int, int]]]]
-
-
-class Flushable(Protocol):
-    """An object that buffers output during a round."""
-
-    def flush(self) -> None:
-        """Send the buffered output."""
 
 
 class Loop:
@@ -70,13 +62,15 @@ class Loop:
         #: Called with the monotonic time at the end of each round.  Returns the time by which it must be
         #: called again, or None.
         self.on_round: Callable[[int], int | None] = lambda now_ns: None
-        #: Objects to flush at the end of this round.
-        self.unflushed: list[Flushable] = []
-        #: Objects to flush a few microseconds later.
-        self.deferred: list[Flushable] = []
-        self._deferred_until = 0
+        #: Called just before each wait, when no other callback is running.
+        self.before_wait: list[Callable[[], None]] = []
+        self._was_busy = False
 
     # -- descriptors -------------------------------------------------------------------------------------
+
+    def fileno(self) -> int:
+        """Return the epoll descriptor."""
+        return self._epoll.fileno()
 
     def watch(self, fd: int, callback: Callable[[int], None], events: int = IN) -> None:
         """Call ``callback(events)`` whenever one of `events` is ready on `fd`."""
@@ -183,17 +177,16 @@ class Loop:
         epoll = self._epoll.fileno()
         monotonic_ns = time.monotonic_ns
         deadline: int | None = None
-        spin = 0
+        spin = self._spin_ns
         while self._running and (until is None or not until()):
-            timeout = _SLEEP_MAX_NS
-            if deadline is not None or timers:
-                now = monotonic_ns()
-                if timers:
-                    timeout = min(timeout, max(0, timers[0][0] - now))
-                if deadline is not None:
-                    timeout = min(timeout, max(0, deadline - now))
-            posted, ready = wait(epoll, min(spin, timeout), timeout)
-            spin = self._spin_ns if posted or ready else 0
+            for prepare in self.before_wait:
+                prepare()
+            if timers and (deadline is None or timers[0][0] < deadline):
+                deadline = timers[0][0]
+            timeout = _SLEEP_MAX_NS if deadline is None else deadline - monotonic_ns()
+            if not 0 <= timeout <= _SLEEP_MAX_NS:
+                timeout = 0 if timeout < 0 else _SLEEP_MAX_NS
+            posted, ready = wait(epoll, spin, timeout)
             if posted:
                 self.on_posted(posted)
             for fd, events in ready:
@@ -204,12 +197,6 @@ class Loop:
             while timers and timers[0][0] <= now:
                 heapq.heappop(timers)[2]()
             deadline = self.on_round(now)
-            if self.unflushed:
-                for each in self.unflushed:
-                    each.flush()
-                self.unflushed.clear()
-            if self.deferred:
-                deadline = self._flush_deferred(now, deadline)
 
     def run_until(self, condition: Callable[[], bool], timeout_s: float | None = None) -> bool:
         """Run until ``condition()`` is true; return False if that takes longer than `timeout_s`."""
@@ -230,7 +217,7 @@ class Loop:
 
     def dispatch_posted(self) -> None:
         """Handle all work that has already been posted."""
-        while posted := self._wait(self._epoll.fileno(), 0, 0)[0]:
+        while posted := self._wait(-1, 0, 0)[0]:
             self.on_posted(posted)
 
     def _poll(self, _epoll_fd: int, spin_ns: int, timeout_ns: int) -> tuple[list[int], list[tuple[int, int]]]:
@@ -238,27 +225,16 @@ class Loop:
         poll = self._epoll.poll
         most = len(self._callbacks) + 1  # a lower limit would lose the order of readiness
         ready = poll(0, most)
-        if not ready and spin_ns > 0:
-            end = time.monotonic_ns() + spin_ns
+        if not ready and self._was_busy:
+            end = time.monotonic_ns() + min(spin_ns, timeout_ns)
             while not ready and time.monotonic_ns() < end:
                 os.sched_yield()
                 ready = poll(0, most)
             timeout_ns -= spin_ns
         if not ready and timeout_ns > 0:
             ready = poll(timeout_ns / 1e9, most)
+        self._was_busy = bool(ready)
         return [], ready
-
-    def _flush_deferred(self, now: int, deadline: int | None) -> int | None:
-        """Flush deferred output if it has waited long enough; return the time of the next check."""
-        if not self._deferred_until:
-            self._deferred_until = now + _DEFER_NS
-        elif now >= self._deferred_until:
-            self._deferred_until = 0
-            for each in self.deferred:
-                each.flush()
-            self.deferred.clear()
-            return deadline
-        return self._deferred_until if deadline is None else min(deadline, self._deferred_until)
 
     def close(self) -> None:
         """Close the loop's own descriptors.  The descriptors that it was watching stay open."""

@@ -79,18 +79,6 @@ def test_a_callback_can_unwatch_a_descriptor_that_is_ready_in_the_same_round(loo
         assert len(calls) == 1
 
 
-def test_output_is_flushed_after_each_round(loop):
-    class Output:
-        def flush(self):
-            flushed.append(True)
-
-    flushed = []
-    loop.call_later(0, lambda: loop.unflushed.append(Output()))
-    loop.call_later(0, lambda: loop.deferred.append(Output()))
-    assert loop.run_until(lambda: len(flushed) == 2, 5)
-    assert not loop.unflushed and not loop.deferred
-
-
 def test_connections_are_accepted_a_fair_share_at_a_time(loop, listener):
     accepted, rounds = [], []
     loop.on_round = lambda now: rounds.append(len(accepted))

@@ -22,6 +22,8 @@ import dsm._native._shim as _shim
 from dsm.limits import SLOTS_PER_WORKER
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import numpy as np
     import numpy.typing as npt
 
@@ -130,13 +132,13 @@ class Board:
 
     __slots__ = (
         "_board",
-        "_buffers",
         "_c_complete",
         "_c_unapplied",
         "_c_wait",
-        "_count",
         "_events",
         "_ready",
+        "_wait",
+        "on_logged",
     )
 
     def __init__(self, node_fd: int, bell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
@@ -144,10 +146,10 @@ class Board:
         if not self._board:
             check(-ffi.errno or -errno.EINVAL, "map the node board")
         self._events = ffi.new("uint64_t[]", EVENT_WORDS * max_events)
-        self._ready = ffi.new("uint64_t[]", max_ready)
-        self._count = ffi.new("uint32_t *")
-        #: Arguments for each call of dsm_board_wait.
-        self._buffers = (self._events, max_events, self._ready, max_ready, self._count)
+        self._ready = ffi.new("uint32_t[]", 2 * max_ready)
+        self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
+        #: Called with the length of the short paths' log, before `wait` returns.
+        self.on_logged: Callable[[int], None]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
         self._c_wait = lib.dsm_board_wait
         self._c_complete = lib.dsm_complete
@@ -174,7 +176,8 @@ class Board:
     def wait(self, epoll_fd: int, spin_ns: int, timeout_ns: int) -> tuple[list[int], list[tuple[int, int]]]:
         """Wait until a worker posts a request or finishes a command, or `epoll_fd` has a ready descriptor.
 
-        Polls for `spin_ns`, then sleeps for up to `timeout_ns` (-1: without limit).
+        Serves links and short paths meanwhile.  Polls for `spin_ns` after the last work, then sleeps for up
+        to `timeout_ns` (-1: without limit).  If `epoll_fd` is -1, only collects what has been posted.
 
         Returns
         -------
@@ -184,14 +187,23 @@ class Board:
             Descriptors with their epoll events.  Both lists are empty after a timeout or a signal.  Do not
             modify an empty list: all calls share it.
         """
-        found = self._c_wait(self._board, epoll_fd, *self._buffers, spin_ns, timeout_ns)
+        wait = self._wait
+        found = self._c_wait(self._board, wait, epoll_fd, spin_ns, timeout_ns)
         if found < 0:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
-        count = self._count[0]
-        if not count:
-            return events, _NOTHING
-        return events, [(word & 0xFFFFFFFF, word >> 32) for word in _unpack(self._ready, count)]
+        count, pairs = wait.ready_count, self._ready
+        if wait.logged:
+            self.on_logged(wait.logged)
+        if count <= 1:
+            return events, [(pairs[0], pairs[1])] if count else _NOTHING
+        numbers = iter(_unpack(pairs, 2 * count))
+        return events, list(zip(numbers, numbers, strict=True))
+
+    @property
+    def links(self) -> Any:
+        """The `struct dsm_links` that `wait` serves."""
+        return lib.dsm_board_links(self._board)
 
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""

@@ -11,6 +11,7 @@
  * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
  * shared.h explains.
  */
+#include "links.h"
 #include "os.h"
 #include "shared.h"
 #include "shim.h"
@@ -42,6 +43,10 @@ struct dsm_board {
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct member members[DSM_WORKERS];
+  uint64_t idle_since;     /* when the wait ran out of work; 0: it has just had some */
+  uint64_t deferred_until; /* when deferred messages leave; 0: there are none */
+  struct dsm_links links;
+  struct dsm_paths paths;
 };
 
 struct sharer {
@@ -76,6 +81,7 @@ struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   board->node->magic = DSM_MAGIC;
   board->bell_fd = bell_fd;
   board->epoll_fd = -1;
+  board->paths.links = &board->links;
   return board;
 }
 
@@ -83,6 +89,7 @@ void dsm_board_free(struct dsm_board *board) {
   if (!board) return;
   while (board->count) dsm_board_remove(board, board->numbers[0]);
   munmap(board->node, sizeof *board->node);
+  dsm_links_clear(&board->links);
   free(board);
 }
 
@@ -110,6 +117,23 @@ int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
     if (board->numbers[i] == worker) board->numbers[i] = board->numbers[--board->count];
   }
   return 0;
+}
+
+struct dsm_links *dsm_board_links(struct dsm_board *board) { return &board->links; }
+
+int dsm_board_add_path(struct dsm_board *board, void *state) {
+  if (board->paths.count == DSM_PATHS) return -ENOSPC;
+  struct dsm_path *path = state;
+  path->board = board;
+  path->paths = &board->paths;
+  path->number = board->paths.count++;
+  board->paths.added[path->number] = path;
+  return 0;
+}
+
+uint8_t *dsm_board_log(struct dsm_board *board, uint32_t *capacity) {
+  *capacity = sizeof board->paths.log;
+  return board->paths.log;
 }
 
 /* ---- waiting ---- */
@@ -178,22 +202,8 @@ static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_
 }
 
 #define MOST_READY 64
-#define POLL_EVERY 4 /* poll the sockets at least at every fourth wait, even if questions keep coming */
-
-/* Wait for sockets.  Returns the number of ready descriptors without the bell, or a negative errno. */
-static int poll_ready(struct dsm_board *board, uint64_t *ready, uint32_t room, int64_t timeout_ns) {
-  struct epoll_event found[MOST_READY];
-  if (room > MOST_READY - 1) room = MOST_READY - 1;
-  int count = wait_epoll(board->epoll_fd, found, (int)room + 1, timeout_ns);
-  if (count < 0) return -errno;
-  uint32_t kept = 0;
-  for (int i = 0; i < count; i++) {
-    if (found[i].data.fd == board->bell_fd) continue;
-    if (kept == room) break; /* level-triggered: it will be reported again */
-    ready[kept++] = (uint32_t)found[i].data.fd | (uint64_t)found[i].events << 32;
-  }
-  return (int)kept;
-}
+#define POLL_EVERY 4   /* poll the sockets at least in every fourth pass, even if questions keep coming */
+#define DEFER_NS 30000 /* how long a deferred message waits for another one */
 
 /* The bell is edge-triggered.  Each write to it is an edge, so it need not be read, which saves a system call. */
 static int use_epoll(struct dsm_board *board, int epoll_fd) {
@@ -204,45 +214,97 @@ static int use_epoll(struct dsm_board *board, int epoll_fd) {
   return 0;
 }
 
-/* Sleep until a socket is ready or a worker rings.  Returns like poll_ready. */
-static int sleep_ready(struct dsm_board *board, uint64_t *ready, uint32_t room, int64_t timeout_ns) {
-  store_ordered(&board->node->sleeping, 1);
-  fence_ordered();
-  bool rung = load_ordered(&board->node->doorbell) != board->doorbell_seen;
-  int count = poll_ready(board, ready, room, rung ? 0 : timeout_ns);
-  store_ordered(&board->node->sleeping, 0);
-  return count;
+/* Poll the sockets, or sleep until one is ready or a worker rings.  Returns their number or a negative errno. */
+static int poll_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, int64_t sleep_ns) {
+  bool rung = false;
+  if (sleep_ns) {
+    store_ordered(&board->node->sleeping, 1);
+    fence_ordered();
+    rung = load_ordered(&board->node->doorbell) != board->doorbell_seen;
+  }
+  if (room > MOST_READY - 1) room = MOST_READY - 1;
+  int count = wait_epoll(board->epoll_fd, ready, (int)room + 1, rung ? 0 : sleep_ns);
+  if (sleep_ns) store_ordered(&board->node->sleeping, 0);
+  if (count < 0) return -errno;
+  uint32_t kept = 0;
+  for (int i = 0; i < count && kept < room; i++) { /* level-triggered: the rest will be reported again */
+    if (ready[i].data.fd != board->bell_fd) ready[kept++] = ready[i];
+  }
+  return (int)kept;
 }
 
-int dsm_board_wait(struct dsm_board *board, int epoll_fd, uint64_t *events, uint32_t max_events, uint64_t *ready,
-                   uint32_t max_ready, uint32_t *ready_count, int64_t spin_ns, int64_t timeout_ns) {
-  *ready_count = 0;
+static struct dsm_link *link_of(struct dsm_board *board, int fd) {
+  return (uint32_t)fd < board->links.fds ? board->links.by_fd[fd] : NULL;
+}
+
+/* Gather events and messages once, and offer them to the short paths.  Returns the number of events for Python. */
+static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_ns) {
+  struct epoll_event ready[MOST_READY];
+  int count = 0;
+  uint32_t found = collect(board, wait->events, wait->max_events);
+  if (!found || ++board->unpolled % POLL_EVERY == 0) { /* usually, no system call delays a fault */
+    count = poll_ready(board, ready, wait->max_ready, found ? 0 : sleep_ns);
+    if (count < 0 && !found) return count;
+    for (int i = 0; i < count; i++) {
+      struct dsm_link *link = link_of(board, ready[i].data.fd);
+      if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
+    }
+    found += collect(board, wait->events + 8 * (size_t)found, wait->max_events - found);
+  }
+  if (found || count > 0) board->idle_since = 0;
+  found = dsm_offer_events(&board->paths, (struct dsm_event *)wait->events, found);
+  for (int i = 0; i < count; i++) {
+    struct dsm_link *link = link_of(board, ready[i].data.fd);
+    if (link) ready[i].events |= dsm_offer_messages(&board->paths, link);
+    if (!ready[i].events) continue;
+    board->paths.to_python = true;
+    wait->ready[2 * wait->ready_count] = (uint32_t)ready[i].data.fd;
+    wait->ready[2 * wait->ready_count++ + 1] = ready[i].events;
+  }
+  return (int)found;
+}
+
+/* Send new output, and the deferred messages if they have waited long enough. */
+static void flush(struct dsm_board *board, bool all) {
+  dsm_links_flush(&board->links, all || (board->deferred_until && dsm_now() >= board->deferred_until));
+  if (!board->links.unflushed) {
+    board->deferred_until = 0;
+  } else if (!board->deferred_until) {
+    board->deferred_until = dsm_now() + DEFER_NS;
+  }
+}
+
+static int serve_until(struct dsm_board *board, struct dsm_wait *wait, uint64_t spin_ns, uint64_t end) {
+  for (int64_t sleep_ns = 0;;) {
+    int found = serve(board, wait, sleep_ns);
+    if (found < 0 || board->paths.to_python) return found;
+    uint64_t now = dsm_now(), due = dsm_offer_time(&board->paths, now);
+    if (board->paths.to_python || now >= end) return 0;
+    if (!board->idle_since) board->idle_since = now;
+    if (end < due) due = end;
+    flush(board, false);
+    sleep_ns = 0;
+    if (dsm_poll_again(now - board->idle_since, spin_ns) || due <= now) continue;
+    flush(board, true);
+    sleep_ns = due == UINT64_MAX ? -1 : (int64_t)(due - now);
+  }
+}
+
+int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns) {
+  struct dsm_paths *paths = &board->paths;
+  wait->ready_count = wait->logged = paths->logged = 0;
+  paths->to_python = epoll_fd < 0;
+  if (epoll_fd < 0) {
+    uint32_t found = collect(board, wait->events, wait->max_events);
+    return (int)dsm_offer_events(paths, (struct dsm_event *)wait->events, found);
+  }
   int result = use_epoll(board, epoll_fd);
   if (result < 0) return result;
-  uint64_t start = 0; /* read the clock only if there is nothing to report */
-  for (;;) {
-    uint32_t found = collect(board, events, max_events);
-    if (found && ++board->unpolled % POLL_EVERY) return (int)found; /* no system call delays a fault */
-    int count = poll_ready(board, ready, max_ready, 0);
-    if (count > 0) {
-      *ready_count = (uint32_t)count;
-      found += collect(board, events + 8 * (size_t)found, max_events - found);
-    }
-    if (found || count > 0) return (int)found;
-    if (count < 0) return count == -EINTR ? 0 : count;
-    uint64_t now = dsm_now();
-    if (!start) start = now;
-    int64_t waited = (int64_t)(now - start);
-    if (timeout_ns >= 0 && waited >= timeout_ns) return 0;
-    if (waited < spin_ns) {
-      sched_yield();
-      continue;
-    }
-    count = sleep_ready(board, ready, max_ready, timeout_ns < 0 ? -1 : timeout_ns - waited);
-    if (count < 0) return count == -EINTR ? 0 : count;
-    *ready_count = (uint32_t)count;
-    if (count > 0) return (int)collect(board, events, max_events);
-  }
+  flush(board, false);
+  result = serve_until(board, wait, (uint64_t)spin_ns, timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns);
+  dsm_links_flush(&board->links, false); /* deferred messages may still leave together with Python's */
+  wait->logged = paths->logged;
+  return result == -EINTR ? 0 : result;
 }
 
 /* ---- answering ---- */

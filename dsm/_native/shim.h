@@ -24,13 +24,25 @@ void dsm_board_set_replicated(struct dsm_board *board);
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd);
 int dsm_board_remove(struct dsm_board *board, uint32_t worker);
 
-/* Wait for posted slots, finished commands, and the descriptors of `epoll_fd`.  Polls for `spin_ns`, yielding the
- * processor, then sleeps for up to `timeout_ns` (-1: without limit).  Returns the number of events:
- *   events[8*i..]   worker, slot, op, object, a, b, c, ip; for DSM_OP_DONE, a is commands_done
- *   ready[i]        descriptor | epoll events << 32; there are *ready_count of them
- * After a timeout or a signal, there are neither events nor descriptors. */
-int dsm_board_wait(struct dsm_board *board, int epoll_fd, uint64_t *events, uint32_t max_events, uint64_t *ready,
-                   uint32_t max_ready, uint32_t *ready_count, int64_t spin_ns, int64_t timeout_ns);
+/* The arguments and results of a wait. */
+struct dsm_wait {
+  uint64_t *events; /* for each: worker, slot, op, object, a, b, c, ip; for DSM_OP_DONE, a is commands_done */
+  uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
+  uint32_t max_events, max_ready;
+  uint32_t ready_count;
+  uint32_t logged; /* the length of the short paths' log */
+};
+
+/* Serve the links and the short paths until there is work for Python: posted slots, finished commands, descriptors of
+ * `epoll_fd`, or a log to replay.  Polls for `spin_ns` after the last work, then sleeps.  Also returns after a signal
+ * or `timeout_ns` (-1: without limit).  Returns the number of events.  If `epoll_fd` is -1, this only collects events,
+ * and may be called while Python is still handling the results of a wait. */
+int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns);
+/* Add a struct dsm_path (paths.h).  Paths are numbered from 0. */
+int dsm_board_add_path(struct dsm_board *board, void *path);
+uint8_t *dsm_board_log(struct dsm_board *board, uint32_t *capacity);
+/* The links that the wait serves.  Close them before freeing the board. */
+struct dsm_links *dsm_board_links(struct dsm_board *board);
 /* Answer the question in a slot and wake its thread. */
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
 /* 1 while the thread has not yet mapped the page that this answer granted. */
@@ -43,6 +55,60 @@ int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *ou
 int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max_slots);
 /* Move a worker's samples to `out`, and have it sample its faults until the given time.  Returns their number. */
 int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until, void *out, uint32_t max_samples);
+
+/* ---- the manager: links to other nodes (links.c) ---------------------------------------------------- */
+
+/* Python owns the memory of a link and of its buffer. */
+struct dsm_link {
+  struct dsm_links *links; /* NULL: closed */
+  int fd, epoll_fd;
+  int node; /* -1: the peer has no number */
+  uint64_t messages_in, messages_out, bytes_in, bytes_out;
+  /* Input.  buffer[first:start] was last cut for Python, and buffer[start:end] has not been cut. */
+  uint8_t *buffer;
+  uint32_t capacity, first, start, end;
+  uint32_t length, missing; /* of the payload that bypasses the buffer; 0: none */
+  char *sink;               /* where that payload begins; NULL: it is dropped */
+  _Bool ended;
+  int receive_error;
+  /* Output. */
+  struct dsm_part *queue, **tail;
+  struct dsm_link *next_unflushed;
+  uint64_t unread;   /* memory that the queue uses */
+  uint32_t borrowed; /* payloads in the queue that Python must keep alive: the last ones that it lent */
+  _Bool listed;      /* in links->unflushed */
+  _Bool urgent;      /* not all new output is deferred */
+  _Bool blocked;     /* the socket is full */
+  int send_error;    /* EOVERFLOW: the queue was too long */
+};
+
+int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
+/* Accept messages of this kind. */
+int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length);
+/* Set the epoch for the messages of short paths. */
+void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch);
+
+/* The caller registers the non-blocking socket `fd` with `epoll_fd`, and closes it after dsm_link_close. */
+int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int epoll_fd, uint8_t *buffer,
+                  uint32_t capacity);
+void dsm_link_set_node(struct dsm_link *link, int node);
+void dsm_link_close(struct dsm_link *link);
+
+/* Queue a copy of a message.  The next wait sends it, or with `later`, waits a few microseconds for another one. */
+void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later);
+/* Queue a message without copying its payload.  With `counts`, the payload is added to `unread`. */
+void dsm_link_lend(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts);
+/* Replace the queued payloads that lie in this memory with copies. */
+void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes);
+/* Send as much as the socket takes.  Returns `borrowed`. */
+uint32_t dsm_link_flush(struct dsm_link *link);
+
+/* Cut the buffer into messages.  Returns DSM_LINK_ bits, which the caller must act on before the next wait. */
+uint32_t dsm_link_cut(struct dsm_link *link);
+/* Accept the header that DSM_LINK_HEADER reported.  dsm_link_sink must follow. */
+void dsm_link_begin(struct dsm_link *link, uint32_t length);
+/* Store the rest of the long payload at its place in `payload`, or drop it (NULL). */
+void dsm_link_sink(struct dsm_link *link, char *payload);
 
 /* ---- the manager: access to pages (manager.c) ------------------------------------------------------- */
 

@@ -206,7 +206,7 @@ class PeerAcceptor:
             return
         assert half.engine.peer is not None
         node = half.engine.peer.node
-        link = Link(self._loop, half.sock, self._inbox)
+        link = Link(self._loop, half.sock, self._inbox, half.engine.leftover)
         link.name = half.name
         if node != NO_NODE:
             self._members.adopt(node, link)
@@ -219,9 +219,7 @@ class PeerAcceptor:
             self.set_deadline(
                 link, f"it was authenticated, but did not ask to join within {JOIN_TIMEOUT_S:g} s"
             )
-        if half.engine.leftover:
-            link.reader.feed(half.engine.leftover)
-            link.read()
+        link.read()
 
     def set_deadline(self, link: Link, reason: str) -> None:
         """Close `link` for `reason` after `JOIN_TIMEOUT_S`.  This replaces an earlier deadline."""

@@ -207,24 +207,19 @@ class Joining:
         if client.peer is None or client.peer.node >= MAX_NODES or node not in (None, client.peer.node):
             found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
             raise AuthenticationError(f"expected {name}, but found {found}; was it restarted?")
-        link = Link(self._loop, sock, self._inbox)
+        link = Link(self._loop, sock, self._inbox, client.leftover)
         self._members.adopt(client.peer.node, link)
-        if client.leftover:
-            link.reader.feed(client.leftover)
         return link
 
     def _blocking_message(self, link: Link, deadline: float) -> tuple[Fields, memoryview]:
         """Wait for a complete message on a link that the loop is not serving yet."""
         try:
-            while not link.reader.next():
-                link.sock.settimeout(max(0.001, deadline - time.monotonic()))
-                count = link.sock.recv_into(link.reader.space())
-                if not count:
-                    raise NodeLostError(
-                        "the coordinator closed the connection before this node had joined. See its log for "
-                        "the reason."
-                    )
-                link.reader.fill(count)
+            return link.wait_message(deadline)
+        except EOFError:
+            raise NodeLostError(
+                "the coordinator closed the connection before this node had joined. See its log for the "
+                "reason."
+            ) from None
         except TimeoutError:
             raise NodeLostError(
                 "the coordinator did not admit this node in time: it is stopped, is waiting for etcd, or "
@@ -232,9 +227,6 @@ class Joining:
             ) from None
         except OSError as error:
             raise NodeLostError(f"the connection to the coordinator failed: {error}") from None
-        finally:
-            link.sock.setblocking(False)
-        return link.reader.fields, link.reader.payload
 
 
 class Admission:

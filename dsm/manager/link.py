@@ -1,8 +1,9 @@
 """The connection to another node's manager.
 
 A `Link` sends messages in order over one non-blocking TCP socket, and delivers the messages that arrive to
-the node's `Inbox`.  Small messages are buffered until `flush`.  Pages are sent directly from their frames,
-without a copy.
+the node's `Inbox`.  The manager's wait does the I/O in C (``links.c``): it sends the queued messages,
+receives, checks headers, and reports whole messages.  Pages are sent directly from their frames, and long
+payloads are received directly into them.
 
 Data that the peer has not read waits in a queue.  Frames in the queue need no extra memory, but messages do,
 so a link is closed when its queued messages take more than `MAX_UNREAD_BYTES`.  A peer that is merely
@@ -11,28 +12,39 @@ suspended never comes close to this limit, because each thread of the cluster wa
 
 from __future__ import annotations
 
+import errno
 import fcntl
+import os
 import socket
 import struct
 import termios
+import time
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
-from dsm.errors import WireError
-from dsm.limits import MAX_UNREAD_BYTES, PEER_SILENCE_S
-from dsm.loop import HANGUP, IN, OUT, Loop
+from dsm import _native
+from dsm._native import Board, ffi, lib
+from dsm.errors import InternalError, WireError
+from dsm.limits import MAX_NODES, MAX_UNREAD_BYTES, PEER_SILENCE_S
+from dsm.loop import Loop
 from dsm.wire.address import show_address
-from dsm.wire.framing import MESSAGE, SINK, FrameReader
-from dsm.wire.header import Family, Fields
+from dsm.wire.handshake import VERSION
+from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, unpack
 
-#: How many times a link calls `recv` before other descriptors get their turn.
-_ROUNDS = 16
+#: Size of a link's receive buffer.
+_BUFFER_BYTES = 256 * 1024
+#: Copying a payload up to this size costs less than keeping it alive for C.
+_COPY_BYTES = 16 * 1024
+#: What the wait reports about a link (links.h).
+_RECEIVED, _MESSAGES, _HEADER, _DRAINED, _ENDED = (0x10000 << bit for bit in range(5))
 #: Extracts tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv (milliseconds ago) from struct tcp_info.
 _TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_BYTES = 104
-#: Memory of one entry in the queue, including its Python objects.
-_ENTRY_BYTES = 300
-_METADATA = int(Family.METADATA)
+_COHERENCE, _METADATA = int(Family.COHERENCE), int(Family.METADATA)
+_EMPTY = memoryview(b"")
+_NOT_JOINED = "a node that has not joined sent pages or calls"
+_send, _lend, _flush, _from_buffer = lib.dsm_link_send, lib.dsm_link_lend, lib.dsm_link_flush, ffi.from_buffer
 
 
 class Traffic:
@@ -55,18 +67,27 @@ class Inbox:
     The parts of the manager set them before the loop runs.
     """
 
-    __slots__ = ("families", "lost", "pages", "received")
+    __slots__ = ("families", "links", "lost", "pages", "received")
 
     def __init__(self) -> None:
         #: Family -> handler, called as ``handler(link, fields, payload)`` with each complete message.
         self.families: dict[int, Callable[[Link, Fields, memoryview], None]] = {}
         #: Called as ``pages(link, fields)`` with the header of a page message whose payload is still
-        #: arriving.  It must call ``link.reader.sink`` with the memory where the payload belongs.
+        #: arriving.  It must call ``link.sink`` with the memory where the payload belongs.
         self.pages: Callable[[Link, Fields], None]
         #: Called as ``received(link, fields)`` when that payload is complete.
         self.received: Callable[[Link, Fields], None]
         #: Called once as ``lost(link, reason)`` when a connection has closed.
         self.lost: Callable[[Link, str], None]
+        #: The `struct dsm_links` in which new links are entered.
+        self.links: Any
+
+    def connect(self, board: Board) -> None:
+        """Let the wait of `board` serve the links, and tell it which headers are valid."""
+        links = self.links = board.links
+        _native.check(lib.dsm_links_configure(links, VERSION, MAX_NODES, MAX_UNREAD_BYTES), "prepare links")
+        for key, limit in LENGTH_LIMITS.items():
+            _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
 
 
 class Link:
@@ -80,26 +101,28 @@ class Link:
         A connected socket whose peer is authenticated.
     inbox
         Where to deliver messages.
+    leftover
+        Bytes that arrived with the end of the handshake.  Call `read` before the loop next waits.
     """
 
-    def __init__(self, loop: Loop, sock: socket.socket, inbox: Inbox) -> None:
+    def __init__(self, loop: Loop, sock: socket.socket, inbox: Inbox, leftover: bytes = b"") -> None:
         self.loop = loop
         self.sock = sock
-        #: The peer's node number; -1 if it has none yet.
-        self.node = -1
+        self._node = -1
         #: The peer's address, for log lines.
         self.name = "a peer"
-        self.reader = FrameReader()
-        self.traffic = Traffic()
         self._inbox = inbox
-        #: Headers and payloads that `flush` will send.
-        self._gathered: list[bytes | memoryview] = []
-        #: True if the loop will flush this link at the end of its current round.
-        self._is_dirty = False
-        #: Data that did not fit into the socket, in order.
-        self._queue: deque[memoryview] = deque()
-        #: Bytes of memory that the queue uses.
-        self._unread = 0
+        self._leftover = bytes(leftover)
+        self._c = ffi.new("struct dsm_link *")
+        #: The C structure has the same counters.
+        self.traffic: Traffic = self._c
+        buffer = ffi.new("uint8_t[]", _BUFFER_BYTES)
+        self._view = memoryview(ffi.buffer(buffer))
+        #: Payloads that the queue may still refer to, oldest first.
+        self._lent: deque[object] = deque()
+        #: The header of the long payload that is arriving, and the memory that C writes it to.
+        self._arriving: Fields
+        self._sink = ffi.NULL
         self.closed = False
         #: True if the peer announced that it was leaving, so its death need not be reported.
         self.leaving = False
@@ -107,13 +130,26 @@ class Link:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         _notice_silence(sock)
         loop.watch(sock.fileno(), self._ready)
+        code = lib.dsm_link_open(self._c, inbox.links, sock.fileno(), loop.fileno(), buffer, _BUFFER_BYTES)
+        _native.check(code, "open a link")
+
+    @property
+    def node(self) -> int:
+        """The peer's node number; -1 if it has none yet."""
+        return self._node
+
+    @node.setter
+    def node(self, node: int) -> None:
+        self._node = node
+        lib.dsm_link_set_node(self._c, node)
 
     # -- out ---------------------------------------------------------------------------------------------
 
     @property
     def sending(self) -> bool:
         """Whether data is queued for sending.  The queue may refer to frames, which must not change."""
-        return bool(self._queue)
+        self._release()
+        return bool(self._lent or self._c.blocked)
 
     @property
     def peer(self) -> str:
@@ -125,164 +161,152 @@ class Link:
 
     def send(self, header: bytes, payload: bytes | memoryview | None = None) -> None:
         """Send a message at the end of the loop's round, or earlier with `flush`."""
-        if not self._is_dirty:
-            self._is_dirty = True
-            self.loop.unflushed.append(self)
-        self.traffic.messages_out += 1
-        self._gathered.append(header)
-        if payload is not None:
-            self._gathered.append(payload)
+        if not payload:
+            _send(self._c, header, b"", 0, False)
+        elif type(payload) is bytes and len(payload) <= _COPY_BYTES:
+            _send(self._c, header, payload, len(payload), False)
+        else:
+            if self._lent:
+                self._release()
+            memory = _from_buffer(payload)
+            self._lent.append(memory)
+            _lend(self._c, header, memory, len(memory), type(getattr(payload, "obj", payload)) is bytes)
 
     def send_later(self, header: bytes) -> None:
         """Send a non-urgent message along with the next message, or on its own after a few microseconds.
 
         It keeps its place in the order, so that it cannot arrive after a newer epoch (ordering rule 31).
         """
-        if not self._gathered:
-            self.loop.deferred.append(self)
-        self.traffic.messages_out += 1
-        self._gathered.append(header)
+        _send(self._c, header, b"", 0, True)
 
     def flush(self) -> None:
-        """Pass the buffered messages to the kernel, and queue whatever does not fit into the socket."""
-        gathered = self._gathered
-        self._is_dirty = False
-        if not gathered or self.closed:
-            return
-        self._gathered = []
-        if self._queue:
-            for part in gathered:
-                self._enqueue(memoryview(part))
-            return
-        try:
-            if len(gathered) == 1:
-                sent = self.sock.send(gathered[0])
-                self.traffic.bytes_out += sent
-                if sent == len(gathered[0]):
-                    return
-            else:
-                sent = self.sock.sendmsg(gathered[:512])
-                self.traffic.bytes_out += sent
-        except BlockingIOError:
-            sent = 0
-        except OSError as error:
-            # Close the link later.  The caller may be carrying out the engine's effects, and losing a node
-            # would modify the list of effects.
-            reason = f"sending failed: {error.strerror}"
-            self.loop.call_later(0.0, lambda: self._broken(reason))
-            return
-        for part in gathered:
-            size = len(part)
-            if sent >= size:
-                sent -= size
-            else:
-                self._enqueue(memoryview(part)[sent:])
-                sent = 0
-        if self._queue:
-            self.loop.modify(self.sock.fileno(), IN | OUT)
+        """Pass the queued messages to the kernel, as far as they fit.  The next wait reports a failure."""
+        if not _flush(self._c):
+            self._lent.clear()
 
     @property
     def unread(self) -> int:
         """The bytes that wait for room in the socket."""
-        return self._unread
+        return int(self._c.unread) if self._c.blocked else 0
 
     def copy_queued(self, memory: object) -> None:
         """Replace the queued views of `memory` with copies, so that the peer sees no later writes."""
-        self._queue = deque(
-            memoryview(bytearray(part)) if part.obj is memory else part for part in self._queue
-        )
+        with _from_buffer(memory) as start:
+            lib.dsm_link_copy_queued(self._c, start, len(start))
 
-    def _enqueue(self, part: memoryview) -> None:
-        """Queue a part that does not fit into the socket."""
-        self._queue.append(part)
-        before = self._unread
-        self._unread += _cost(part)
-        if before <= MAX_UNREAD_BYTES < self._unread:
-            reason = (
-                f"it is not reading: the {len(self._queue)} messages queued for it take more than "
-                f"{MAX_UNREAD_BYTES} bytes"
-            )
-            self.loop.call_later(0.0, lambda: self.lose(reason))
-
-    def _drain(self) -> None:
-        queue = self._queue
-        while queue:
-            parts = [queue[i] for i in range(min(len(queue), 64))]
-            try:
-                sent = self.sock.sendmsg(parts)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                self._broken(f"sending failed: {error.strerror}")
-                return
-            self.traffic.bytes_out += sent
-            while sent:
-                size = len(queue[0])
-                self._unread -= _cost(queue[0])
-                if sent >= size:
-                    sent -= size
-                    queue.popleft()
-                else:
-                    queue[0] = queue[0][sent:]
-                    self._unread += _cost(queue[0])
-                    sent = 0
-        self.loop.modify(self.sock.fileno(), IN)
+    def _release(self) -> None:
+        """Drop the references to payloads that have been sent."""
+        for _ in range(len(self._lent) - self._c.borrowed):
+            self._lent.popleft()
 
     # -- in ----------------------------------------------------------------------------------------------
 
-    def _ready(self, events: int) -> None:
-        if events & OUT:
-            self._drain()
-        if events & (IN | HANGUP) and not self.closed:
-            self._receive()
-
-    def _receive(self) -> None:
-        reader = self.reader
-        recv_into = self.sock.recv_into
-        for _ in range(_ROUNDS):
-            space = reader.space()
-            try:
-                count = recv_into(space)
-            except BlockingIOError:
-                return
-            except OSError as error:
-                self.lose(f"receiving failed: {error.strerror}")
-                return
-            if not count:
-                self.lose(
-                    "the peer closed the connection" + ("" if reader.idle else " in the middle of a message")
-                )
-                return
-            self.traffic.bytes_in += count
-            reader.fill(count)
-            if not self.read() or count < len(space):
-                return
-
-    def read(self) -> bool:
-        """Deliver every complete message; return False if the link is closed."""
-        reader = self.reader
-        traffic = self.traffic
-        inbox = self._inbox
-        families = inbox.families
+    def _ready(self, news: int) -> None:
+        """Deliver what the wait has received.  A payload is valid only until its handler returns."""
         try:
-            while event := reader.next():
-                fields = reader.fields
-                if self.node < 0 and fields[2] != _METADATA:
-                    raise WireError("a node that has not joined sent pages or calls")
-                if event == MESSAGE:
-                    traffic.messages_in += 1
-                    families[fields[2]](self, fields, reader.payload)
-                elif event == SINK:
-                    inbox.pages(self, fields)
-                else:
-                    traffic.messages_in += 1
-                    inbox.received(self, fields)
-                if self.closed:
-                    return False
+            if news & _RECEIVED:
+                self._finish_payload()
+            if news & _MESSAGES:
+                view, families, at, end = self._view, self._inbox.families, self._c.first, self._c.start
+                while at < end and not self.closed:
+                    fields = unpack(view, at)
+                    if self._node < 0 and fields[2] != _METADATA:
+                        raise WireError(_NOT_JOINED)
+                    length = fields[7]
+                    at += HEADER_BYTES + length
+                    families[fields[2]](self, fields, view[at - length : at] if length else _EMPTY)
+            if news < _HEADER or self.closed:
+                return
+            if news & _HEADER:
+                self._begin_payload()
         except WireError as error:
             self.lose(str(error))
-            return False
-        return True
+        if news & _DRAINED:
+            self._release()
+        if news & _ENDED:
+            self.lose(self._why_ended())
+
+    def _begin_payload(self) -> None:
+        """Find memory for a long payload, or raise `WireError` if the header is malformed."""
+        fields = self._arriving = unpack(self._view, self._c.start)
+        check(fields)
+        if self._node < 0 and fields[2] != _METADATA:
+            raise WireError(_NOT_JOINED)
+        if HEADER_BYTES + fields[7] <= self._c.end - self._c.start:
+            raise InternalError(f"links.c refused a valid header: {fields}")
+        lib.dsm_link_begin(self._c, fields[7])
+        if fields[2] == _COHERENCE:
+            self._inbox.pages(self, fields)
+        else:
+            self.sink(memoryview(bytearray(fields[7])))
+
+    def _finish_payload(self) -> None:
+        fields, memory, self._sink = self._arriving, self._sink, ffi.NULL
+        if fields[2] == _COHERENCE:
+            self._inbox.received(self, fields)
+        else:
+            self._inbox.families[fields[2]](self, fields, memoryview(ffi.buffer(memory)))
+
+    def sink(self, target: memoryview | None) -> None:
+        """Set the memory for the whole of the long payload that is arriving; None drops the payload.
+
+        Another call redirects the `missing` bytes.  Bytes that have already been stored stay where they are.
+        """
+        if target is not None and len(target) != self._arriving[7]:
+            raise InternalError(f"sink() was given {len(target)} bytes for a payload of {self._arriving[7]}")
+        self._sink = ffi.NULL if target is None else _from_buffer(target, require_writable=True)
+        lib.dsm_link_sink(self._c, self._sink)
+
+    @property
+    def missing(self) -> int:
+        """The number of bytes of the long payload that have yet to be stored."""
+        return int(self._c.missing)
+
+    def _why_ended(self) -> str:
+        state = self._c
+        if state.send_error == errno.EOVERFLOW:
+            return f"it is not reading: the messages queued for it take more than {MAX_UNREAD_BYTES} bytes"
+        if state.receive_error:
+            return f"receiving failed: {os.strerror(state.receive_error)}"
+        if state.send_error not in (0, errno.EPIPE, errno.ECONNRESET):
+            return f"sending failed: {os.strerror(state.send_error)}"
+        is_cut = state.missing or state.start < state.end
+        return "the peer closed the connection" + (" in the middle of a message" if is_cut else "")
+
+    # -- before the loop serves the link -----------------------------------------------------------------
+
+    def wait_message(self, deadline: float) -> tuple[Fields, memoryview]:
+        """Block until the next message has arrived, and read nothing beyond it.
+
+        Raises
+        ------
+        EOFError, OSError, WireError
+            The peer closed the connection; it failed or the deadline passed; the header is malformed.
+        """
+        try:
+            fields = unpack(self._wait_bytes(HEADER_BYTES, deadline))
+            check(fields)
+            return fields, self._wait_bytes(fields[7], deadline)
+        finally:
+            self.sock.setblocking(False)
+
+    def _wait_bytes(self, count: int, deadline: float) -> memoryview:
+        data, self._leftover = bytearray(self._leftover[:count]), self._leftover[count:]
+        while len(data) < count:
+            self.sock.settimeout(max(0.001, deadline - time.monotonic()))
+            part = self.sock.recv(count - len(data))
+            if not part:
+                raise EOFError
+            data += part
+        return memoryview(data)
+
+    def read(self) -> None:
+        """Deliver the messages that arrived with the end of the handshake."""
+        data, self._leftover = self._leftover, b""
+        if data and not self.closed:
+            self._view[: len(data)] = data
+            self._c.end = len(data)
+            self._ready(lib.dsm_link_cut(self._c))
 
     def deliver(self, fields: Fields, payload: bytes) -> None:
         """Deliver a message that was read before the loop ran."""
@@ -292,6 +316,8 @@ class Link:
             except WireError as error:
                 self.lose(str(error))
 
+    # -- the end -----------------------------------------------------------------------------------------
+
     def check_silence(self) -> None:
         """Close the link if the peer's host has not acknowledged any sent data for `PEER_SILENCE_S`.
 
@@ -300,17 +326,12 @@ class Link:
         two unanswered probes in a row (a single probe may still be in flight).  TCP_USER_TIMEOUT is
         unsuitable, because it closes the connection even if every probe is answered.
         """
+        self._release()  # an idle link must not keep its last payloads alive
         queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
         info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
         retransmits, probes, silent_ms = _TCP_INFO.unpack_from(info)
         if any(queued) and (retransmits or probes > 1) and silent_ms > PEER_SILENCE_S * 1000:
             self.lose(f"its host has not answered for {silent_ms / 1000:.0f} s")
-
-    def _broken(self, reason: str) -> None:
-        """Close the link after a failed send.  Read first, in case the peer has announced its exit."""
-        if not self.closed:
-            self._receive()
-        self.lose(reason)
 
     def lose(self, reason: str) -> None:
         """Close the connection, and report the reason to the inbox."""
@@ -323,14 +344,10 @@ class Link:
         if not self.closed:
             self.closed = True
             self.loop.unwatch(self.sock.fileno())
+            lib.dsm_link_close(self._c)
             self.sock.close()
-            self._queue.clear()
-            self._gathered.clear()
-
-
-def _cost(part: memoryview) -> int:
-    """Return the memory that a queue entry uses, excluding frames, which are not copied."""
-    return _ENTRY_BYTES + (len(part) if isinstance(part.obj, bytes) else 0)
+            self._lent.clear()
+            self._sink = ffi.NULL
 
 
 def _notice_silence(sock: socket.socket) -> None:

@@ -15,8 +15,10 @@ from functools import partial
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
+from dsm._native.paths import ShortPaths
 from dsm.config import (
     failure_timeout,
+    fast_path,
     host_failure_grace,
     page_timeout,
 )
@@ -88,6 +90,9 @@ class Manager:
         self.loop = Loop(SPIN_NS, self.board.wait)
         self._ranks = ranks
         inbox = self._inbox = Inbox()
+        inbox.connect(self.board)
+        is_tracing = log.logger.isEnabledFor(logging.DEBUG)
+        self.paths = ShortPaths(self.board, fast_path(os.environ) and not is_tracing)
         limited = self._limited = LimitedLog(log.logger.warning, self.loop.call_later)
         secret = self._secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
@@ -312,6 +317,7 @@ class Manager:
 
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
+        self.paths.set_epoch(self.members.epoch)
         self.on_epoch()
         epoch, nodes, roster = self.members.epoch, tuple(self.members.nodes), self.members.roster
         self.pages.run(partial(self._census.take_epoch, epoch, nodes, roster.replicas > 0))

@@ -50,7 +50,7 @@ class Payloads:
         self._spare = bytearray()
 
     def begin(self, link: Link, message: Message, length: int) -> None:
-        """Tell the link's reader where the payload of `message` belongs."""
+        """Tell the link where the payload of `message` belongs."""
         frames = self._frames.get(message.region)
         target: memoryview | None = None
         scratch: bytearray | None = None
@@ -63,7 +63,7 @@ class Payloads:
         elif frames is not None and self._engine.wanted_runs(message):
             scratch = bytearray(length)
         self.arriving[link] = _Payload(message, target is not None, scratch)
-        link.reader.sink(target if scratch is None else memoryview(scratch)[:length])
+        link.sink(target if scratch is None else memoryview(scratch)[:length])
 
     def finish(self, link: Link, length: int) -> tuple[Message, memoryview | None]:
         """Complete a payload, and copy the pages that are still wanted from scratch memory to their frames.
@@ -99,15 +99,15 @@ class Payloads:
             if payload.in_frames and not self._engine.accepts(payload.message):
                 payload.in_frames = False
                 length = payload.message.count * self._frames[payload.message.region].page_size
-                payload.direct = length - link.reader.missing
+                payload.direct = length - link.missing
                 payload.scratch = bytearray(length)
-                link.reader.sink(memoryview(payload.scratch))
+                link.sink(memoryview(payload.scratch))
 
     def drop_region(self, number: int) -> None:
         """Discard the payloads for a region that is being destroyed."""
         for link, payload in self.arriving.items():
             if payload.message.region == number:
-                link.reader.sink(None)
+                link.sink(None)
                 payload.in_frames = False
 
     def link_lost(self, link: Link) -> None:

@@ -305,7 +305,7 @@ def test_invalid_rows_of_a_page_table_close_the_link(cluster, rows):
     while not isinstance(body := stranger.message(), meta.PageTableQuestion):
         pass
     assert body == meta.PageTableQuestion(REGION, 0, 8)
-    stranger.tell(MetaKind.PAGES, meta.PageTablePart(rows), node=number, request=stranger.reader.fields[10])
+    stranger.tell(MetaKind.PAGES, meta.PageTablePart(rows), node=number, request=stranger.fields[10])
     assert stranger.is_closed()
     cluster.log.wait(
         f"node {number} is lost: malformed page table: {len(rows)} bytes cannot hold the rows of 8 pages"
@@ -327,7 +327,7 @@ def test_a_request_for_rows_of_a_page_table_is_answered(cluster):
     stranger.tell(MetaKind.ASK_PAGES, meta.PageTableQuestion(1000, 0, 5), node=number, request=78)
     while not isinstance(body := stranger.message(), meta.PageTablePart):
         pass
-    assert (body.rows, stranger.reader.fields[10]) == (b"", 78), "there is no region 1000"
+    assert (body.rows, stranger.fields[10]) == (b"", 78), "there is no region 1000"
     stranger.tell(MetaKind.ASK_PAGES, meta.PageTableQuestion(REGION, 1, 7), node=number, request=79)
     while not isinstance(body := stranger.message(), meta.PageTablePart):
         pass

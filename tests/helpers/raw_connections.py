@@ -12,9 +12,8 @@ import warnings
 from dsm.testing.cluster import Cluster, ManagerProcess, Worker
 from dsm.wire import control
 from dsm.wire import membership as meta
-from dsm.wire.framing import MESSAGE, FrameReader
 from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NodeHandshake
-from dsm.wire.header import Family, pack
+from dsm.wire.header import HEADER_BYTES, Family, pack, unpack
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 15.0
@@ -130,7 +129,6 @@ class RawPeer:
 
     def __init__(self, sock, secret, claim=NO_NODE, cluster=NO_CLUSTER):
         self.sock = sock
-        self.reader = FrameReader()
         client = NodeHandshake(secret, secrets.token_bytes(32), node=claim, cluster=cluster)
         sock.sendall(client.start())
         while not client.done:
@@ -139,8 +137,9 @@ class RawPeer:
                 raise ConnectionError("closed during the handshake")
             sock.sendall(client.feed(data))
         self.peer = client.peer
-        if client.leftover:
-            self.reader.feed(client.leftover)
+        self._received = bytearray(client.leftover)
+        #: The header of the last message.
+        self.fields = None
 
     def send(self, family, kind, payload=b"", *, length=None, **fields):
         """Send a header with these fields, and a payload."""
@@ -161,19 +160,18 @@ class RawPeer:
 
     def message(self):
         """Return the next message's body, None when it has none; EOFError at the end."""
-        while True:
-            event = self.reader.next()
-            if event == MESSAGE:
-                fields = self.reader.fields
-                metadata = fields[2] == Family.METADATA
-                return meta.decode(fields[3], self.reader.payload) if metadata else None
-            if event:
-                self.reader.sink(None)
-                continue
-            count = self.sock.recv_into(self.reader.space())
-            if not count:
+        fields = self.fields = unpack(self._peek(HEADER_BYTES))
+        payload = self._peek(HEADER_BYTES + fields[7])[HEADER_BYTES:]
+        del self._received[: HEADER_BYTES + fields[7]]
+        return meta.decode(fields[3], payload) if fields[2] == Family.METADATA else None
+
+    def _peek(self, count):
+        while len(self._received) < count:
+            data = self.sock.recv(65536)
+            if not data:
                 raise EOFError
-            self.reader.fill(count)
+            self._received += data
+        return self._received[:count]
 
     def is_closed(self):
         """Wait until the manager has closed this connection; return its last message, or True."""

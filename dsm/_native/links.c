@@ -1,0 +1,311 @@
+/* The sockets to other nodes: one queue of output for each, and a buffer in which its input is cut into messages.
+ *
+ * Python and the short paths append to the same queue, so messages leave in the order in which they were sent (ordering
+ * rule 31).  A part of the queue either holds a copy of a message or borrows memory, such as frames, that Python keeps
+ * alive.  After a failure, the link drops all output and shuts down its input.  The socket is then readable, and the
+ * wait reports the end of the link after the messages that the peer has already sent.
+ *
+ * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
+ * front.  A long payload bypasses the buffer: Python names a sink, and the kernel writes the rest directly into it.
+ */
+#include "links.h"
+#include "os.h"
+
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/socket.h>
+
+#define HEADER_BYTES ((uint32_t)sizeof(struct dsm_header))
+#define MOST_PARTS 512 /* in one system call */
+/* How much to read beyond a long payload.  Another one usually follows, and its part in the buffer must be copied. */
+#define AFTER_SINK_BYTES 4096
+
+struct dsm_part {
+  struct dsm_part *next;
+  const uint8_t *data; /* the bytes that have yet to be sent */
+  uint64_t bytes;
+  uint64_t cost; /* its share of `unread` */
+  bool borrowed;
+  uint8_t own[];
+};
+
+/* ---- all links ---- */
+
+int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread) {
+  if (links->by_node) return -EALREADY;
+  links->by_node = calloc(nodes, sizeof *links->by_node);
+  if (!links->by_node) return -ENOMEM;
+  links->version = version;
+  links->nodes = nodes;
+  links->max_unread = max_unread;
+  return 0;
+}
+
+int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length) {
+  if (family >= DSM_FAMILIES || max_length == UINT32_MAX) return -EINVAL;
+  links->too_long[family][kind] = max_length + 1;
+  return 0;
+}
+
+void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch = epoch; }
+
+void dsm_links_clear(struct dsm_links *links) {
+  free(links->by_node);
+  free(links->by_fd);
+}
+
+/* ---- opening and closing ---- */
+
+int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int epoll_fd, uint8_t *buffer,
+                  uint32_t capacity) {
+  if (fd < 0 || capacity < HEADER_BYTES + DSM_INLINE_BYTES) return -EINVAL;
+  if ((uint32_t)fd >= links->fds) {
+    uint32_t fds = 2 * (uint32_t)fd + 1;
+    struct dsm_link **by_fd = realloc(links->by_fd, fds * sizeof *by_fd);
+    if (!by_fd) return -ENOMEM;
+    memset(by_fd + links->fds, 0, (fds - links->fds) * sizeof *by_fd);
+    links->by_fd = by_fd;
+    links->fds = fds;
+  }
+  *link = (struct dsm_link){.links = links, .fd = fd, .epoll_fd = epoll_fd, .node = -1};
+  link->buffer = buffer;
+  link->capacity = capacity;
+  link->tail = &link->queue;
+  links->by_fd[fd] = link;
+  return 0;
+}
+
+void dsm_link_set_node(struct dsm_link *link, int node) {
+  struct dsm_links *links = link->links;
+  if (!links) return;
+  if (link->node >= 0) links->by_node[link->node] = NULL;
+  link->node = (uint32_t)node < links->nodes ? node : -1;
+  if (link->node >= 0) links->by_node[node] = link;
+}
+
+static void drop_first(struct dsm_link *link) {
+  struct dsm_part *part = link->queue;
+  link->queue = part->next;
+  if (!link->queue) link->tail = &link->queue;
+  link->unread -= part->cost;
+  link->borrowed -= part->borrowed;
+  free(part);
+}
+
+static void drop_output(struct dsm_link *link, int error) {
+  while (link->queue) drop_first(link);
+  link->send_error = error;
+  link->blocked = false;
+}
+
+void dsm_link_close(struct dsm_link *link) {
+  if (!link->links) return;
+  drop_output(link, EBADF);
+  dsm_link_set_node(link, -1);
+  struct dsm_link **at = &link->links->unflushed;
+  while (*at && *at != link) at = &(*at)->next_unflushed;
+  if (*at) *at = link->next_unflushed;
+  link->links->by_fd[link->fd] = NULL;
+  link->links = NULL;
+}
+
+/* ---- sending ---- */
+
+static void fail(struct dsm_link *link, int error) {
+  drop_output(link, error);
+  /* Unless the connection itself has failed, the peer could keep sending forever. */
+  if (error != EPIPE && error != ECONNRESET) link->ended = true;
+  shutdown(link->fd, SHUT_RD);
+}
+
+/* Append a part with room for `own` bytes.  NULL if the link has failed. */
+static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) {
+  if (link->send_error) return NULL;
+  struct dsm_part *part = malloc(sizeof *part + own);
+  if (!part) {
+    fail(link, ENOMEM);
+    return NULL;
+  }
+  *part = (struct dsm_part){.data = part->own, .bytes = own, .cost = sizeof *part + own};
+  *link->tail = part;
+  link->tail = &part->next;
+  link->unread += part->cost;
+  link->urgent |= !later;
+  if (!link->listed) {
+    link->listed = true;
+    link->next_unflushed = link->links->unflushed;
+    link->links->unflushed = link;
+  }
+  return part;
+}
+
+void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later) {
+  struct dsm_part *part = append(link, HEADER_BYTES + bytes, later);
+  if (!part) return;
+  memcpy(part->own, header, HEADER_BYTES);
+  if (bytes) memcpy(part->own + HEADER_BYTES, payload, bytes);
+  link->messages_out++;
+}
+
+void dsm_link_lend(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
+  dsm_link_send(link, header, NULL, 0, false);
+  struct dsm_part *part = append(link, 0, false);
+  if (!part) return;
+  part->data = (const uint8_t *)payload;
+  part->bytes = bytes;
+  part->borrowed = true;
+  link->borrowed++;
+  if (!counts) return;
+  part->cost += bytes;
+  link->unread += bytes;
+}
+
+void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes) {
+  for (struct dsm_part **at = &link->queue; *at; at = &(*at)->next) {
+    if ((uintptr_t)(*at)->data - (uintptr_t)memory >= bytes) continue;
+    struct dsm_part *part = realloc(*at, sizeof *part + (*at)->bytes);
+    if (!part) {
+      fail(link, ENOMEM);
+      return;
+    }
+    /* The part still counts as borrowed, because Python releases payloads in order. */
+    part->data = memcpy(part->own, part->data, part->bytes);
+    *at = part;
+    if (!part->next) link->tail = &part->next;
+  }
+}
+
+/* Pass the front of the queue to the kernel.  Returns true if it took everything that was offered. */
+static bool write_parts(struct dsm_link *link) {
+  struct iovec vector[MOST_PARTS];
+  size_t count = 0;
+  for (struct dsm_part *part = link->queue; part && count < MOST_PARTS; part = part->next) {
+    vector[count++] = (struct iovec){(void *)part->data, part->bytes};
+  }
+  const struct msghdr message = {.msg_iov = vector, .msg_iovlen = count};
+  ssize_t sent = count == 1 ? send(link->fd, vector[0].iov_base, vector[0].iov_len, MSG_NOSIGNAL)
+                            : sendmsg(link->fd, &message, MSG_NOSIGNAL);
+  if (sent < 0) {
+    if (errno != EAGAIN && errno != EINTR) fail(link, errno);
+    return false;
+  }
+  uint64_t rest = (uint64_t)sent;
+  link->bytes_out += rest;
+  for (; count && rest >= link->queue->bytes; count--) {
+    rest -= link->queue->bytes;
+    drop_first(link);
+  }
+  if (!count) return true;
+  link->queue->data += rest;
+  link->queue->bytes -= rest;
+  return false;
+}
+
+/* Send what fits, and watch for room in the socket as long as something is left. */
+static void write_queue(struct dsm_link *link) {
+  while (link->queue && write_parts(link)) continue;
+  if (link->blocked == (link->queue != NULL)) return;
+  link->blocked = !link->blocked;
+  struct epoll_event event = {.events = link->blocked ? EPOLLIN | EPOLLOUT : EPOLLIN, .data.fd = link->fd};
+  if (epoll_ctl(link->epoll_fd, EPOLL_CTL_MOD, link->fd, &event) != 0) fail(link, errno);
+}
+
+uint32_t dsm_link_flush(struct dsm_link *link) {
+  link->urgent = false;
+  if (!link->blocked) write_queue(link);
+  if (link->blocked && link->unread > link->links->max_unread) fail(link, EOVERFLOW);
+  return link->borrowed;
+}
+
+void dsm_links_flush(struct dsm_links *links, bool all) {
+  for (struct dsm_link **at = &links->unflushed, *link; (link = *at);) {
+    if (link->queue && !link->urgent && !all) {
+      at = &link->next_unflushed;
+      continue;
+    }
+    *at = link->next_unflushed;
+    link->listed = false;
+    dsm_link_flush(link);
+  }
+}
+
+/* ---- receiving ---- */
+
+static ssize_t read_to_sink(struct dsm_link *link) {
+  if (!link->sink) {
+    return recv(link->fd, link->buffer, link->missing < link->capacity ? link->missing : link->capacity, 0);
+  }
+  struct iovec vector[2] = {{link->sink + (link->length - link->missing), link->missing},
+                            {link->buffer, AFTER_SINK_BYTES}};
+  return recvmsg(link->fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = 2}, 0);
+}
+
+static void receive(struct dsm_link *link) {
+  link->end -= link->start;
+  if (link->start && link->end) memmove(link->buffer, link->buffer + link->start, link->end);
+  link->start = 0;
+  ssize_t count =
+      link->missing ? read_to_sink(link) : recv(link->fd, link->buffer + link->end, link->capacity - link->end, 0);
+  if (count > 0) {
+    uint32_t placed = count < link->missing ? (uint32_t)count : link->missing;
+    link->missing -= placed;
+    link->end += (uint32_t)count - placed;
+    link->bytes_in += (uint64_t)count;
+  } else if (!count || (errno != EAGAIN && errno != EINTR)) {
+    link->receive_error = count ? errno : 0;
+    link->ended = true;
+  }
+}
+
+uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events) {
+  if (events & (EPOLLIN | EPOLLHUP | EPOLLERR)) receive(link);
+  if (!(events & EPOLLOUT)) return 0;
+  write_queue(link);
+  return link->queue ? 0 : DSM_LINK_DRAINED;
+}
+
+/* The same rules as `check` in dsm/wire/header.py, which explains a refusal. */
+static bool is_valid(const struct dsm_links *links, const struct dsm_header *header) {
+  return header->magic == DSM_WIRE_MAGIC && header->version == links->version && header->family < DSM_FAMILIES &&
+         header->length < links->too_long[header->family][header->kind] &&
+         (header->node < links->nodes || header->family == DSM_FAMILY_METADATA);
+}
+
+bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header) {
+  uint32_t held = link->end - link->start;
+  if (link->length || held < HEADER_BYTES) return false;
+  memcpy(header, link->buffer + link->start, HEADER_BYTES);
+  return is_valid(link->links, header) && header->length <= held - HEADER_BYTES;
+}
+
+uint32_t dsm_link_cut(struct dsm_link *link) {
+  uint32_t news = link->ended ? DSM_LINK_ENDED : 0;
+  if (link->missing) return news;
+  if (link->length) {
+    link->length = 0;
+    link->messages_in++;
+    news |= DSM_LINK_RECEIVED;
+  }
+  struct dsm_header header = {0};
+  for (link->first = link->start; dsm_link_peek(link, &header); link->start += HEADER_BYTES + header.length) {
+    link->messages_in++;
+    news |= DSM_LINK_MESSAGES;
+  }
+  if (link->end - link->start < HEADER_BYTES) return news;
+  return is_valid(link->links, &header) && header.length <= DSM_INLINE_BYTES ? news : news | DSM_LINK_HEADER;
+}
+
+void dsm_link_begin(struct dsm_link *link, uint32_t length) {
+  link->start += HEADER_BYTES;
+  link->length = link->missing = length;
+  link->sink = NULL;
+}
+
+void dsm_link_sink(struct dsm_link *link, char *payload) {
+  link->sink = payload;
+  if (!link->missing) return; /* the buffer already holds later messages */
+  uint32_t held = link->end - link->start;
+  if (payload) memcpy(payload + (link->length - link->missing), link->buffer + link->start, held);
+  link->missing -= held;
+  link->start = link->end;
+}

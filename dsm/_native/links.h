@@ -1,0 +1,59 @@
+/* The parts of links.c and paths.c that the manager's wait uses.  shim.h has those that Python calls. */
+#ifndef DSM_LINKS_H
+#define DSM_LINKS_H
+
+#include "paths.h"
+#include "shim.h"
+
+#define DSM_WIRE_MAGIC 0x5344u
+#define DSM_FAMILIES 16
+
+/* What Python must do for a link, in this order.  The bits differ from those of epoll. */
+#define DSM_LINK_RECEIVED 0x10000u /* the payload for dsm_link_sink is complete */
+#define DSM_LINK_MESSAGES 0x20000u /* buffer[first:start] holds whole messages with valid headers */
+#define DSM_LINK_HEADER 0x40000u   /* the header at `start` is malformed, or its long payload is incomplete */
+#define DSM_LINK_DRAINED 0x80000u  /* the queue has become empty */
+#define DSM_LINK_ENDED 0x100000u   /* nothing more will arrive */
+
+/* All links of a node.  All zeros is a valid state without links. */
+struct dsm_links {
+  uint32_t version, epoch;
+  uint32_t nodes, fds;                  /* lengths of the two tables */
+  struct dsm_link **by_node, **by_fd;   /* NULL where there is no link */
+  struct dsm_link *unflushed;           /* a list of the links that may have new output */
+  uint64_t max_unread;                  /* a link fails if its queue needs more memory */
+  uint32_t too_long[DSM_FAMILIES][256]; /* by family and kind: the shortest invalid payload */
+};
+
+void dsm_links_clear(struct dsm_links *links);
+/* Send new output, including the deferred messages if `all` is set. */
+void dsm_links_flush(struct dsm_links *links, bool all);
+/* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
+uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
+/* Copy the next header and return true if the buffer holds its whole, valid message. */
+bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header);
+
+#define DSM_PATHS 8
+#define DSM_REPLAY_BYTES 8192u /* Python replays the log when it is this long, which bounds the pause */
+
+/* The short paths of a node, and their log: runs of records, each after a struct dsm_log_run. */
+struct dsm_paths {
+  struct dsm_links *links;
+  struct dsm_path *added[DSM_PATHS];
+  uint32_t count;
+  bool to_python; /* the wait must return, and must not call a hook before */
+  uint32_t logged;
+  struct dsm_log_run {
+    uint32_t path, bytes;
+  } *last_run; /* valid if `logged` is not 0 */
+  _Alignas(8) uint8_t log[DSM_REPLAY_BYTES + DSM_LOG_BYTES + 16];
+};
+
+/* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */
+uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);
+/* Offer the messages of a link to the hooks.  Returns what is left for Python, like dsm_link_cut. */
+uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link);
+/* Call the `tick` hooks.  Returns the earliest time that they ask for; UINT64_MAX for none. */
+uint64_t dsm_offer_time(struct dsm_paths *paths, uint64_t now);
+
+#endif
