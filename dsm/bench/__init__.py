@@ -19,6 +19,8 @@ the same run.
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
+`direct`      copies between the frames of nodes on one host; all other rows use TCP
+`starting`    the start of a worker, against the import of numpy
 `programs`    the examples on several nodes, each run under `tally`
 `rows`        combines repeated measurements into a row, and prints rows
 `noise`       detects other work on the machine
@@ -30,6 +32,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
+import os
 import os
 import sys
 from functools import partial
@@ -51,6 +54,8 @@ ROWS = {
     "dashboard": "dashboard",
     "pages": "pages",
     "get": "objects",
+    "direct": "direct",
+    "start": "starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
 }
@@ -102,6 +107,8 @@ def run(options: argparse.Namespace) -> int:
         )
         return 2
     names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
+
+    from unittest.mock import patch
 
     import msgspec
 

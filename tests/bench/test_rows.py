@@ -153,6 +153,8 @@ files._SAVE_BYTES, files._CALLS = 1 << 20, 10
 jacobi._SIZE, jacobi._SWEEPS = 64, 3
 release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
 pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
+from dsm.bench import direct
+direct._BYTES = 4 << 20
 watched._SECONDS = 0.05
 from dsm.bench import dashboard
 dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05

@@ -1,0 +1,36 @@
+"""Compares direct copies between the nodes of one host with the same work over TCP."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dsm.bench.basic import destroy, fill, scan_seconds
+from dsm.bench.rows import BenchRow, Progress, combine, placements, rounds
+from dsm.testing import Cluster
+
+_BYTES = 128 << 20
+
+
+def _scan_ms(cluster: Cluster) -> float:
+    reader, owner = cluster.workers
+    owner.call(fill, "scan", _BYTES)
+    seconds: float = reader.call(scan_seconds, "scan", _BYTES)
+    reader.call(destroy, "scan")
+    return seconds * 1000
+
+
+def _direct(progress: Progress) -> Iterator[BenchRow]:
+    name = "scan with direct copies, against TCP"
+    for placement, cpus in placements():
+        values, bases = [], []
+        with (
+            Cluster(nodes=2, cpus=cpus, direct_copy=True) as direct,
+            Cluster(nodes=2, cpus=cpus, direct_copy=False) as tcp,
+        ):
+            for _ in rounds(f"direct, {placement}", progress):
+                values.append(_scan_ms(direct))
+                bases.append(_scan_ms(tcp))
+        yield combine(name, "ms", values, bases, target=1.0, placement=placement, fabric="direct copy")
+
+
+ROWS = {"direct": _direct}
