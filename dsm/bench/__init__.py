@@ -33,7 +33,6 @@ from __future__ import annotations
 import argparse
 import importlib
 import os
-import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -125,7 +124,8 @@ def run(options: argparse.Namespace) -> int:
             print(position + name, file=sys.stderr, flush=True)
         measure = importlib.import_module(f"dsm.bench.{ROWS[name]}").ROWS[name]
         try:
-            rows.extend(measure(partial(_show_progress, position=position)))
+            with patch.dict(os.environ, DSM_DIRECT_COPY="off"):  # the floors use TCP too
+                rows.extend(measure(partial(_show_progress, position=position)))
         except DSMError as error:
             _show_progress("")
             print(f"dsm bench: {name}: {error}", file=sys.stderr)
