@@ -9,10 +9,9 @@ import struct
 import pytest
 
 import dsm
-from dsm.loop import Loop
-from dsm.manager.link import Inbox, Link
 from dsm.testing import Cluster
 from helpers import sequential_programs
+from helpers.links import LinkRig
 from helpers.waiting import wait_until
 
 
@@ -40,25 +39,15 @@ def test_a_killed_member_is_lost_to_all_others():
 
 def test_a_peer_with_a_full_window_is_not_silent(monkeypatch):
     """The peer's kernel still answers the probes of a full window, however rare they become."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    sock = socket.create_connection(listener.getsockname())
-    peer, _ = listener.accept()
-    loop, inbox, lost = Loop(), Inbox(), []
-    inbox.lost = lambda link, reason: lost.append(reason)
-    link = Link(loop, sock, inbox)
-    try:
+    with LinkRig(tcp=True) as rig:
+        link = rig.link
         with pytest.raises(BlockingIOError):
             while True:
                 link.sock.send(bytes(1 << 20))
         monkeypatch.setattr("dsm.manager.link.PEER_SILENCE_S", 0.25)
-        wait_until(lambda: _ms_since_last_answer(sock) > 250)
+        wait_until(lambda: _ms_since_last_answer(link.sock) > 250)
         link.check_silence()
-        assert not lost
-    finally:
-        link.close()
-        loop.close()
-        peer.close()
-        listener.close()
+        assert not rig.lost
 
 
 def _ms_since_last_answer(sock):

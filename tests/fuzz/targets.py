@@ -25,10 +25,10 @@ from dsm.types import ArrayLayout, RegionInfo, RegionOptions, SyncObject
 from dsm.wire import control, leaseservice
 from dsm.wire import header as headers
 from dsm.wire import membership as meta
-from dsm.wire.framing import MESSAGE, SINK, FrameReader
 from dsm.wire.handshake import NO_CLUSTER, NO_NODE, LeaseHandshake, NodeHandshake
 from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
 from fuzz.depot import depot_frames, depot_requests, valid_frames
+from helpers.links import LinkRig
 
 SECRET = b"a secret that the fuzzer does not know"
 CLUSTER = bytes(range(1, 17))
@@ -53,37 +53,15 @@ def header(data: bytes) -> None:
 
 
 def framing(data: bytes) -> None:
-    """A stream cut into any parts gives messages, and then perhaps an error that persists."""
+    """A stream cut into any parts gives valid messages, and then perhaps closes the link."""
     if not data:
         return
-    step, stream, position = 1 + data[0], data[1:], 0
-    reader = FrameReader(512, 128)
-    while position < len(stream):
-        try:
-            space = reader.space()
-            assert len(space)
-            part = stream[position : position + min(step, len(space))]
-            space[: len(part)] = part
-            position += len(part)
-            reader.fill(len(part))
-            _take(reader)
-        except WireError as error:
-            try:
-                reader.next()
-            except WireError as again:
-                assert again is error
-                return
-            raise AssertionError("a stream that was refused goes on") from None
-    assert reader.missing >= 0
-
-
-def _take(reader: FrameReader) -> None:
-    while event := reader.next():
-        length = reader.fields[7]
-        if event == MESSAGE:
-            assert len(reader.payload) == length
-        elif event == SINK:
-            reader.sink(memoryview(bytearray(length)) if length < 4096 else None)
+    with LinkRig() as rig:
+        rig.feed(data[1:], range(0, len(data), 1 + data[0]))
+    for fields, payload in rig.messages:
+        headers.check(fields)
+        assert len(payload) == fields[7]
+    assert len(rig.lost) <= 1
 
 
 def stranger(data: bytes) -> None:

@@ -1,0 +1,163 @@
+/* Random streams through the manager's wait, for test_link_steps.py.  This program plays Python, a worker and the peer.
+ *
+ * The peer sends numbered messages in random pieces, and the worker posts numbered calls.  Two short paths take some of
+ * them.  Each message is echoed by the side that handles it.  Python must learn of all items in order, from the log or
+ * directly, and the peer must get back exactly what it sent.  Some streams end with a damaged header.
+ */
+#include "links.h"
+#include "os.h"
+#include "shared.h"
+
+#include <assert.h>
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <sys/mman.h>
+#include <sys/socket.h>
+
+enum { HEADER = 48, MESSAGES = 60, LONGEST = 200000, CAPACITY = HEADER + DSM_INLINE_BYTES, PEER = 1, EPOCH = 9 };
+
+static uint8_t stream[MESSAGES * (HEADER + LONGEST) + HEADER], echo[sizeof stream];
+static uint32_t starts[MESSAGES + 1], messages_seen, calls_seen, calls_posted, replayed;
+static char *sink;
+
+static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
+static uint32_t some_size(void) { return below(8) ? below(below(2) ? 3 : 200) : below(LONGEST + 1); }
+
+static int memory_file(uint64_t bytes) {
+  int fd = memfd_create("steps", 0);
+  assert(ftruncate(fd, (off_t)bytes) == 0);
+  return fd;
+}
+
+/* A record is whether the item was a message, and the low byte of its number. */
+static bool take(struct dsm_path *path, bool is_message, uint64_t number) {
+  if (below(2)) return false;
+  dsm_path_log(path, (uint8_t[]){is_message, (uint8_t)number}, 2);
+  if (!below(10)) dsm_path_alert(path);
+  return true;
+}
+
+static bool on_event(struct dsm_path *path, const struct dsm_event *event) { return take(path, false, event->a); }
+
+static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload) {
+  assert(sender == PEER && dsm_path_reaches(path, PEER) && !dsm_path_reaches(path, 0) && !dsm_path_reaches(path, 99));
+  if (!take(path, true, header->request)) return false;
+  struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
+  dsm_path_send(path, sender, &reply, payload, below(2));
+  return true;
+}
+
+static void replay(const uint8_t *log, uint32_t logged) {
+  for (uint32_t at = 0; at < logged; at = (at + 7) / 8 * 8) {
+    const struct dsm_log_run *run = (const void *)(log + at);
+    at += sizeof *run;
+    for (uint32_t end = at + run->bytes; at < end; at += 2, replayed++) {
+      assert(log[at + 1] == (uint8_t)(log[at] ? messages_seen++ : calls_seen++));
+    }
+  }
+}
+
+/* Check and echo the next message.  Returns its size. */
+static uint32_t deliver(struct dsm_link *link, const void *payload) {
+  assert(messages_seen < MESSAGES);
+  const char *sent = (char *)stream + starts[messages_seen];
+  uint32_t length = starts[messages_seen + 1] - starts[messages_seen] - HEADER;
+  assert(!payload || !memcmp(payload, sent + HEADER, length));
+  (below(2) ? dsm_link_send : dsm_link_lend)(link, sent, sent + HEADER, length, below(2));
+  if (!below(4)) dsm_link_flush(link);
+  if (!below(4)) dsm_link_copy_queued(link, (char *)stream, sizeof stream);
+  messages_seen++;
+  return HEADER + length;
+}
+
+/* Returns true at the damaged header. */
+static bool handle(struct dsm_link *link, uint32_t news) {
+  assert(!(news & DSM_LINK_ENDED));
+  if (news & DSM_LINK_RECEIVED) {
+    deliver(link, sink);
+    free(sink);
+  }
+  for (uint32_t at = link->first; news & DSM_LINK_MESSAGES && at < link->start;) {
+    assert(!memcmp(link->buffer + at, stream + starts[messages_seen], HEADER));
+    at += deliver(link, link->buffer + at + HEADER);
+  }
+  if (!(news & DSM_LINK_HEADER)) return false;
+  if (messages_seen == MESSAGES) return true;
+  uint32_t length = starts[messages_seen + 1] - starts[messages_seen] - HEADER;
+  dsm_link_begin(link, length);
+  dsm_link_sink(link, sink = below(4) ? malloc(length) : NULL);
+  return false;
+}
+
+static void write_stream(void) {
+  for (uint32_t i = 0; i <= MESSAGES; i++) {
+    uint32_t length = below(30) ? some_size() : DSM_INLINE_BYTES + below(2);
+    struct dsm_header header = {DSM_WIRE_MAGIC, 1, 1, .epoch = EPOCH, .length = length, .request = i};
+    memcpy(stream + starts[i], &header, HEADER);
+    if (i < MESSAGES) starts[i + 1] = starts[i] + HEADER + length;
+  }
+  const int checked[] = {0, 1, 2, 3, 4, 7, 15};
+  stream[starts[MESSAGES] + checked[below(7)]] ^= 1 + below(255);
+}
+
+/* Post a call without a reply and then one with a reply, in slots of the opposite order. */
+static void post(struct dsm_node_board *node, struct dsm_worker_board *worker) {
+  for (int slot = 1; slot >= 0; slot--) {
+    worker->slots[slot].op = DSM_OP_CALL | (slot ? DSM_OP_NO_REPLY : 0);
+    worker->slots[slot].a = calls_posted++;
+  }
+  worker->pending[0] = 3;
+  node->doorbell++;
+}
+
+int main(int argc, char **argv) {
+  int node_fd = memory_file(dsm_node_board_bytes()), worker_fd = memory_file(dsm_worker_board_bytes());
+  struct dsm_node_board *node = dsm_map_file(node_fd, sizeof *node, true);
+  struct dsm_worker_board *worker = dsm_map_file(worker_fd, sizeof *worker, true);
+  struct dsm_board *board = dsm_board_new(node_fd, eventfd(0, 0));
+  struct dsm_links *links = dsm_board_links(board);
+  struct dsm_path first = {.event = on_event, .message = on_message}, second = first;
+  assert(argc == 2 && !dsm_board_add(board, 0, worker_fd, -1));
+  assert(!dsm_board_add_path(board, &first) && !dsm_board_add_path(board, &second));
+  assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
+  dsm_links_set_epoch(links, EPOCH);
+  uint64_t events[16];
+  uint32_t ready[2], log_bytes;
+  struct dsm_wait wait = {.events = events, .ready = ready, .max_events = 2, .max_ready = 1};
+  int epoll = epoll_create1(0), ends[2];
+  for (size_t i = 0; i < sizeof stream; i += 61) stream[i] = (uint8_t)below(256);
+
+  for (int round = atoi(argv[1]); round; round--) {
+    write_stream();
+    assert(!socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, ends));
+    assert(!epoll_ctl(epoll, EPOLL_CTL_ADD, ends[0], &(struct epoll_event){EPOLLIN, {.fd = ends[0]}}));
+    struct dsm_link *link = malloc(sizeof *link);
+    assert(!dsm_link_open(link, links, ends[0], epoll, malloc(CAPACITY), CAPACITY));
+    dsm_link_set_node(link, PEER);
+    uint32_t total = starts[MESSAGES] + (below(3) ? 0 : HEADER), sent = 0, echoed = 0;
+    messages_seen = 0;
+    for (bool refused = false; echoed < total && !refused;) {
+      uint32_t piece = some_size();
+      ssize_t count = write(ends[1], stream + sent, piece < total - sent ? piece : total - sent);
+      if (count > 0) sent += count;
+      if (!below(4)) post(node, worker);
+      int found = dsm_board_wait(board, &wait, epoll, 0, 0);
+      replay(dsm_board_log(board, &log_bytes), wait.logged);
+      for (int i = 0; i < found; i++) assert(events[8 * i + 4] == calls_seen++);
+      assert(calls_seen == calls_posted);
+      refused = wait.ready_count && handle(link, ready[1]);
+      if (!below(3) && (count = read(ends[1], echo + echoed, some_size())) > 0) echoed += count;
+    }
+    assert(messages_seen == MESSAGES && link->messages_in == MESSAGES && link->messages_out == MESSAGES);
+    assert(echoed <= starts[MESSAGES] && !memcmp(echo, stream, echoed));
+    dsm_link_close(link);
+    assert(!link->unread && !link->borrowed && !dsm_path_reaches(&first, PEER));
+    free(link->buffer);
+    free(link);
+    close(ends[0]);
+    close(ends[1]);
+  }
+  assert(replayed);
+  dsm_board_free(board);
+}
