@@ -42,7 +42,7 @@ SIGNAL_SAFE void dsm_pause(void) {
 #define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
 
 THREAD_LOCAL struct {
-  uint64_t resume_at; /* when the break ends; 0: there is no break */
+  uint64_t resume_at; /* when the last break ends */
   uint64_t break_ns;  /* length of the last break */
   uint64_t polled_ns; /* time in quick yields since then */
 } polling;
@@ -51,7 +51,6 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
   if (waited_ns >= spin_ns) return false;
   uint64_t before = dsm_now();
   if (before < polling.resume_at) return false;
-  polling.resume_at = 0;
   sched_yield();
   uint64_t after = dsm_now();
   if (after - before < SLOW_YIELD_NS) {

@@ -82,11 +82,10 @@ static void lower(struct dsm_region *region, uint64_t page, uint64_t count, uint
 /* Under dsm_lock, a region is either open or completely closed.  A closed one has no maps, so there is nothing to
  * revoke. */
 static void run_command(const struct dsm_command *command) {
-  sigset_t old;
-  dsm_lock(&old);
+  pthread_mutex_lock(&dsm_worker.mutex); /* dsm_lock without its system calls: this thread always blocks all signals */
   struct dsm_region *region = dsm_registry_number(command->region);
   bool entered = region && dsm_region_enter(region, DSM_OPEN);
-  dsm_unlock(&old); /* signals stay blocked: this thread was started that way */
+  pthread_mutex_unlock(&dsm_worker.mutex);
   if (!entered) return;
   lower(region, command->page, command->count, dsm_now());
   dsm_region_leave(region);
@@ -98,7 +97,7 @@ static void sweep(void) {
     sigset_t old;
     dsm_lock(&old);
     bool entered = dsm_region_enter(region, DSM_OPEN);
-    dsm_unlock(&old); /* as in run_command */
+    dsm_unlock(&old);
     if (!entered) continue;
     lower(region, 0, region->pages, dsm_now());
     dsm_region_leave(region);

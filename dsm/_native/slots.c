@@ -53,6 +53,17 @@ SIGNAL_SAFE void dsm_ring(void) {
   dsm_notify(dsm_worker.options.bell_fd);
 }
 
+/* Saves a system call for each question.  The id changes only in a forked child, which starts a new generation. */
+SIGNAL_SAFE static uint64_t cached_thread_id(void) {
+  THREAD_LOCAL volatile uint64_t id, id_generation;
+  uint32_t generation = load_relaxed(&dsm_worker.generation);
+  if (!id || id_generation != generation) {
+    id = dsm_thread_id();
+    id_generation = generation;
+  }
+  return id;
+}
+
 SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
   store_relaxed(&slot->sleeping, 0);
@@ -63,7 +74,7 @@ SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, co
   slot->b = abc[1];
   slot->c = abc[2];
   slot->ip = ip;
-  slot->thread = dsm_thread_id();
+  slot->thread = cached_thread_id();
   store_release(&slot->state, DSM_SLOT_POSTED);
   atomic_fetch_or(&dsm_worker.board->pending[number / 64], UINT64_C(1) << number % 64);
   dsm_ring();
