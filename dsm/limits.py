@@ -33,6 +33,10 @@ READ_AHEAD_MAX_BYTES = 1024 * 1024
 #: Size in bytes of the largest window for consecutive write faults.  It is smaller than the read-ahead window
 #: because writing invalidates the copies on other nodes.
 WRITE_AHEAD_MAX_BYTES = 256 * 1024
+#: If a worker's steps are at most this many bytes long, read-ahead also fetches the pages between them.
+SCAN_STEP_MAX_BYTES = 32 * 1024
+#: Sizes in bytes of the blocks that dense random access fetches.
+DENSE_BLOCK_BYTES = (64 * 1024, 256 * 1024, 1024 * 1024)
 #: Maximum number of bytes that a prefetch or pin can have requested but not yet received.
 BULK_WINDOW_BYTES = 8 * 1024 * 1024
 #: With first-touch placement, the first node that touches a page becomes the home of a whole block of pages.

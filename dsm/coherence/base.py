@@ -21,7 +21,7 @@ from dsm.coherence.readahead import ReadAhead
 from dsm.coherence.rows import LOST_OWNER, Rows, rows_of
 from dsm.coherence.table import PageTable
 from dsm.errors import InternalError
-from dsm.limits import BULK_WINDOW_BYTES, READ_AHEAD_MAX_BYTES, READ_AHEAD_MIN_BYTES
+from dsm.limits import BULK_WINDOW_BYTES
 from dsm.types import RegionInfo
 
 #: Kind of a message -> the method that handles it.
@@ -102,8 +102,6 @@ class RegionBase(abc.ABC):
         The region's description from the metadata store.
     placement
         Determines the directory node, or home, of each page.
-    write_ahead_bytes
-        Maximum size in bytes of the read-ahead window for a run of write faults.
     """
 
     __slots__ = (
@@ -128,9 +126,7 @@ class RegionBase(abc.ABC):
     #: True if even a pin for reading must request pages for writing.
     pins_for_writing = False
 
-    def __init__(
-        self, engine: EngineBase, info: RegionInfo, placement: Placement, write_ahead_bytes: int
-    ) -> None:
+    def __init__(self, engine: EngineBase, info: RegionInfo, placement: Placement) -> None:
         self.engine = engine
         self.effects = engine.effects
         self.inbox = engine.inbox
@@ -143,11 +139,7 @@ class RegionBase(abc.ABC):
         #: Position of page 0 in the order of all pages (see `hold`).
         self.base = key_of(info.region, 0)
         size = info.options.page_size
-        self.read_ahead = ReadAhead(
-            max(1, READ_AHEAD_MIN_BYTES // size),
-            max(1, READ_AHEAD_MAX_BYTES // size),
-            max(1, write_ahead_bytes // size),
-        )
+        self.read_ahead = ReadAhead(size, has_one_writer=info.options.consistency != "release")
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
         #: Maximum number of pages that a prefetch or pin has in flight.

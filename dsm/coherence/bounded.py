@@ -116,10 +116,10 @@ class BoundedRequester(Requester):
         self.region.table.expire(page, page + 1)
         super().fault(page, write, waiter, worker, instruction)
 
-    def ask_ahead(self, start: int, count: int, write: bool) -> None:
-        """Request the next window of a sequential stream."""
-        self.region.table.expire(start, min(start + count, self.region.table.pages))
-        super().ask_ahead(start, count, write)
+    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+        """Request pages that no thread needs yet, including those whose copies have expired."""
+        self.region.table.expire(start, start + count)
+        super().ask_ahead(start, count, write, mark)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages.  For writing, always request their contents, as the local copy may be stale."""

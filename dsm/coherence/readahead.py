@@ -1,78 +1,137 @@
-"""Read-ahead: recognizes sequential access and proposes how far to read.
+"""Read-ahead: recognizes patterns in page faults and proposes the pages to fetch next.
 
-This module tracks a few streams for each worker and region.  A stream starts with two neighbouring faults.
-Its window doubles each time the program reaches the most recently requested window (as in Linux's on-demand
-readahead: Wu et al., OLS 2007), so the number of pages fetched unnecessarily stays in proportion to the
-number of pages used.  The requester decides which pages to request.
+A fault continues one of its worker's `streams`, or reveals a new one together with earlier faults, or counts
+towards the `density` of its block.  Reads and writes are tracked separately.  The requester decides which of
+the proposed pages to request.
 """
 
 from __future__ import annotations
 
-#: Maximum number of streams to track at the same time for one worker in one region.
-_STREAMS = 4
+import itertools
+
+from dsm.coherence.density import Density
+from dsm.coherence.streams import Proposal, Scan, Stride
+from dsm.limits import (
+    READ_AHEAD_MAX_BYTES,
+    READ_AHEAD_MIN_BYTES,
+    SCAN_STEP_MAX_BYTES,
+    WRITE_AHEAD_MAX_BYTES,
+)
+
+#: Maximum number of streams of each kind (read or write) for one worker in one region.
+_STREAMS = 8
+#: Number of equal steps that reveal a stride.
+_STEPS = 4
+#: Number of faults to remember: enough to find the strides of streams that take turns.
+_HISTORY = _STREAMS * _STEPS + 1
+#: During random access, only one in this many faults pays for the search for strides.
+_SEARCH_EVERY = 8
 
 
-class _Stream:
-    __slots__ = ("end", "mark", "window", "write")
+class _Trail:
+    """The read faults or the write faults of one worker."""
 
-    def __init__(self, end: int, write: bool) -> None:
-        #: First page that has been neither used nor requested.
-        self.end = end
-        #: Number of pages in the last window; 0 before the second fault.
-        self.window = 0
-        #: First page of the last window.  Its first use opens the next window.
-        self.mark = -1
-        self.write = write
+    __slots__ = ("misses", "pages", "streams")
+
+    def __init__(self) -> None:
+        #: Most recently used first.
+        self.streams: list[Scan | Stride] = []
+        #: The latest faults that continued no stream, oldest first.
+        self.pages: list[int] = []
+        #: Number of such faults since a stream was last found.
+        self.misses = 0
 
 
 class ReadAhead:
-    """Streams of one node's workers in one region."""
+    """The access patterns of one node's workers in one region.
 
-    __slots__ = ("_max_read", "_max_write", "_min", "_streams")
+    Parameters
+    ----------
+    page_size
+        Size of a page in bytes.
+    has_one_writer
+        True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
+        dense blocks nor the pages between their steps.
+    """
 
-    def __init__(self, min_pages: int, max_read_pages: int, max_write_pages: int) -> None:
-        self._min = min_pages
-        self._max_read = max_read_pages
-        self._max_write = max_write_pages
-        self._streams: dict[int, list[_Stream]] = {}
+    __slots__ = ("_densities", "_largest", "_scan_step", "_smallest", "_trails")
 
-    def fault(self, page: int, worker: int, write: bool) -> tuple[int, int]:
-        """Record a fault, and return the pages to read ahead as (first page, count); the count may be 0."""
-        streams = self._streams.get(worker)
-        if streams is None:
-            streams = self._streams[worker] = []
-        for index, stream in enumerate(streams):
-            if stream.write == write and stream.end - 2 * stream.window <= page <= stream.end:
-                if index:
-                    streams.insert(0, streams.pop(index))
-                if page == stream.end:
-                    stream.end = page + 1
-                return self._advance(stream) if page >= stream.mark else (page, 0)
-        streams.insert(0, _Stream(page + 1, write))
-        del streams[_STREAMS:]
-        return page, 0
+    def __init__(self, page_size: int, has_one_writer: bool) -> None:
+        self._smallest, read, write, step = (
+            max(1, size // page_size)
+            for size in (
+                READ_AHEAD_MIN_BYTES,
+                READ_AHEAD_MAX_BYTES,
+                WRITE_AHEAD_MAX_BYTES,
+                SCAN_STEP_MAX_BYTES,
+            )
+        )
+        # Each of these pairs is (for reads, for writes).
+        self._largest = read, write if has_one_writer else read
+        self._scan_step = step, 1 if has_one_writer else step
+        self._densities = Density(page_size), None if has_one_writer else Density(page_size)
+        self._trails: tuple[dict[int, _Trail], dict[int, _Trail]] = {}, {}
 
-    def touched(self, page: int, worker: int) -> tuple[int, int]:
+    def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:
+        """Record a fault, and return the runs to fetch.  `is_requested`: the page was already in flight."""
+        trail = self._trails[write].get(worker)
+        if trail is None:
+            trail = self._trails[write][worker] = _Trail()
+        streams = trail.streams
+        for stream in streams:
+            if stream.low <= page <= stream.high and (runs := stream.fault(page, is_requested)) is not None:
+                streams.remove(stream)
+                streams.insert(0, stream)
+                return runs
+        found = self._find_stream(trail, page, write)
+        if found is not None:
+            trail.misses = 0
+            streams[:] = found, *streams[: _STREAMS - 1]
+            return found.fault(page, is_requested) or ()
+        density = self._densities[write]
+        return () if density is None or is_requested else density.fault(page)
+
+    def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
-        for stream in self._streams.get(worker, ()):
-            if stream.mark == page:
-                return self._advance(stream)
-        return page, 0
+        trail = self._trails[False].get(worker)
+        for stream in trail.streams if trail else ():
+            if isinstance(stream, Scan) and (runs := stream.touched(page)):
+                return runs
+        return ()
 
     def declined(self, page: int) -> None:
         """Start again with a small window, because other nodes are using `page`."""
-        for streams in self._streams.values():
-            for stream in streams:
-                if stream.mark <= page < stream.end:
-                    stream.window = 0
+        for trails in self._trails:
+            for trail in trails.values():
+                for stream in trail.streams:
+                    if isinstance(stream, Scan):
+                        stream.declined(page)
 
     def forget(self, worker: int) -> None:
         """Drop the streams of a worker that has left."""
-        self._streams.pop(worker, None)
+        for trails in self._trails:
+            trails.pop(worker, None)
 
-    def _advance(self, stream: _Stream) -> tuple[int, int]:
-        limit = self._max_write if stream.write else self._max_read
-        stream.window = min(max(self._min, 2 * stream.window), limit)
-        start = stream.mark = stream.end
-        stream.end = start + stream.window
-        return start, stream.window
+    def _find_stream(self, trail: _Trail, page: int, write: bool) -> Scan | Stride | None:
+        """Add a fault to the trail, and return the stream that it reveals."""
+        pages = trail.pages
+        is_adjacent = page - 1 in pages[-4:]
+        pages.append(page)
+        if len(pages) > _HISTORY:
+            del pages[0]
+        if is_adjacent:
+            return Scan(page, 1, self._smallest, self._largest[write], write)
+        trail.misses += 1
+        if trail.misses > 2 * _HISTORY and trail.misses % _SEARCH_EVERY:
+            return None
+        # If n streams take turns, every nth fault belongs to the same one.
+        for turn in range(1, (len(pages) - 1) // _STEPS + 1):
+            if -1 <= page - 2 * pages[-1 - turn] + pages[-1 - 2 * turn] <= 1:
+                hit = pages[-1 - _STEPS * turn :: turn]
+                steps = [after - before for before, after in itertools.pairwise(hit)]
+                if all(steps) and max(steps) - min(steps) <= 1:
+                    step = max(steps, key=abs)
+                    if abs(step) <= self._scan_step[write]:
+                        return Scan(page, step, self._smallest, self._largest[write], write)
+                    return Stride(hit, self._largest[write])
+        return None

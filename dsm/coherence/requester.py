@@ -20,6 +20,7 @@ from dsm.coherence.base import Handlers, RegionBase
 from dsm.coherence.bulk import BulkRequests
 from dsm.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Wake
 from dsm.coherence.states import PENDING, READABLE, State
+from dsm.coherence.streams import Proposal
 from dsm.errors import Status
 
 # Plain integers: arithmetic with members of an IntEnum or IntFlag costs up to a microsecond.
@@ -138,15 +139,27 @@ class Requester:
         self.waiting.setdefault(page, []).append(FaultWait(waiter, write, engine.ages, engine.now))
         if state in (_INVALID, _SHARED):
             self.ask(page, 1, write)
-        start, count = region.read_ahead.fault(page, worker, write)
-        if count:
-            self.ask_ahead(start, count, write)
+        self.look_ahead(page, worker, write, state in _PENDING)
+
+    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> bool:
+        """Request the pages that are likely to follow a fault; return whether any were predicted.
+
+        `is_requested` is True if the page was already in flight when the thread faulted.
+        """
+        runs = self.region.read_ahead.fault(page, worker, write, is_requested)
+        if runs:
+            self._ask_proposed(runs, write)
+        return bool(runs)
 
     def touched(self, page: int, worker: int) -> None:
         """Open the next read-ahead window, because a worker has used the first page of the last one."""
-        start, count = self.region.read_ahead.touched(page, worker)
-        if count:
-            self.ask_ahead(start, count, False)
+        self._ask_proposed(self.region.read_ahead.touched(page, worker), False)
+
+    def _ask_proposed(self, runs: Proposal, write: bool) -> None:
+        for page, count, mark in runs:
+            start, end = max(0, page), min(page + count, self.region.table.pages)
+            if start < end:
+                self.ask_ahead(start, end - start, write, mark)
 
     def ask(self, page: int, count: int, write: bool) -> None:
         """Request pages that are all INVALID, or (for writing) all SHARED."""
@@ -175,21 +188,19 @@ class Requester:
             region.send(directory, message)
             page = stop
 
-    def ask_ahead(self, start: int, count: int, write: bool) -> None:
-        """Request the next window of a sequential stream."""
+    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+        """Request pages that no thread needs yet.  The first read of page `mark` is reported to `touched`."""
         region = self.region
         table = region.table
-        end = min(start + count, table.pages)
-        if start >= end:
-            return
+        end = start + count
         if write:
             # Ownership is never speculative, so send ordinary requests, although no thread is waiting for
             # them.
             for page, pages in table.missing_runs(start, end, True):
                 self.ask(page, pages, True)
             return
-        if table.state[start] == _INVALID:
-            region.marks.add(start)
+        if mark >= 0 and table.state[mark] == _INVALID:
+            region.marks.add(mark)
         for page, pages in table.missing_runs(start, end, False):
             self.post(_AHEAD, "ask-ahead", page, pages, 0)
 

@@ -17,7 +17,6 @@ from dsm.coherence.rows import LOST_OWNER, Rows, members
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.states import READABLE, State
 from dsm.coherence.table import LOST
-from dsm.limits import WRITE_AHEAD_MAX_BYTES
 from dsm.types import RegionInfo
 
 _UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM)
@@ -34,7 +33,7 @@ class SequentialRegion(RegionBase):
     holder_class: type[Holder] = Holder
 
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
-        super().__init__(engine, info, Placement(info), WRITE_AHEAD_MAX_BYTES)
+        super().__init__(engine, info, Placement(info))
         self.requester = self.requester_class(self)
         self.directory = self.directory_class(self)
         self.holder = self.holder_class(self, self.requester, self.directory)

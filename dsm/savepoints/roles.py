@@ -85,8 +85,8 @@ class SavepointedRequester(Requester):
         region.hold.applied(waiter, engine.now)
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
-        start, count = region.read_ahead.fault(page, worker, True)
-        region.savepointer.allow_writes(region, start, start + count)
+        for start, count, _ in region.read_ahead.fault(page, worker, True):
+            region.savepointer.allow_writes(region, max(0, start), max(0, start + count))
         self._serve_page(page)
 
     def _serve_page(self, page: int) -> None:

@@ -27,7 +27,6 @@ from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.rows import UNKNOWN, Rows, members
 from dsm.coherence.states import READABLE, State
-from dsm.limits import READ_AHEAD_MAX_BYTES
 from dsm.types import RegionInfo
 
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
@@ -51,8 +50,7 @@ class ReleaseRegion(ReleaseBase):
     __slots__ = ("_advance_fence", "acquirer", "home", "requester", "writer")
 
     def __init__(self, engine: EngineBase, info: RegionInfo, advance_fence: Callable[[], None]) -> None:
-        # Allow a large window for writes, because making too many pages writable costs other nodes nothing.
-        super().__init__(engine, info, Homes(engine.node, info), READ_AHEAD_MAX_BYTES)
+        super().__init__(engine, info, Homes(engine.node, info))
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
         patterns = AccessPatterns(self, info.options.page_size)

@@ -131,8 +131,8 @@ class ReleaseRequester(Requester):
         self._work = 0
         self.serve_waiters(0, self.region.table.pages)
 
-    def ask_ahead(self, start: int, count: int, write: bool) -> None:
-        """Fetch the next window of a sequential stream, or make it writable.
+    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+        """Fetch pages that no thread needs yet, or make them writable.
 
         A write stream skips pages whose home is this node, so they stay untracked, unless the region is
         replicated.
@@ -148,7 +148,7 @@ class ReleaseRequester(Requester):
                 if region.replica or not region.placement.is_mine(page):
                     self.ask(page, pages, True)
             return
-        super().ask_ahead(start, count, write)
+        super().ask_ahead(start, count, write, mark)
 
     def pull(self, page: int, count: int) -> None:
         """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""

@@ -1,0 +1,86 @@
+"""Dense random access: proposes a whole block once many of its pages have faulted.
+
+Blocks are aligned and have three sizes.  A block of n pages is dense after faults on 1.5 √n different pages:
+6 of 16, 12 of 64, or 24 of 256.  Two rules keep a node from fetching contended pages over and over:
+
+* A page that has faulted is not proposed.  If it is missing again, another node is writing to it.
+* A page counts only on its first fault ever, until most of its neighbours have faulted too.  So a few busy
+  pages cause their block to be fetched once, but a working set that fills the block is fetched in every pass.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+
+from dsm.coherence.streams import Proposal
+from dsm.limits import DENSE_BLOCK_BYTES
+
+#: Maximum number of blocks of the largest size to keep track of.
+_MAX_BLOCKS = 8192
+_ONES = re.compile("1+")
+
+
+class _BlockFaults:
+    """Bit masks of the pages of one block of the largest size.
+
+    A *pass* ends when a proposed page is missing again.
+    """
+
+    __slots__ = ("counted", "ever", "faulted", "proposed")
+
+    def __init__(self) -> None:
+        #: Pages that have faulted in any pass.
+        self.ever = 0
+        #: Pages that have faulted in this pass, those of them that count, and the pages proposed in it.
+        self.faulted = self.counted = self.proposed = 0
+
+
+class Density:
+    """Counts the irregular faults of one kind (read or write) of a node in one region."""
+
+    __slots__ = ("_blocks", "_levels")
+
+    def __init__(self, page_size: int) -> None:
+        sizes = sorted((size // page_size for size in DENSE_BLOCK_BYTES), reverse=True)
+        #: (pages in a block, faults that make it dense), largest first.
+        self._levels = [(pages, math.ceil(1.5 * math.sqrt(pages))) for pages in sizes if pages >= 4]
+        self._blocks: dict[int, _BlockFaults] = {}
+
+    def fault(self, page: int) -> Proposal:
+        """Record a fault on a page that was not in flight, and return the runs to fetch."""
+        levels = self._levels
+        if not levels:
+            return ()
+        offset = page % levels[0][0]
+        block = self._blocks.get(page - offset)
+        if block is None:
+            if len(self._blocks) == _MAX_BLOCKS:
+                self._blocks.clear()
+            block = self._blocks[page - offset] = _BlockFaults()
+        bit = 1 << offset
+        if block.proposed & bit:
+            block.faulted = block.counted = block.proposed = 0
+        block.faulted |= bit
+        if block.ever & bit:
+            pages = levels[-1][0]
+            if 2 * (block.ever & _mask(offset, pages)).bit_count() <= pages:
+                return ()
+        block.ever |= bit
+        block.counted |= bit
+        count = block.counted.bit_count()
+        for pages, enough in levels:
+            if count >= enough:
+                mask = _mask(offset, pages)
+                count = (block.counted & mask).bit_count()
+                if count >= enough:
+                    wanted = mask & ~block.faulted & ~block.proposed
+                    block.proposed |= wanted
+                    runs = _ONES.finditer(f"{wanted:b}"[::-1])
+                    return [(page - offset + run.start(), len(run[0]), -1) for run in runs]
+        return ()
+
+
+def _mask(offset: int, pages: int) -> int:
+    """Return the bits of the aligned block of `pages` pages that contains `offset`."""
+    return (1 << pages) - 1 << offset - offset % pages

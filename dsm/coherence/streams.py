@@ -1,0 +1,162 @@
+"""Streams: predict the next pages of a worker that moves through a region in regular steps.
+
+A `Scan` fetches every page on its way, because one long message costs less than several short ones.  A
+`Stride` fetches only the pages that its steps will hit.  Both fetch a window at a time.  Windows grow with
+the distance covered (as in Linux's on-demand readahead: Wu et al., OLS 2007), so the number of pages fetched
+unnecessarily stays in proportion to the number of pages used.
+
+Streams compute with *positions*: page numbers, negated if the stream descends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+#: Runs to fetch, as (page, count, mark).  The first use of the page `mark` must be reported; -1 for none.
+#: A run may extend beyond either end of the region.
+Proposal: TypeAlias = Sequence[tuple[int, int, int]]
+
+#: A repeated scan for reading may pass its known end once it has covered this many pages.
+_LONG_REPEAT = 16
+#: Maximum number of steps in a window of a `Stride`.  Each step costs a request.
+_MAX_STEPS = 32
+
+
+def _run(sign: int, start: int, end: int, mark: int = -1) -> tuple[int, int, int]:
+    """Convert the positions [start, end) to a run of pages."""
+    return (start if sign > 0 else 1 - end), end - start, mark
+
+
+class Scan:
+    """A stream with short steps.
+
+    Parameters
+    ----------
+    page
+        The page of the fault that revealed the stream.  The caller passes it to `fault` next.
+    step
+        The longest step in pages; negative if the stream descends.
+    smallest, largest
+        Limits on the size of a window, in pages.
+    write
+        True for a stream of write faults.
+    """
+
+    def __init__(self, page: int, step: int, smallest: int, largest: int, write: bool) -> None:
+        self._sign = 1 if step > 0 else -1
+        self._step = abs(step)
+        self._smallest, self._largest = smallest * self._step, largest
+        self._write = write
+        #: The last window is [start, end).  Its first use opens the next one.
+        self._start = self._end = page * self._sign
+        self._window = 0
+        #: The furthest position that the worker is known to have used.
+        self._reached = self._start
+        #: The positions that the worker has covered again since it last jumped back.
+        self._repeated = range(0)
+        #: Faults outside the pages [low, high] do not belong to this stream.
+        self.low = self.high = page
+
+    def fault(self, page: int, is_requested: bool) -> Proposal:
+        """Follow a fault in [low, high].  `is_requested` is True if the page was already in flight."""
+        at = page * self._sign
+        self._reached = max(self._reached, at)
+        if at >= self._start:
+            return self._advance(max(self._end, at + 1))
+        return () if is_requested else self._repeat(at)
+
+    def touched(self, page: int) -> Proposal:
+        """Return the next window if `page` is the mark of the last one."""
+        return self.fault(page, True) if page * self._sign == self._start else ()
+
+    def declined(self, page: int) -> None:
+        """Start again with a small window if `page` is in the last one."""
+        if self._start <= page * self._sign < self._end:
+            self._window = 0
+
+    def _advance(self, start: int) -> Proposal:
+        sign = self._sign
+        window = self._window = min(max(self._smallest, 2 * self._window), self._largest)
+        self._start, self._end = start, start + window
+        # A long scan may skip a few pages: its rows are slightly longer than a step, or its loop is unrolled.
+        furthest = self._end + self._step - 1 + window // 16
+        self.low, self.high = sorted((sign * (start - window), sign * furthest))
+        return (_run(sign, start, self._end, sign * start),)
+
+    def _repeat(self, at: int) -> Proposal:
+        """Fetch pages again that this node has lost since the last pass.
+
+        Stop where that pass is known to have ended, because another node may be working on the pages beyond.
+        """
+        repeated = self._repeated
+        if not repeated or not repeated.stop <= at <= repeated.stop + self._step:
+            self._repeated = range(at, at + 1)
+            return ()
+        end = min(at + max(self._smallest, 2 * len(repeated)), self._reached) + 1
+        if not self._write and len(repeated) >= _LONG_REPEAT:
+            end = max(end, at + len(repeated) // 4)
+        self._repeated = range(repeated.start, end)
+        return (_run(self._sign, at + 1, end),)
+
+
+class Stride:
+    """A stream with long steps, which need not be a whole number of pages.
+
+    The length of a step is the distance covered divided by the number of steps, so every fault refines it.
+
+    Parameters
+    ----------
+    pages
+        The pages of the faults that revealed the stream.  The caller passes the last one to `fault` next.
+    largest
+        Maximum number of steps in a window.
+    """
+
+    def __init__(self, pages: Sequence[int], largest: int) -> None:
+        self._sign = 1 if pages[-1] > pages[0] else -1
+        self._largest = min(largest, _MAX_STEPS)
+        self._origin = pages[0] * self._sign
+        #: The last fault was this many steps and pages from the origin.
+        self._steps, self._distance = len(pages) - 1, abs(pages[-1] - pages[0])
+        #: The last window is the steps [start, end).  A fault in or just after it opens the next one.
+        self._start = self._end = self._steps
+        #: Faults outside the pages [low, high] do not belong to this stream.
+        self.low = self.high = pages[-1]
+
+    def fault(self, page: int, is_requested: bool) -> Proposal | None:
+        """Follow a fault in [low, high]; return None if it lies between the steps."""
+        at = page * self._sign
+        step = round((at - self._origin) * self._steps / self._distance)
+        first, last = self._positions(step)
+        if not first - 1 <= at <= last + 1:
+            return None
+        self._steps, self._distance = step, at - self._origin
+        is_mispredicted = not is_requested and not first <= at <= last
+        if step < self._start and not is_mispredicted:
+            return ()
+        self._start = step + 1 if is_mispredicted else max(self._end, step + 1)
+        self._end = self._start + min(step, self._largest)
+        furthest = self._positions(self._end)[1] + 1
+        self.low, self.high = sorted((page + self._sign, furthest * self._sign))
+        return self._window()
+
+    def _positions(self, step: int) -> tuple[int, int]:
+        """Return the first and last position that a step can hit."""
+        steps, distance = self._steps, self._distance
+        at, ahead = self._origin + distance, step - steps
+        if distance % steps == 0:
+            at += ahead * distance // steps
+            return at, at
+        # Faults reveal pages, not addresses, so the true distance is up to one page shorter or longer.
+        return at + ahead * (distance - 1) // steps, at - (-ahead * (distance + 1) // steps)
+
+    def _window(self) -> Proposal:
+        spans: list[list[int]] = []
+        for step in range(self._start, self._end):
+            first, last = self._positions(step)
+            if spans and first <= spans[-1][1]:
+                spans[-1][1] = last + 1
+            else:
+                spans.append([first, last + 1])
+        return [_run(self._sign, start, end) for start, end in spans]
