@@ -263,6 +263,36 @@ int dsm_region_close(uint32_t number) {
 
 /* ---- mapping pages as wanted ---- */
 
+#ifndef MADV_POPULATE_READ
+#define MADV_POPULATE_READ 22
+#endif
+#define POPULATE_MIN_PAGES 16 /* fewer pages of the system are not worth the system calls */
+
+/* Fill the kernel's page table for writable frames, so that their first stores do not trap one by one.  Untouched
+ * frames stay unallocated.  Reading is enough for a memory file, and maps many pages in each step.  A failure (a
+ * revocation, or Linux before 5.14) does no harm. */
+static void populate(struct dsm_region *region, uint64_t page, uint64_t end) {
+  unsigned char resident[1024];
+  uint64_t size = dsm_worker.os_page, at = region->address + (page << region->page_shift);
+  uint64_t left = ((end - page) << region->page_shift) / size;
+  if (left < POPULATE_MIN_PAGES) return;
+  while (left) {
+    uint64_t count = left < sizeof resident ? left : sizeof resident;
+    if (mincore((void *)at, count * size, resident) != 0) return;
+    for (uint64_t low = 0, high = 0; low < count; low = ++high) {
+      while (high < count && (resident[high] & 1)) high++;
+      if (high > low) madvise((void *)(at + low * size), (high - low) * size, MADV_POPULATE_READ);
+    }
+    at += count * size;
+    left -= count;
+  }
+}
+
+static bool is_writable(struct dsm_region *region, uint64_t page, uint64_t end) {
+  while (page < end && (load_relaxed(&region->applied[page]) & DSM_LEVEL) == DSM_WRITE) page++;
+  return page == end;
+}
+
 static int apply(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
   uint32_t attempt = 0;
   while (page < end) {
@@ -271,11 +301,13 @@ static int apply(struct dsm_region *region, uint64_t page, uint64_t end, int pin
     uint64_t now = dsm_expiry_now(region);
     uint8_t level = dsm_wanted_level(region, page, now);
     uint64_t after = dsm_lock_run(region, page, end, level, false, now);
+    bool opens = level == DSM_WRITE && !is_writable(region, page, after);
     if (dsm_change_access(region, page, after, level, pin) < 0) {
       if (++attempt == DSM_MAP_ATTEMPTS) return -ENOMEM;
       dsm_maps_free(attempt);
       continue;
     }
+    if (opens) populate(region, page, after);
     for (; page < after; page++) {
       if (dsm_take_mark(region, page)) dsm_report_touched(region->number, page);
     }

@@ -61,7 +61,11 @@ class Scan:
     def fault(self, page: int, is_requested: bool) -> Proposal:
         """Follow a fault in [low, high].  `is_requested` is True if the page was already in flight."""
         at = page * self._sign
+        is_first_pass = at > self._reached and not self._repeated
         self._reached = max(self._reached, at)
+        if self._write and is_first_pass and not is_requested and at < self._end:
+            # The window skipped these pages, because they were in flight for reading, as in `a += 1`.
+            return (_run(self._sign, at + 1, self._end),)
         if at >= self._start:
             return self._advance(max(self._end, at + 1))
         return () if is_requested else self._repeat(at)
@@ -79,6 +83,7 @@ class Scan:
         sign = self._sign
         window = self._window = min(max(self._smallest, 2 * self._window), self._largest)
         self._start, self._end = start, start + window
+        self._repeated = range(0)
         # A long scan may skip a few pages: its rows are slightly longer than a step, or its loop is unrolled.
         furthest = self._end + self._step - 1 + window // 16
         self.low, self.high = sorted((sign * (start - window), sign * furthest))
@@ -132,10 +137,9 @@ class Stride:
         if not first - 1 <= at <= last + 1:
             return None
         self._steps, self._distance = step, at - self._origin
-        is_mispredicted = not is_requested and not first <= at <= last
-        if step < self._start and not is_mispredicted:
+        if is_requested and step < self._start:
             return ()
-        self._start = step + 1 if is_mispredicted else max(self._end, step + 1)
+        self._start = max(self._end, step + 1) if is_requested else step + 1
         self._end = self._start + min(step, self._largest)
         furthest = self._positions(self._end)[1] + 1
         self.low, self.high = sorted((page + self._sign, furthest * self._sign))
@@ -155,7 +159,8 @@ class Stride:
         spans: list[list[int]] = []
         for step in range(self._start, self._end):
             first, last = self._positions(step)
-            if spans and first <= spans[-1][1]:
+            # If the steps are inexact anyway, a small gap is not worth another request.
+            if spans and first - spans[-1][1] <= 2 * (last - first):
                 spans[-1][1] = last + 1
             else:
                 spans.append([first, last + 1])

@@ -6,6 +6,7 @@ Until then, it faults at the first page that is missing.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 
 from simulator.truth import READ, WORDS, WRITE
@@ -95,6 +96,10 @@ class Style:
         self.scan_pages = random.choice((4, 12, 40, 100))
         self.think = random.choice((0, 500, 10_000, 150_000))
 
+    def scan(self, random: Random, first: int, pages: int) -> Sequence[int]:
+        """Return the pages that a scan from page `first` touches, in a region of `pages` pages."""
+        return range(first, min(first + self.scan_pages, pages))
+
 
 class ProgramWriter:
     """Draws random programs for the regions of one simulation."""
@@ -159,9 +164,9 @@ class ProgramWriter:
     def _scan(self, region: int, ip: int) -> list[Operation]:
         random = self.random
         first = random.choice((0, self._page(region)))
-        count = min(self.styles[region].scan_pages, self.pages[region] - first)
+        pages = self.styles[region].scan(random, first, self.pages[region])
         value = UNIQUE if random.random() < self.styles[region].write_chance / 2 else None
-        return [Touch(region, ((page, 0, value),), ip) for page in range(first, first + count)]
+        return [Touch(region, ((page, 0, value),), ip) for page in pages]
 
     def _pin(self, region: int, ip: int) -> list[Operation]:
         """Pin pages, access only these, and unpin them.  Other accesses could lead to a deadlock."""

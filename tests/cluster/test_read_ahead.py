@@ -1,0 +1,75 @@
+"""Faults and messages of column walks, random access and prefetching, under every consistency model."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+ROWS = 512
+ORDER = np.random.default_rng(0).permutation(ROWS)
+MODELS = {"sequential": {}, "release": {}, "bounded": {"max_staleness": 60}}
+
+
+def _walk(node, model, width, rows, access):
+    """Let rank 0 access a column of rank 1's array; return its node's faults, requests and fetched pages."""
+    array = node.array("walk", (ROWS, width), consistency=model, home=1, **MODELS[model])
+    expected = np.arange(ROWS, dtype=float)
+    if node.rank == 1:
+        array[:] = expected[:, None]
+    node.barrier()
+    before = after = node.statistics()
+    if access != "load":
+        expected[rows] += 1
+    if node.rank == 0:
+        if access == "prefetched":
+            node.prefetch(array, write=True)
+            before = node.statistics()
+        for row in np.arange(ROWS)[rows].tolist():
+            if access == "load":
+                assert array[row, 3] == row
+            else:
+                array[row, 3] = (array[row, 3] if access == "update" else row) + 1
+        after = node.statistics()
+    node.barrier()
+    if node.rank == 1:
+        node.prefetch(array)
+        assert (array[:, 3] == expected).all()
+        node.destroy("walk")
+    node.barrier()
+    names = ("faults", "faults_local", "messages_out", "pages_in")
+    return {name: getattr(after, name) - getattr(before, name) for name in names}
+
+
+@pytest.fixture(params=MODELS)
+def walk(request, two):
+    return lambda *arguments: two.all(_walk, request.param, *arguments)[0]
+
+
+@pytest.mark.parametrize(
+    ("width", "step", "access"),
+    [(512, -1, "load"), (1600, 1, "load"), (512, -1, "store"), (1000, 1, "store"), (512, 1, "update")],
+)
+def test_a_column_walk_needs_few_faults_and_messages(walk, width, step, access):
+    counts = walk(width, slice(None, None, step), access)
+    assert counts["faults"] < ROWS / 4
+    assert counts["messages_out"] < ROWS / 4
+
+
+def test_long_steps_fetch_only_their_own_pages(walk):
+    assert walk(512, slice(None, None, 16), "load")["pages_in"] == ROWS / 16
+
+
+def test_dense_random_reads_fetch_blocks(walk):
+    counts = walk(512, ORDER, "load")
+    assert counts["faults"] < ROWS / 3
+    assert counts["messages_out"] < ROWS / 2
+
+
+def test_sparse_random_reads_fetch_one_page_each(walk):
+    counts = walk(512, ORDER[ORDER % 16 == 0], "load")
+    assert counts["faults"] == counts["pages_in"] == ROWS / 16
+
+
+def test_no_store_faults_after_a_prefetch_for_writing(walk):
+    counts = walk(512, ORDER, "prefetched")
+    assert counts["faults"] == counts["faults_local"] == 0

@@ -1,0 +1,102 @@
+"""Read-ahead predicts regular and dense access, and leaves other pages alone."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from dsm.coherence.readahead import ReadAhead
+
+
+class Walker:
+    """A worker whose node gets every proposed page immediately."""
+
+    def __init__(self, write=False, page_size=4096):
+        self.ahead = ReadAhead(page_size, has_one_writer=True)
+        self.write = write
+
+    def walk(self, pages):
+        """Touch pages, none of which is present at first; return the number of faults and the pages fetched."""
+        faults, present = 0, set()
+        for page in pages:
+            if page not in present:
+                faults += 1
+                present.add(page)
+                for start, count, _ in self.ahead.fault(page, 0, self.write):
+                    present.update(range(start, start + count))
+        return faults, present
+
+
+def column(step, rows=1000, first=10**7):
+    return [int(first + 0.3 + row * step) for row in range(rows)]
+
+
+def shuffled(pages, seed=0):
+    return Random(seed).sample(pages, len(pages))
+
+
+@pytest.mark.parametrize("write", [False, True])
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("step", [1, 1.17, 1.95, 2, 2.01, 3.125, 8, 16, 16.002, 19.53, 999.9])
+def test_a_column_walk_rarely_faults(step, sign, write):
+    faults, fetched = Walker(write).walk(column(sign * step))
+    assert faults <= 60
+    assert len(fetched) <= 1300 * (step if step <= 8 else 3)
+
+
+@pytest.mark.parametrize("steps", [(1, 1), (3, -3), (1, 20, -7.5), (1,) * 8, (40,) * 8])
+def test_streams_may_take_turns(steps):
+    columns = [column(step, first=10**6 * (n + 1) ** 2) for n, step in enumerate(steps)]
+    faults, _ = Walker().walk(page for row in zip(*columns, strict=True) for page in row)
+    assert faults <= 60 * len(steps)
+
+
+def test_a_stride_is_found_after_random_access():
+    walker = Walker()
+    walker.walk(shuffled(range(0, 16000, 16)))
+    assert walker.walk(column(20))[0] <= 60
+
+
+@pytest.mark.parametrize("step", [2, 4, -3])
+def test_a_writer_leaves_the_rows_between_its_own_alone(step):
+    _, fetched = Walker(write=True).walk(column(step))
+    assert len({page % step for page in fetched}) == 1
+
+
+@pytest.mark.parametrize(("write", "pages"), [(False, 4), (False, 12), (True, 4), (True, 40)])
+def test_a_repeated_scan_learns_where_it_ends(write, pages):
+    walker = Walker(write)
+    for _ in range(5):
+        faults, fetched = walker.walk(range(pages))
+    assert fetched == set(range(pages))
+    assert faults <= min(pages // 2, 6)
+
+
+@pytest.mark.parametrize("is_same_order", [False, True])
+def test_dense_access_fetches_blocks_in_every_pass(is_same_order):
+    walker = Walker()
+    for number in range(12):
+        assert walker.walk(shuffled(range(2048), 0 if is_same_order else number))[0] < 2048 * 0.6
+    assert walker.walk(shuffled(range(2048)))[0] < 2048 / 5
+
+
+def test_a_small_working_set_fetches_a_small_block():
+    assert Walker().walk([46, 32, 40, 36, 44, 34])[1] == set(range(32, 48))
+
+
+@pytest.mark.parametrize("page_size", [4096, 1 << 16, 1 << 21])
+def test_sparse_access_fetches_nothing_else(page_size):
+    pages = shuffled(range(0, 1 << 15, 16))
+    assert Walker(page_size=page_size).walk(pages)[1] == set(pages)
+
+
+def test_a_few_contended_pages_fetch_their_block_only_once():
+    walker, pages = Walker(), [46, 32, 40, 36, 44, 34]
+    walker.walk(pages)
+    assert all(walker.walk(pages)[1] == set(pages) for _ in range(20))
+
+
+def test_random_writes_take_no_other_pages():
+    pages = shuffled(range(0, 1024, 2))
+    assert Walker(write=True).walk(pages)[1] == set(pages)
