@@ -9,6 +9,7 @@ the same run.
 `steps`       the time, system calls and copies of each step of a fault
 `topology`    a C program with dsm's processes and sockets, but no protocol
 `compiler`    compiles the C files of the previous two
+`access`      column walks, dense and sparse random access, stores after a prefetch
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
@@ -45,6 +46,7 @@ ROWS = {
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults"),
     "steps": "steps",
     "topology": "topology",
+    **dict.fromkeys(("strides", "random"), "access"),
     **dict.fromkeys(("save", "syscalls"), "files"),
     "jacobi": "jacobi",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),

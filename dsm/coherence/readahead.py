@@ -82,12 +82,15 @@ class ReadAhead:
             if stream.low <= page <= stream.high and (runs := stream.fault(page, is_requested)) is not None:
                 streams.remove(stream)
                 streams.insert(0, stream)
-                return runs
-        found = self._find_stream(trail, page, write)
-        if found is not None:
-            trail.misses = 0
-            streams[:] = found, *streams[: _STREAMS - 1]
-            return found.fault(page, is_requested) or ()
+                if runs:
+                    return runs
+                break
+        else:
+            found = self._find_stream(trail, page, write)
+            if found is not None:
+                trail.misses = 0
+                streams[:] = found, *streams[: _STREAMS - 1]
+                return found.fault(page, is_requested) or ()
         density = self._densities[write]
         return () if density is None or is_requested else density.fault(page)
 

@@ -19,6 +19,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from dsm.coherence.base import Handlers, RegionBase
 from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, SendPages
 from dsm.coherence.requester import Requester
@@ -437,11 +439,23 @@ class Holder:
         """Send pages to a requester (FETCH) or drop the copies (INVALIDATE), as soon as that is allowed."""
         revocation = Revocation(message)
         if self.pending and any(revocation.overlaps(other) for other in self.pending):
-            self.pending.append(revocation)
+            self._postpone(revocation)
         elif not self._must_wait(message):
             self._start(revocation)
         else:
+            self._postpone(revocation)
+
+    def _postpone(self, revocation: Revocation) -> None:
+        """Queue a revocation.  Split a read-ahead at pins, so that a pin delays only its own pages."""
+        message = revocation.message
+        page, end = message.page, message.page + message.count
+        pins = self.region.pins if message.flags & _SPECULATIVE else ()
+        cuts = sorted({edge for pin in pins for edge in pin[:2] if page < edge < end})
+        if not cuts:
             self.pending.append(revocation)
+            return
+        for low, high in itertools.pairwise((page, *cuts, end)):
+            self.revoke(replace(message, page=low, count=high - low))
 
     def _must_wait(self, message: Message) -> bool:
         """Return whether a revocation must wait for a pin or hold time, and record when to retry."""
@@ -583,7 +597,7 @@ class Holder:
             if any(revocation.overlaps(other) for other in self.pending) or self._must_wait(
                 revocation.message
             ):
-                self.pending.append(revocation)
+                self._postpone(revocation)
             else:
                 self._start(revocation)
 

@@ -73,3 +73,18 @@ def test_sparse_random_reads_fetch_one_page_each(walk):
 def test_no_store_faults_after_a_prefetch_for_writing(walk):
     counts = walk(512, ORDER, "prefetched")
     assert counts["faults"] == counts["faults_local"] == 0
+
+
+def _read_around_a_pin(node):
+    array = node.array("pinned", (16, 512))
+    if node.rank == 1:
+        array[:] = 1
+    with node.pin(array[12] if node.rank == 1 else array[:0]):
+        node.barrier()
+        total = sum(array[row, 0] for row in (8, 0, 6, 2, 10, 4, 13, 11))
+        node.barrier()
+    return total
+
+
+def test_a_pinned_page_does_not_delay_the_rest_of_its_block(two):
+    assert two.all(_read_around_a_pin) == [8, 8]

@@ -17,7 +17,7 @@ class Walker:
         self.write = write
 
     def walk(self, pages):
-        """Touch pages, none of which is present at first; return the number of faults and the pages fetched."""
+        """Touch missing pages; return the number of faults and the pages fetched."""
         faults, present = 0, set()
         for page in pages:
             if page not in present:
