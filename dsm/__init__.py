@@ -25,6 +25,7 @@ layer  contents
 
 from __future__ import annotations
 
+import gc
 import importlib
 from typing import TYPE_CHECKING, Any
 
@@ -211,7 +212,13 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")
-    value = globals()[name] = getattr(importlib.import_module(home), name)
+    collects = gc.isenabled()
+    try:
+        gc.disable()  # imports leave almost no garbage, but would trigger many collections
+        value = globals()[name] = getattr(importlib.import_module(home), name)
+    finally:
+        if collects:
+            gc.enable()
     return value
 
 

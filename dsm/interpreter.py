@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 
 #: The directory that contains this package.
-PACKAGE_ROOT = str(Path(__file__).resolve().parents[1])
+PACKAGE_ROOT = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 
 
 def module_command(module: str, *arguments: str) -> list[str]:

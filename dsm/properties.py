@@ -20,7 +20,6 @@ property              environment                           default
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -124,6 +123,8 @@ def _from_file(environ: Mapping[str, str]) -> dict[str, tuple[Any, str]]:
     if not path:
         return {}
     try:
+        import tomllib  # slow to import, and rarely needed
+
         with open(path, "rb") as file:
             contents = tomllib.load(file)
     except OSError as error:

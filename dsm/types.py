@@ -1,7 +1,5 @@
 """Descriptions of regions, heaps and synchronization objects that all processes of a cluster share."""
 
-from __future__ import annotations
-
 import msgspec
 
 #: Consistency models that a region can use.

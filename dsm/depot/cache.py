@@ -20,6 +20,7 @@ from collections import OrderedDict
 from collections.abc import Generator, Mapping
 from typing import Any, TypeAlias, TypeVar
 
+from dsm.errors import LeaseExpiredError
 from dsm.wire.depot import DepotRequest
 from dsm.wire.pages import CommitPages, LockPage, PageKey, ReadPage
 
@@ -113,3 +114,11 @@ def commit(
         cache = caches[number]
         cache.insert(index, (cache.padded(data), versions[position]))
     return versions
+
+
+def lock_expired() -> LeaseExpiredError:
+    """Return the error for a holder whose lock was revoked."""
+    return LeaseExpiredError(
+        "the lock on the page has expired, and another thread has taken it. Nothing was written. Pass a "
+        "longer duration, or call renew() during long work"
+    )

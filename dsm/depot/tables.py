@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dsm.companies.journal import RecordKind
+from dsm.depot.cache import lock_expired
 from dsm.depot.copies import PageCopies
 from dsm.depot.locks import PageClaim, PageLocks
 from dsm.depot.switchboard import LATER, DepotCall, Switchboard
@@ -25,7 +26,6 @@ from dsm.errors import (
     ConflictError,
     DSMError,
     FullError,
-    LeaseExpiredError,
     TooLargeError,
     UnknownNameError,
     UsageError,
@@ -52,14 +52,6 @@ class StoredTable:
     transfers: int = 0
     writes: int = 0
     conflicts: int = 0
-
-
-def lock_expired() -> LeaseExpiredError:
-    """Return the error for a holder whose lock was revoked."""
-    return LeaseExpiredError(
-        "the lock on the page has expired, and another thread has taken it. Nothing was written. Pass a "
-        "longer duration, or call renew() during long work"
-    )
 
 
 class TableService:

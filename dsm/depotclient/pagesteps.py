@@ -15,8 +15,7 @@ from typing import Any
 
 from dsm import limits
 from dsm.arguments import check_count, check_name, check_timeout
-from dsm.depot.cache import PageCache, Steps, Versioned, commit
-from dsm.depot.tables import lock_expired
+from dsm.depot.cache import PageCache, Steps, Versioned, commit, lock_expired
 from dsm.depotclient.session import DepotClient
 from dsm.errors import ConflictError, DSMError, NotOwnerError, TooLargeError, UsageError, WaitTimeoutError
 from dsm.units import bytes_of, milliseconds_of, show_bytes

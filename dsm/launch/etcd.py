@@ -14,10 +14,8 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from functools import partial
-from pathlib import Path
 
 from dsm.config import metadata
 from dsm.errors import NodeLostError, UsageError
@@ -125,6 +123,9 @@ def _url(directory: str) -> str:
 def _keep(program: str) -> None:
     """Run etcd until standard input has closed and no process locks its directory."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    import tempfile  # only the keeper needs these, and every launcher imports this module
+    from pathlib import Path
+
     parent = None if len(os.fsencode(tempfile.gettempdir())) <= _MAX_DIRECTORY_BYTES else "/tmp"
     with tempfile.TemporaryDirectory(prefix="dsm-etcd-", dir=parent) as directory:
         with Path(directory, "log").open("wb") as log:
@@ -162,7 +163,8 @@ def _wait_ready(etcd: subprocess.Popen[bytes], directory: str) -> None:
                 client.check()
                 return
             time.sleep(_POLL_S)
-    last = Path(directory, "log").read_text(errors="replace").strip().rpartition("\n")[2]
+    with open(os.path.join(directory, "log"), errors="replace") as log:
+        last = log.read().strip().rpartition("\n")[2]
     raise OSError(f"it did not become ready, and its last output was {last!r}")
 
 

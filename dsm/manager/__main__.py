@@ -17,6 +17,10 @@ import signal
 import socket
 import sys
 
+if __name__ == "__main__":
+    gc.disable()  # until the manager is ready
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # importing numpy would start a spinning thread for each core
+
 from dsm import config, log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
@@ -185,8 +189,8 @@ def main(argv: list[str]) -> int:
         manager.scripts = RankScripts(manager.loop, manager.office.coordinator.ranks, options.owner)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
-    gc.collect()
     gc.freeze()
+    gc.enable()
     try:
         manager.run()
     except Exception as error:
@@ -219,4 +223,5 @@ def _report_internal(manager: Manager, error: Exception) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    # The log is unbuffered and the stores are closed.  Destroying the modules would only delay the launcher.
+    os._exit(main(sys.argv[1:]))

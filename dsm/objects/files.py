@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import struct
 import zlib
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import BinaryIO, Final
 
 from dsm.errors import UsageError
@@ -28,12 +28,12 @@ def pieces(view: memoryview) -> Iterator[memoryview]:
 
 def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: Iterable[memoryview]) -> None:
     """Write an object.  An existing file is replaced only once the new file is complete."""
-    target = Path(path).resolve()
-    if target.exists() and not target.is_file():
+    target = os.path.realpath(path)
+    if os.path.exists(target) and not os.path.isfile(target):
         raise UsageError(f"cannot save to {str(path)!r}: it is not a regular file. Choose another path")
-    temporary = target.with_name(f".dsm-{os.urandom(8).hex()}")
+    temporary = os.path.join(os.path.dirname(target), f".dsm-{os.urandom(8).hex()}")
     start = _PREFIX.pack(_MAGIC, _VERSION, len(tag.encode()), len(schema)) + tag.encode() + schema
-    mode = target.stat().st_mode & 0o777 if target.exists() else None
+    mode = os.stat(target).st_mode & 0o777 if os.path.exists(target) else None
     try:
         with open(
             temporary, "xb", opener=functools.partial(os.open, mode=0o666 if mode is None else mode)
@@ -46,9 +46,10 @@ def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: 
                     file.write(data)
                     crc = zlib.crc32(data, crc)
             file.write(crc.to_bytes(_CRC_BYTES, "little"))
-        temporary.replace(target)
+        os.replace(temporary, target)
     finally:
-        temporary.unlink(missing_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
 
 
 class ObjectFile:

@@ -1,7 +1,5 @@
 """Administrative requests.  The dashboard accepts the same types as JSON."""
 
-from __future__ import annotations
-
 import hmac
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Companies, and the messages that carry a leader's changes to its backups."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ On the local socket, a request is one SOCK_SEQPACKET datagram, `Call`.  The answ
 with the same number.  It carries the file descriptors that the request's docstring lists in brackets.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -8,8 +8,6 @@ Small blocks rarely need a message.  A worker allocates and frees them in its bl
 that belong to other nodes, so that they can be sent back in batches.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dsm.types import HeapOptions, HeapRecord

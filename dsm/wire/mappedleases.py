@@ -7,8 +7,6 @@ which the coordinator passes on only to lease servers, in `MapLease`.  Times are
 clocks on different hosts are never compared.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dsm.types import RegionInfo

@@ -3,8 +3,6 @@
 Their payloads are encoded with MessagePack.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

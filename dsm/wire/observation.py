@@ -1,7 +1,5 @@
 """The dashboard's questions to all nodes, and their answers.  No answer grows with the size of an array."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

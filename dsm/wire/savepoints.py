@@ -1,7 +1,5 @@
 """The changes that a leader makes to its archive of pages, and the reports between nodes."""
 
-from __future__ import annotations
-
 from typing import Annotated, TypeAlias
 
 import msgspec

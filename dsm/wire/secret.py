@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import stat
 from collections.abc import Mapping
 
@@ -19,7 +18,7 @@ _MAKE = "python3 -c 'import secrets; print(secrets.token_hex(32))'"
 
 def make_secret() -> str:
     """Return a new secret of 64 hexadecimal digits, suitable for ``DSM_SECRET`` or a file."""
-    return secrets.token_hex(32)
+    return os.urandom(32).hex()
 
 
 def load_secret(environ: Mapping[str, str]) -> bytes:

@@ -5,8 +5,6 @@ Each node describes itself in a `NodeStatus`.  The node that the command contact
 different hosts are never compared.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from dsm.wire.companies import Company, Roster

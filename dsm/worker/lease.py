@@ -12,7 +12,7 @@ the keys; it does not see the actual key until a process uses it.
 from __future__ import annotations
 
 import contextlib
-import secrets
+import os
 import time
 import uuid
 from collections.abc import Callable
@@ -452,8 +452,8 @@ def take_lease(leases: HeldLeases, nbytes: int | str, duration: float | str, hea
             f"cannot lease {units.show_bytes(size)}: the maximum is {units.show_bytes(MAX_REGION_BYTES)}. "
             "Divide it among several leases"
         )
-    identity = random_id(secrets.token_bytes(ID_BYTES))
-    write_key, read_key = secrets.token_bytes(KEY_BYTES), secrets.token_bytes(KEY_BYTES)
+    identity = random_id(os.urandom(ID_BYTES))
+    write_key, read_key = os.urandom(KEY_BYTES), os.urandom(KEY_BYTES)
     request = mappedleases.CreateLease(
         identity, size, duration_ms, digest(write_key), digest(read_key), _heap_name(heap)
     )
