@@ -18,7 +18,6 @@ Managers are started by launchers, by workers without a node (`start_private`) a
 
 from __future__ import annotations
 
-import json
 import os
 import select
 import socket
@@ -118,6 +117,8 @@ def error_line(error: Exception) -> bytes:
 
 
 def _encode(message: dict[str, object]) -> bytes:
+    import json  # a worker that finds a running node never needs it
+
     return json.dumps(message).encode() + b"\n"
 
 
@@ -136,6 +137,8 @@ def parse_ready(line: bytes) -> Ready:
     DSMError
         The error that the manager reported, with its original class.
     """
+    import json
+
     if not line:
         raise NodeLostError("it ended before it was ready")
     try:

@@ -63,7 +63,7 @@ ROWS = {
 #: Names for several rows.
 GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
-    "goals": ["fault", "busy", "lock", "barrier", "jacobi"],
+    "goals": ["fault", "busy", "lock", "barrier", "jacobi", "start"],
     "release": ["jacobi", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],

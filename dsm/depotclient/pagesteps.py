@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import random
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -306,5 +305,5 @@ def backoffs(attempts: int) -> Iterator[float]:
     """Yield the delay in seconds before each retry of a transaction."""
     bound = _FIRST_BACKOFF_S
     for _ in range(check_count(attempts, "attempts", 1, 1_000_000) - 1):
-        yield random.SystemRandom().uniform(0, bound)  # workers often seed the global generator alike
+        yield bound * int.from_bytes(os.urandom(2)) / 0xFFFF  # workers often seed `random` alike
         bound = min(2 * bound, _LAST_BACKOFF_S)

@@ -36,8 +36,8 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from dsm import log, proc
 from dsm.config import host_failure_grace
@@ -65,8 +65,7 @@ _FORWARDED = (signal.SIGWINCH, signal.SIGUSR1, signal.SIGUSR2)
 _HANDLED = (signal.SIGINT, signal.SIGTSTP, signal.SIGCONT, *_ENDING, *_FORWARDED)
 
 
-@dataclass(frozen=True)
-class JobOptions:
+class JobOptions(NamedTuple):
     """Options for a run; `dsm run --help` explains them."""
 
     #: The command line of each worker.

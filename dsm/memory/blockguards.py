@@ -15,9 +15,10 @@ The mark distinguishes live from freed blocks.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, TypeAlias
+
+import msgspec
 
 from dsm.errors import UsageError
 
@@ -45,8 +46,7 @@ class Harm(StrEnum):
     USE_AFTER_FREE = "use after free"
 
 
-@dataclass(frozen=True, slots=True)
-class Damage:
+class Damage(msgspec.Struct, frozen=True):
     """One damaged part of a block.
 
     Attributes

@@ -17,8 +17,10 @@ import heapq
 import hmac
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
-from dataclasses import dataclass, replace
 from typing import Any
+
+import msgspec
+from msgspec.structs import replace
 
 from dsm.errors import InternalError, LeaseExpiredError, NotPermittedError, UnknownLeaseError, UsageError
 from dsm.memory.leasetoken import ID_BYTES, KEY_BYTES, show_id
@@ -29,8 +31,7 @@ DIGEST_BYTES = 32
 _STALE = 64
 
 
-@dataclass(frozen=True, slots=True)
-class LeaseRecord:
+class LeaseRecord(msgspec.Struct, frozen=True):
     """A lease in a `LeaseTable`.
 
     Attributes

@@ -16,8 +16,9 @@ them.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from dsm.errors import InternalError, UsageError
 from dsm.limits import ADDRESS_ALIGNMENT
@@ -27,8 +28,7 @@ from dsm.memory.sizeclasses import CLASSES, GRANULE_BYTES, SIZES, SPAN_OBJECTS, 
 _GRANULE_SHIFT: Final = GRANULE_BYTES.bit_length() - 1
 
 
-@dataclass(frozen=True, slots=True)
-class PoolUsage:
+class PoolUsage(msgspec.Struct, frozen=True):
     """How much of a pool is in use at one moment; ``managed == used + spare + free``.
 
     Attributes

@@ -175,6 +175,17 @@ def test_importing_is_quick():
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stdout == "[]\n"
 
 
+@pytest.mark.parametrize("collects", [True, False])
+def test_loading_the_worker_skips_slow_modules_and_restores_garbage_collection(collects):
+    slow = {"asyncio", "pathlib", "tomllib", "secrets", "dsm.depot.tables", "dsm.coherence.engine"}
+    program = (
+        f"import gc, sys, numpy, msgspec; before = set(sys.modules); {collects} or gc.disable(); "
+        f"from dsm import attach; print((sys.modules.keys() - before) & {slow}, gc.isenabled())"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.stdout == f"set() {collects}\n"
+
+
 def test_every_public_name_is_there():
     for name in dsm.__all__:
         assert getattr(dsm, name) is not None
