@@ -102,6 +102,7 @@ int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int n
   member->board = dsm_map_file(worker_fd, sizeof *member->board, true);
   if (!member->board) return -errno;
   member->board->magic = DSM_MAGIC;
+  store_ordered(&member->board->identity, worker + 1);
   member->nudge_fd = nudge_fd;
   member->done_seen = load_ordered(&member->board->commands_done);
   board->numbers[board->count++] = worker;
@@ -111,6 +112,7 @@ int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int n
 
 int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
   if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
+  store_ordered(&board->members[worker].board->identity, 0);
   munmap(board->members[worker].board, sizeof(struct dsm_worker_board));
   board->members[worker].board = NULL;
   for (uint32_t i = 0; i < board->count; i++) {

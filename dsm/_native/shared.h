@@ -120,6 +120,15 @@ struct dsm_sample {
 };
 _Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
 
+/* ---- cells: lent locks (cell.h) ---- */
+
+#define DSM_CELLS 4096
+
+struct dsm_cell {
+  _Alignas(64) _Atomic uint64_t word;
+  _Atomic uint64_t since; /* when the owner got the lock, for `dsm status` */
+};
+
 /* ---- boards ---- */
 
 struct dsm_node_board {
@@ -127,10 +136,12 @@ struct dsm_node_board {
   _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
+  struct dsm_cell cells[DSM_CELLS];
 };
 
 struct dsm_worker_board {
   uint32_t magic;
+  _Atomic uint32_t identity; /* the worker's number plus one; 0 once the manager has removed it */
   _Alignas(64) _Atomic uint64_t pending[DSM_SLOTS / 64]; /* slots that the manager has yet to collect */
   _Alignas(64) _Atomic uint64_t used[DSM_SLOTS / 64];    /* slots that are taken */
   _Alignas(64) _Atomic uint64_t commands_posted;

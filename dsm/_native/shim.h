@@ -345,6 +345,49 @@ int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t 
 /* Free the slot, after dsm_call_wait returned 1. */
 void dsm_call_end(uint32_t call);
 
+/* ---- locks (lock.c, lockpath.c) ---------------------------------------------------------------------- */
+
+/* Wait up to `patience_ns` at the lock's cell, then as long for the manager.  Returns 0 if the thread holds the lock, a
+ * call that the thread must finish (as from dsm_call_begin), or a negative errno if it has to begin that call itself. */
+int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns);
+/* 1 if the lock was released or the release was posted; 0 if nothing was done. */
+int dsm_lock_release(uint32_t number, uint64_t token);
+
+enum dsm_cell_state {
+  DSM_CELL_CLOSED, /* ask the manager */
+  DSM_CELL_BUSY,   /* the manager has the lock's state, and will probably open the cell soon */
+  DSM_CELL_FREE,
+  DSM_CELL_HELD
+};
+enum { DSM_LOCK_WAITERS = 64 };
+
+struct dsm_lock_caller {
+  uint32_t node, ticket, worker;
+  uint32_t slot; /* only for threads of this node */
+  uint64_t token, since;
+};
+
+struct dsm_lock_record {
+  uint32_t number, home;
+  uint32_t is_open; /* a worker of this node has opened the lock */
+  uint32_t count;
+  struct dsm_lock_caller waiting[DSM_LOCK_WAITERS];
+  /* Only at the home (PlainLock in dsm/sync/lock.py): */
+  uint32_t is_held;
+  int32_t last_node;
+  uint64_t handovers;
+  struct dsm_lock_caller owner;
+};
+
+/* The manager's side, which is a short path.  NULL with errno on failure. */
+struct dsm_locks *dsm_locks_new(int node_fd, uint32_t node);
+void dsm_locks_free(struct dsm_locks *locks);
+uint32_t dsm_locks_capacity(void);
+/* Let the short path use a record, until this is called with NULL. */
+void dsm_locks_set_record(struct dsm_locks *locks, uint32_t number, struct dsm_lock_record *record);
+/* Replace a cell's state and owner.  Returns the old state, and stores the old owner. */
+uint32_t dsm_locks_swap_cell(struct dsm_locks *locks, uint32_t number, uint32_t state, struct dsm_lock_caller *owner);
+
 /* ---- minimum costs for `dsm bench` (probe.c) -------------------------------------------------------- */
 
 /* Measure `count` page faults with an mprotect in the handler.  Returns the mean. */

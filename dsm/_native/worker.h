@@ -11,6 +11,7 @@
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
  *   slots.c      questions to the manager
+ *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching
  *   handler.c    a page fault, from the signal to the mapped page
  *   bounce.c     system calls whose buffers are in a region

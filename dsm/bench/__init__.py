@@ -10,6 +10,7 @@ the same run.
 `topology`    a C program with dsm's processes and sockets, but no protocol
 `compiler`    compiles the C files of the previous two
 `access`      column walks, dense and sparse random access, stores after a prefetch
+`locks`       a lock handed between nodes; a lock within a node, against multiprocessing
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
@@ -42,7 +43,8 @@ __all__ = ["add_arguments", "run"]
 
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {
-    **dict.fromkeys(("hit", "scan", "lock", "barrier", "atomic", "metadata"), "basic"),
+    **dict.fromkeys(("hit", "scan", "contended", "barrier", "atomic", "metadata"), "basic"),
+    **dict.fromkeys(("lock", "local"), "locks"),
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults"),
     "steps": "steps",
     "topology": "topology",

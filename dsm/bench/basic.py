@@ -53,7 +53,7 @@ def _synchronization(
 
 
 def _lock_us(cluster: Cluster) -> float:
-    seconds = max(cluster.all(_hand_over_lock, "lock", _OPERATIONS))
+    seconds = max(cluster.all(_compete_for_lock, "lock", _OPERATIONS))
     return float(seconds) / (2 * _OPERATIONS) * 1e6
 
 
@@ -102,7 +102,7 @@ def _anonymous_bytes(pid: int) -> int:
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
     "hit": _hit,
     "scan": _scan,
-    "lock": partial(_synchronization, "lock", _lock_us, 4.0),
+    "contended": partial(_synchronization, "lock, two nodes compete", _lock_us, 3.0),
     "barrier": partial(_synchronization, "barrier", _barrier_us, 3.0),
     "atomic": partial(_synchronization, "atomic", _atomic_us, None),
     "metadata": _metadata,
@@ -136,7 +136,7 @@ def scan_seconds(node: Any, name: str, nbytes: int) -> float:
     return elapsed
 
 
-def _hand_over_lock(node: Any, name: str, count: int) -> float:
+def _compete_for_lock(node: Any, name: str, count: int) -> float:
     lock = node.lock(name)
     node.barrier()
     start = time.perf_counter()

@@ -262,7 +262,7 @@ class _Tables:
         for lock in self._of_kind("lock"):
             holder = self._party(lock.holder) if lock.holder else "-"
             duration = seconds(lock.holder.since_s) if lock.holder else ""
-            notes = [f"lent to node {lock.lent}"] if lock.lent >= 0 else []
+            notes = [f"lent to node {lock.lent}"] if lock.lent not in (-1, lock.home) else []
             notes += ["its owner died"] if lock.damaged else []
             waiting = self._parties(lock.waiting)
             rows.append((lock.name, str(lock.home), holder, duration, waiting, ", ".join(notes)))

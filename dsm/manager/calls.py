@@ -71,13 +71,17 @@ class PendingCalls:
 
     def add(self, call: SlotCall) -> int:
         """Add a call and return its ticket."""
-        self._last_ticket = ticket = self._last_ticket % 0xFFFFFFFF + 1
+        self._last_ticket = ticket = self._last_ticket % 0x7FFF_FFFF + 1  # short paths use the rest
         self.waiting[ticket] = call
         return ticket
 
     def find(self, waiter: int) -> int:
         """Return the ticket of the call that a slot is waiting for, or `NO_TICKET`."""
         return next((ticket for ticket, call in self.waiting.items() if call.waiter == waiter), NO_TICKET)
+
+    def for_object(self, number: int) -> dict[int, SlotCall]:
+        """Return the waiting and withdrawn calls for an object, by ticket."""
+        return {t: call for t, call in (self.waiting | self.withdrawn).items() if call.number == number}
 
     def waiting_for_memory(self) -> set[int]:
         """Return the slots whose calls are waiting for this node to finish a memory release or acquire."""

@@ -54,24 +54,20 @@ class Lending:
         self._ordering = ordering
         self._request = request
         self._finish = finish
-        self._locks = LentLocks(node)
+        self.locks = LentLocks(node)
 
     def __contains__(self, number: int) -> bool:
-        return number in self._locks
-
-    def may_lend(self, node: int) -> bool:
-        """Whether a lock may be lent to `node`.  A home lends to itself only to avoid memory releases."""
-        return node != self._node or self._ordering.is_needed
+        return number in self.locks
 
     def defers_release(self, op: int, number: int) -> bool:
         """Whether an operation can postpone its memory release, because its lock is lent to this node."""
-        return op == _RELEASE and number in self._locks
+        return op == _RELEASE and number in self.locks
 
     # -- calls of this node's threads ----------------------------------------------------------------------
 
     def serve(self, op: int, number: int, ticket: int, worker: int, a: int, b: int) -> bool:
         """Serve a call for a lock that is lent to this node; return False if its home must serve it."""
-        locks = self._locks
+        locks = self.locks
         now = time.monotonic_ns()
         if op == _ACQUIRE:
             self._deliver(locks.acquire(number, ticket, (worker, a), now))
@@ -88,7 +84,7 @@ class Lending:
 
     def cancel(self, number: int, ticket: int) -> bool:
         """Remove a call that is waiting for a lent lock; return False if it is not waiting here."""
-        return self._locks.cancel(number, ticket)
+        return self.locks.cancel(number, ticket)
 
     def _deliver(self, replies: Iterable[Reply]) -> None:
         for reply in replies:
@@ -106,7 +102,7 @@ class Lending:
             Waiter(self._node, each, (calls.waiting[each].worker, calls.waiting[each].a), now)
             for each in dropped
         ]
-        self._locks.add(number, (call.worker, call.a) if call is not None else None, waiting, now)
+        self.locks.add(number, (call.worker, call.a) if call is not None else None, waiting, now)
         if call is None:  # withdrawn
             self._return(number)
         for each in cancelled:
@@ -114,16 +110,16 @@ class Lending:
 
     def recall(self, number: int) -> None:
         """Return a lock to its home, after the memory release that its holders deferred."""
-        if not self._locks.recall(number):
+        if not self.locks.recall(number):
             return
-        if self._locks.needs_release(number):
+        if self.locks.needs_release(number):
             self._ordering.release_now(partial(self._return, number))
         else:
             self._return(number)
 
     def _return(self, number: int) -> None:
         """Send a lock to its home, followed by the calls that are waiting for it."""
-        lock = self._locks.remove(number)
+        lock = self.locks.remove(number)
         if lock is None:  # its home died
             return
         worker, token = lock.owner
@@ -135,11 +131,11 @@ class Lending:
 
     def remove_waiters(self, worker: int) -> None:
         """Remove the waiting calls of a worker that departed."""
-        self._locks.remove_waiters(worker)
+        self.locks.remove_waiters(worker)
 
     def remove_worker(self, worker: int, cause: int) -> None:
         """Pass a departed worker's locks to the next waiters.  The caller must do a memory release first."""
-        self._deliver(self._locks.remove_worker(worker, cause, time.monotonic_ns()))
+        self._deliver(self.locks.remove_worker(worker, cause, time.monotonic_ns()))
 
     def return_free(self) -> None:
         """Return every lock that no thread holds.
@@ -147,23 +143,23 @@ class Lending:
         This node may exit once its last worker has left.  If it still had a lock then, the home would assume
         that the lock's owner had died.
         """
-        for number in self._locks:
-            if self._locks.owner(number) is None:
+        for number in self.locks:
+            if self.locks.owner(number) is None:
                 self.recall(number)
 
     def return_all(self) -> None:
         """Return every lock, because no lock stays lent in a cluster with replicas."""
-        for number in self._locks:
+        for number in self.locks:
             self.recall(number)
 
     def drop(self, number: int) -> None:
         """Forget a lent lock whose home has died.  Do nothing if this node does not have the lock."""
-        self._locks.remove(number)
+        self.locks.remove(number)
 
     def describe(self, known: Mapping[int, SyncObject]) -> Iterator[Description]:
         """Describe the locks that are lent to this node, because their homes do not know who holds them."""
-        for number in self._locks:
-            owner, since, waiting, died = self._locks.state(number)
+        for number in self.locks:
+            owner, since, waiting, died = self.locks.state(number)
             holder = Party(self._node, *owner, since) if owner is not None else None
             info = known[number]
             yield Description(

@@ -197,6 +197,9 @@ class Manager:
             self.replicator,
             host_failure_grace(os.environ),
         )
+        if self.paths.enabled:
+            self.paths.add(self.sync.delegation.start(self.node_fd), lambda records: None)
+            self.loop.before_wait.append(self.sync.delegation.delegate)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(self.sessions, self.board, self.members, self.pages)
         regions = RegionRequests(self.sessions, self._client, self.pages)
@@ -352,7 +355,7 @@ class Manager:
     def _cancel(self, op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Cancel another call of the same worker."""
         target = worker << SLOT_BITS | slot
-        if not self.sync.cancel(target):
+        if not self.sync.cancel(target, number):
             self.pages.cancel(target)
         self.pages.wake(waiter, Status.OK)
 

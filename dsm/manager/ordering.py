@@ -62,6 +62,12 @@ class Ordering:
         """Whether any region needs memory releases."""
         return bool(self._fence.regions or self._fence.savepoint)
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether calls need no memory release, carry no time and wait for no earlier call."""
+        fence = self._fence
+        return not (fence.regions or fence.savepoint or fence.time or self._waiting)
+
     # -- order of a worker's calls -------------------------------------------------------------------------
 
     def release(

@@ -387,7 +387,7 @@ class _Part:
     def lent(self) -> Iterable[ObjectStatus]:
         """Yield the locks that are lent to this node."""
         sync = self._sync
-        for it in sync.lending.describe(sync.objects):
+        for it in sync.describe_lent():
             yield self._object(it, sync.objects[it.object].home)
 
     def _object(self, it: Description, home: int) -> ObjectStatus:

@@ -2,11 +2,12 @@
 and from other nodes.
 
 The home of an object serves its calls (`dsm.sync.home`): directly if the home is this node, otherwise with
-one message and one reply.  Four modules do the rest:
+one message and one reply.  Other modules do the rest:
 
 * `dsm.manager.calls` tracks the calls that are waiting for a reply;
 * `dsm.manager.ordering` performs the memory release before a call, and the memory acquire after its reply;
 * `dsm.manager.lending` serves calls for locks that are lent to this node;
+* `dsm.manager.delegation` lets workers and C code handle the simple calls for locks;
 * `dsm.manager.syncreplicas` carries all calls and replies once the cluster has replicas.
 """
 
@@ -22,6 +23,7 @@ from dsm.companies.replicator import Replicator
 from dsm.errors import InternalError, Status, WireError
 from dsm.limits import MAX_WORKERS_PER_NODE
 from dsm.manager.calls import NO_TICKET, PendingCalls, SlotCall, Stage
+from dsm.manager.delegation import Delegation
 from dsm.manager.lending import Lending
 from dsm.manager.link import Link
 from dsm.manager.ordering import Ordering
@@ -98,12 +100,13 @@ class Sync:
         self.ordering = ordering
         self.calls = PendingCalls()
         self.lending = Lending(node, self.calls, ordering, self._request, self._finish)
-        self.home = SyncHome(self.lending.may_lend)
+        self.home = SyncHome(self._may_lend)
         self._links = links
         self._wake = wake
         self._call_later = call_later
         #: Objects that workers of this node have opened, including those whose home has died.
         self.objects: dict[int, SyncObject] = {}
+        self.delegation = Delegation(node, self.objects, self.home, self.lending.locks, self.calls, ordering)
         #: Number of one-way calls that are still waiting for a memory release, by the object that they
         #: release.
         self._unsent_releases: Counter[int] = Counter()
@@ -124,7 +127,12 @@ class Sync:
             _RECALL: self._receive_recall,
         }
 
+    def _may_lend(self, node: int) -> bool:
+        """A home lends a lock to itself only to open a cell, or to avoid memory releases."""
+        return node != self.node or self.delegation.is_running or self.ordering.is_needed
+
     def _start_replication(self) -> None:
+        self.delegation.stop()
         self._is_replicated = True
         calls = (*_OPS, _RETURN, _REMOVE_WORKER, SyncKind.CREATE)
         self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
@@ -137,6 +145,7 @@ class Sync:
     def create(self, info: SyncObject) -> None:
         """Become the home of an object; do nothing if this node is already its home."""
         self.home.create(info)
+        self.delegation.add_object(info)
 
     def create_announced(self, info: SyncObject) -> None:
         """Become the home of an object that the coordinator announced; raise `WireError` if it is invalid."""
@@ -144,7 +153,7 @@ class Sync:
             return  # `add_object` creates it, even if this node dies first
         check_object(info, self.node)
         try:
-            self.home.create(info)
+            self.create(info)
         except InternalError as error:
             raise WireError(f"the coordinator announced an invalid object: {error}") from None
 
@@ -154,10 +163,17 @@ class Sync:
             create = HomeCall(self.node, SyncKind.CREATE, info.object, 0, NO_TICKET, 0, 0, created=info)
             self.replicas.send(info.home, create)
         self.objects[info.object] = info
+        self.delegation.add_object(info)
 
     def describe(self) -> list[Description]:
         """Describe the objects that this node serves."""
+        self.delegation.reclaim_all()
         return list(self.replicas.homes.describe()) if self._is_replicated else self.home.describe()
+
+    def describe_lent(self) -> list[Description]:
+        """Describe the locks that are lent to this node."""
+        self.delegation.reclaim_all()
+        return list(self.lending.describe(self.objects))
 
     # -- calls of this node's threads ----------------------------------------------------------------------
 
@@ -166,6 +182,7 @@ class Sync:
         if number not in self.objects:
             self._wake(waiter, Status.UNKNOWN_NAME, 0)
             return
+        self.delegation.reclaim(number)
         call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == 1)
         ticket = self.calls.add(call)
         if not self.calls.must_wait(call):
@@ -209,12 +226,14 @@ class Sync:
         """Return the objects that were released here but whose homes have not been told yet."""
         return tuple(sorted(self._unsent_releases))
 
-    def cancel(self, waiter: int) -> bool:
+    def cancel(self, waiter: int, number: int = 0) -> bool:
         """Cancel the call that a slot is waiting for; return False if the slot has no call.
 
         The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
-        arrives in time, the call is withdrawn: the thread continues without a reply.
+        arrives in time, the call is withdrawn: the thread continues without a reply.  `number` is the call's
+        object, which is needed to find a call for a delegated lock.
         """
+        self.delegation.reclaim(number)
         calls = self.calls
         ticket = calls.find(waiter)
         if ticket == NO_TICKET:
@@ -249,6 +268,7 @@ class Sync:
         self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False
     ) -> None:
         """Perform an operation at the object's home, or locally if the object is a lock lent to this node."""
+        self.delegation.reclaim(number)
         if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
             return
         home = self.objects[number].home
@@ -270,6 +290,7 @@ class Sync:
         self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time
     ) -> None:
         """Perform an operation as the object's home; `time_there` is the caller's vector time."""
+        self.delegation.reclaim(number)
         if time_there and (op in RELEASING or op == _RETURN):
             self.ordering.times.join(number, time_there)
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
@@ -290,7 +311,7 @@ class Sync:
                 self._reply(reply.ticket, reply.status, reply.result, object_time)
             elif reply.ticket != NO_TICKET:
                 payload = self.ordering.reply_payload(reply.node, self.ordering.times.of(reply.object))
-                lent, number = (_LENT, reply.object) if reply.lent else (0, 0)
+                lent, number = _LENT if reply.lent else 0, reply.object
                 self._send(
                     reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload
                 )
@@ -311,6 +332,7 @@ class Sync:
         """End a call: wake its thread, or undo the call if its thread has stopped waiting."""
         call = self.calls.finish(ticket)
         if call is not None:
+            self.delegation.reclaim(call.number)  # this call may have kept the cell closed
             self._wake(call.waiter, status, result)
             return
         withdrawn = self.calls.withdrawn.pop(ticket, None)
@@ -335,12 +357,14 @@ class Sync:
 
     def remove_worker(self, worker: int, rank: int, died: bool) -> None:
         """Tell all homes that a local worker has exited; `rank` is -1 for a worker without a rank."""
+        self.delegation.reclaim_all()
         self.calls.remove_worker(worker)
         self.lending.remove_waiters(worker)
         # The next owners of its locks must see its writes, which are still in this node's frames.
         self.ordering.release(worker, lambda: self._announce_removal(worker, rank & NO_RANK, died))
 
     def _announce_removal(self, worker: int, rank: int, died: bool) -> None:
+        self.delegation.reclaim_all()
         self.lending.remove_worker(worker, cause_word(Cause.DIED if died else Cause.LEFT, self.node, rank))
         homes = {info.home for info in self.objects.values()}
         if self._is_replicated:
@@ -357,6 +381,7 @@ class Sync:
 
     def remove_node(self, node: int) -> None:
         """Remove a dead node's threads, and end all calls on objects that were lost with it."""
+        self.delegation.reclaim_all()
         self.ordering.remove_node(node)
         lost = {node}
         if self._is_replicated:
@@ -403,6 +428,7 @@ class Sync:
         if flags & NUMBERED:
             self.replicas.receive_reply(node, fields, payload)
             return
+        self.delegation.reclaim(number)
         call = self.calls.waiting.get(ticket)
         if call is not None and self.objects[call.number].home != node:
             raise WireError(f"node {node} replied to a call that was sent to another node")
@@ -421,6 +447,7 @@ class Sync:
     def _receive_remove_worker(self, node: int, fields: Fields, payload: memoryview) -> None:
         _, _, _, _, _, _, _, _, _, worker, _, rank, died = fields
         _check_worker(worker)
+        self.delegation.reclaim_all()
         self.ordering.times.join_all(self.ordering.read_call(node, payload))
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(node, worker, now, died=died != 0, rank=rank & NO_RANK))
@@ -429,6 +456,7 @@ class Sync:
         number = fields[8]
         if not self._is_home(node, number):
             raise WireError(f"node {node} cannot recall lock {number}: it is not the lock's home")
+        self.delegation.reclaim(number)
         self.lending.recall(number)
 
     def _is_home(self, node: int, number: int) -> bool:

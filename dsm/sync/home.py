@@ -94,12 +94,17 @@ class SyncHome:
         return barrier
 
     def _new_condition(self, info: SyncObject) -> SyncState:
-        lock = self._states.get(info.value)
-        if not isinstance(lock, LockState):
+        lock = self.lock(info.value)
+        if lock is None:
             raise InternalError(
                 f"cannot create condition {info.name!r}: this node is not the home of its lock {info.value}"
             )
         return ConditionState(info, lock)
+
+    def lock(self, number: int) -> LockState | None:
+        """Return a lock; None if this node is not its home."""
+        state = self._states.get(number)
+        return state if isinstance(state, LockState) else None
 
     def drop(self, number: int) -> list[Reply]:
         """Forget an object.  Calls that are waiting for it, and any later calls, end with CLOSED."""

@@ -188,6 +188,16 @@ class LentLocks:
         lock = self._locks[number]
         return lock.owner, lock.since, tuple(lock.waiting), lock.died
 
+    def is_plain(self, number: int) -> bool:
+        """Whether a lock is staying here and has no death to report."""
+        lock = self._locks[number]
+        return not (lock.died or lock.is_returning)
+
+    def resume(self, number: int, owner: Owner | None, since: int) -> None:
+        """Continue after workers have passed a lock on by themselves, deferring their memory releases."""
+        lock = self._locks[number]
+        lock.owner, lock.since, lock.needs_release = owner, since, True
+
     def _pass_on(self, number: int, lock: _LentLock, now: int) -> list[Reply]:
         """Grant a lock to the next waiter, or leave it free."""
         if not lock.waiting or lock.is_returning:

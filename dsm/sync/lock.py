@@ -23,7 +23,7 @@ owner, because writes made under the lock may be lost.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from dsm.errors import InternalError, Status
 from dsm.sync.queue import NO_NODE, Departure, Owner, Party, Waiter, WaitQueue
@@ -45,6 +45,16 @@ class _ConditionWaiter(Waiter, frozen=True, gc=False):
     #: `ConditionState._arrivals` when this thread began to wait or, once it has been notified, when the
     #: notification was sent.
     arrivals: int
+
+
+class PlainLock(NamedTuple):
+    """The whole state of a lock that is not lent, has no conditions and has no death to report."""
+
+    owner: Waiter | None
+    last_node: int
+    #: The queue, as `WaitQueue.save` returns it.
+    handovers: int
+    waiting: list[Waiter]
 
 
 class LockState(SyncState):
@@ -244,6 +254,26 @@ class LockState(SyncState):
             return []
         self._died = bool(what & Returned.DIED)
         return self._pass_on(caller.node, caller.since)
+
+    # -- state -------------------------------------------------------------------------------------------
+
+    def plain(self) -> PlainLock | None:
+        """Return the state for the short path; None if the lock is not plain."""
+        if self._died or self.conditions or self._lent_to != NO_NODE:
+            return None
+        owner = None
+        if self._owner is not None and self._node is not None:
+            owner = Waiter(self._node, 0, self._owner, self._since)
+        return PlainLock(owner, self._last_node, *self._waiting.save())
+
+    def resume(self, plain: PlainLock) -> None:
+        """Continue from the state that the short path has reached."""
+        self._node = self._owner = None
+        if plain.owner is not None:
+            self._set_owner(plain.owner.node, plain.owner.owner, plain.owner.since)
+        self._last_node = plain.last_node
+        self._waiting.clear()
+        self._waiting.restore(plain.handovers, plain.waiting)
 
     def describe(self) -> Description:
         """Describe the lock.  Waiters are grouped by node, starting with the node whose turn is next."""

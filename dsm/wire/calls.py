@@ -195,7 +195,8 @@ def undo_steps(op: int, a: int, b: int, owner_died: bool) -> list[tuple[int, int
 class SyncKind(IntEnum):
     """Kinds of messages in the sync family that are not an `Op`."""
 
-    #: Home to requester: request = ticket, count = status, value = result, page = 1: the lock is lent.
+    #: Home to requester: region = object, request = ticket, count = status, value = result, page = 1: the
+    #: lock is lent.
     REPLY = 1
     #: Node to every home: count = a worker that has departed, page = its rank, value = 1 if it died.
     REMOVE_WORKER = 2

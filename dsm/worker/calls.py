@@ -81,7 +81,7 @@ def ask(
     op: Op, number: int, a: int = 0, b: int = 0, c: int = 0, *, what: str, timeout: float | None = None,
     brief: bool = False, granted: Callable[[int], None] | None = None,
     undo: Callable[[int], Request | None] | None = None, meaning: Meaning | None = None,
-    stop: Cancellation | None = None,
+    stop: Cancellation | None = None, begun: list[int] | None = None,
 ) -> int:  # fmt: skip
     """Send a call to the manager and wait for the answer.
 
@@ -106,6 +106,9 @@ def ask(
         Explains statuses that have a special meaning for this call.
     stop
         Lets another thread end the wait, as if the timeout had expired.
+    begun
+        Contains the slot if C code has already posted the call.  If this function raises an exception and
+        leaves the slot in the list, the caller must `abandon` the call.
 
     Returns
     -------
@@ -133,7 +136,10 @@ def ask(
                     f"{what}: {MAX_LONG_CALLS} threads of this process are already waiting, which is "
                     "the maximum. Reduce the number of waiting threads"
                 )
-        call.begin()
+        if begun:
+            call.adopt(begun)
+        else:
+            call.begin()
         if not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
             _in_thread(call.withdraw)
         call.end()
@@ -152,6 +158,18 @@ def ask(
         raise WaitTimeoutError(f"{what}: timed out after {timeout} s")
     reason = meaning(status, result) if meaning is not None else None
     raise failure(status, what) if reason is None else error_for(status, f"{what}: {reason}")
+
+
+def abandon(request: Request, begun: list[int], what: str, undo: Callable[[int], Request | None]) -> None:
+    """Withdraw a call that C code has posted, and undo it if it was granted.  See `ask` for the arguments."""
+    call = _Call(request, what, False)
+    call.adopt(begun)
+    _in_thread(lambda: _undo(call, undo))
+
+
+def may_acquire() -> bool:
+    """Return whether the calling thread may wait for a lock; if not, `ask` explains why."""
+    return not (_pins.held or threads.this_thread.is_service)
 
 
 def check_unpinned(what: str) -> None:
@@ -224,6 +242,10 @@ class _Call:
                 raise ClosedError(
                     f"{self.what}: this process has closed its node. Call dsm.attach() ({os.strerror(code)})"
                 )
+
+    def adopt(self, begun: list[int]) -> None:
+        """Take the slot out of `begun`, in a single step that cannot be interrupted."""
+        self.slots.extend(map(begun.pop, (0,)))
 
     def wait(self, deadline: int | None) -> bool:
         """Wait for the answer; return False if there is none by `deadline`."""

@@ -57,17 +57,17 @@ class _ThisThread(threading.local):
     is_service = False
 
 
-_this_thread = _ThisThread()
+this_thread = _ThisThread()
 
 
 def become_service_thread() -> None:
     """Mark the calling thread as a service thread, which must not wait because others depend on it."""
-    _this_thread.is_service = True
+    this_thread.is_service = True
 
 
 def check_may_wait() -> None:
     """Raise `UsageError` if the calling thread is a service thread, which must not wait."""
-    if _this_thread.is_service:
+    if this_thread.is_service:
         raise UsageError(
             "a finalizer (__del__ or a weak reference's callback) made a dsm call that has to wait, and "
             f"Python ran it in dsm's own thread {threading.current_thread().name!r}, which must not wait. "
@@ -83,7 +83,7 @@ def finishes_elsewhere(function: Callable[P, None]) -> Callable[P, None]:
 
     @functools.wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> None:
-        if _this_thread.is_service:
+        if this_thread.is_service:
             _thread.start_new_thread(_run_logged, (function, args, kwargs))
         else:
             function(*args, **kwargs)

@@ -148,6 +148,8 @@ rows.ROUNDS, replicas._RELEASES = 1, 2
 from dsm.bench import faults, steps, topology
 faults._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
 steps._CASES = {"mapped": (True, "1")}
+from dsm.bench import locks
+locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
 basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
 files._SAVE_BYTES, files._CALLS = 1 << 20, 10
 jacobi._SIZE, jacobi._SWEEPS = 64, 3

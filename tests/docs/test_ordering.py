@@ -5,6 +5,7 @@ import re
 import pytest
 
 from helpers import documentation
+from helpers.lockmutants import locks
 from helpers.takeovermutants import takeovers
 from simulator.runner import MODELS
 
@@ -15,7 +16,7 @@ RULES = {
     int(number): text
     for number, text in re.findall(r"^## Rule (\d+): (.*?)(?=^## |\Z)", PAGE.read_text(), re.M | re.S)
 }
-MUTANTS = {name: model.mutants for name, model in MODELS.items()} | {"takeovers": takeovers}
+MUTANTS = {name: model.mutants for name, model in MODELS.items()} | {"takeovers": takeovers, "locks": locks}
 every_rule = pytest.mark.parametrize("number", RULES)
 
 

@@ -47,6 +47,7 @@ def interrupt_next_call(monkeypatch):
             raise KeyboardInterrupt
 
     monkeypatch.setattr(calls, "_long", Interrupting())
+    monkeypatch.setattr(calls, "may_acquire", lambda: False)  # so that Python makes the call for a lock, too
 
 
 def interrupt_when(condition):

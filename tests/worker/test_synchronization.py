@@ -10,6 +10,7 @@ import pytest
 
 import dsm
 from dsm.worker import calls
+from dsm.worker.synchronization import locks
 from helpers.threads import DEADLINE_S, interrupt_next_call, interrupt_when, is_taken, run_in_threads
 from helpers.waiting import wait_until
 
@@ -509,16 +510,16 @@ def test_the_death_of_the_manager_ends_waiting_calls(private):
 
 @pytest.mark.parametrize("sent", [False, True])
 def test_an_interrupted_release_can_be_repeated(node, monkeypatch, sent):
-    lock, post = node.lock("interrupted release"), calls.post
+    lock, post = node.lock("interrupted release"), locks._c_release
 
-    def interrupted(*request, **what):
+    def interrupted(*request):
         if sent:
-            post(*request, **what)
+            post(*request)
         raise KeyboardInterrupt
 
     lock.acquire()
     with monkeypatch.context() as patch:
-        patch.setattr(calls, "post", interrupted)
+        patch.setattr(locks, "_c_release", interrupted)
         with pytest.raises(KeyboardInterrupt):
             lock.release()
     lock.release()

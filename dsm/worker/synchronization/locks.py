@@ -39,6 +39,11 @@ T = TypeVar("T")
 
 #: After these errors, the lock of a condition cannot be acquired again.
 _LOCK_LOST = (ClosedError, NodeLostError, PageLostError, NotOwnerError)
+#: How long a thread competes for a lock's cell before it joins the manager's queue.
+_PATIENCE_NS = 1_000_000
+# Looked up once, because these lookups take about as long as the calls.
+_c_acquire, _c_release = _native.lib.dsm_lock_acquire, _native.lib.dsm_lock_release
+_ACQUIRE = Op.LOCK_ACQUIRE
 
 
 class LockHold(Enum):
@@ -54,19 +59,26 @@ class LockHold(Enum):
     SHARED = 3
 
 
+_NORMAL = LockHold.NORMAL
+
+
 class HeldLocks:
     """The locks held in this process, as a map from (object number, owner token) to `LockHold`."""
 
     def __init__(self) -> None:
-        self._holds: dict[tuple[int, int], LockHold] = {}
+        self.holds: dict[tuple[int, int], LockHold] = {}
+        #: Keys whose release was interrupted, so that a duplicate may be on its way to the manager.  Their
+        #: next acquire must follow it there (ordering rule 56).
+        self.interrupted: set[tuple[int, int]] = set()
 
     def clear(self) -> None:
         """Forget all held locks, because the node was closed or this process is a newly forked child."""
-        self._holds.clear()
+        self.holds.clear()
+        self.interrupted.clear()
 
     def of(self, number: int, token: int) -> LockHold | None:
         """Return the mode in which a thread holds a lock, or None if it does not hold the lock."""
-        return self._holds.get((number, token))
+        return self.holds.get((number, token))
 
     def find(self, number: int) -> tuple[int, LockHold] | None:
         """Return the owner token and `LockHold` of a lock that the caller may release; otherwise None.
@@ -75,30 +87,31 @@ class HeldLocks:
         once a task or call has ended, any caller may release the locks that it acquired.
         """
         for token in owners.own_tokens():
-            hold = self._holds.get((number, token))
+            hold = self.holds.get((number, token))
             if hold is not None:
                 return token, hold
-        for (held, token), hold in self._holds.copy().items():
+        for (held, token), hold in self.holds.copy().items():
             if held == number and isinstance(token, owners.TaskToken) and token.finished:
                 return token, hold
         return None
 
     def caller_holds_any(self) -> bool:
         """Return whether there is a lock that the caller may release."""
-        return any(self.find(number) for number, _ in self._holds.copy())
+        return any(self.find(number) for number, _ in self.holds.copy())
 
     def add(self, number: int, token: int, hold: LockHold) -> None:
         """Record that a thread holds a lock in the mode `hold`."""
-        self._holds[number, token] = hold
+        self.holds[number, token] = hold
 
     def restore(self, number: int, token: int, hold: LockHold) -> None:
         """Undo `remove`, unless another thread has acquired the lock exclusively since."""
-        if hold is LockHold.SHARED or all(number != held for held, _ in list(self._holds)):
-            self._holds[number, token] = hold
+        self.interrupted.add((number, token))
+        if hold is LockHold.SHARED or all(number != held for held, _ in list(self.holds)):
+            self.holds[number, token] = hold
 
     def remove(self, number: int, token: int) -> LockHold | None:
         """Record that a thread no longer holds a lock; return the previous `LockHold`, if any."""
-        return self._holds.pop((number, token), None)
+        return self.holds.pop((number, token), None)
 
 
 class RobustLock(SyncHandle):
@@ -164,17 +177,23 @@ class RobustLock(SyncHandle):
     def _request(
         self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None = None
     ) -> bool:
-        """Ask the home for the lock; return False on timeout."""
+        """Get the lock for the owner `token`; return False on timeout."""
+        return self._ask(op, token, seconds, stop, [])
 
-        def undo(status: int) -> calls.Request:
-            self._held.remove(self._number, token)
-            return self._release_op, self._number, token, int(status == Status.OWNER_DIED), 0
+    def _undo(self, token: int, status: int) -> calls.Request:
+        self._held.remove(self._number, token)
+        return self._release_op, self._number, token, int(status == Status.OWNER_DIED), 0
 
+    def _ask(
+        self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None, begun: list[int]
+    ) -> bool:
+        """Ask the manager for the lock, or finish the call in `begun`; return False on timeout."""
+        undo = functools.partial(self._undo, token)
         try:
             calls.ask(
                 op, self._number, token, what=f"acquiring {self._what}", timeout=seconds,
                 granted=functools.partial(self._granted, op, token), undo=undo, meaning=self._explain,
-                stop=stop,
+                stop=stop, begun=begun,
             )  # fmt: skip
         except WaitTimeoutError:
             return False
@@ -191,6 +210,7 @@ class RobustLock(SyncHandle):
             raise NodeLostError(
                 f"cannot acquire {self._what}: the manager of this node is gone. Start the program again"
             )
+        self._held.interrupted.discard((self._number, token))
         shared = LockHold.SHARED if op == Op.RW_READ else LockHold.NORMAL
         self._held.add(self._number, token, LockHold.INCONSISTENT if status == Status.OWNER_DIED else shared)
 
@@ -231,6 +251,8 @@ class RobustLock(SyncHandle):
         NodeLostError, PageLostError, PageTimeoutError
             With replicas, if the backups did not confirm the release.  This thread no longer holds the lock.
         """
+        if self._release(owners.plain_token()):
+            return
         while found := self._held.find(self._number):
             if self._release(found[0]):  # otherwise, another thread released it first
                 return
@@ -293,8 +315,8 @@ class RobustLock(SyncHandle):
 class Lock(RobustLock):
     """A cluster-wide mutual exclusion lock, owned by one thread at a time; `Node.lock` returns it.
 
-    It is not reentrant: a thread that acquires it twice gets an error, not a deadlock.  Waiting threads get
-    it in turn (`dsm.sync.queue` explains the order).
+    It is not reentrant: a thread that acquires it twice gets an error, not a deadlock.  Threads that have
+    waited for a millisecond get it in turn (`dsm.sync.queue` explains the order).
 
     It is robust: if the owner's process dies, the next waiter gets `OwnerDiedError` *and holds
     the lock*.  That thread checks and repairs the data, and calls `consistent`; then it releases the lock, or
@@ -338,14 +360,55 @@ class Lock(RobustLock):
         UsageError
             If this thread already holds the lock.
         """
-        return self._acquire(Op.LOCK_ACQUIRE, timeout)
+        token = owners.plain_token()
+        if token and timeout is None and (self._number, token) not in self._held.holds:
+            return self._request(_ACQUIRE, token, None)
+        return self._acquire(_ACQUIRE, timeout)
+
+    def _request(
+        self, op: Op, token: int, seconds: float | None, stop: calls.Cancellation | None = None
+    ) -> bool:
+        """Try to get the lock in one call into C (``lock.c``); leave long waits and errors to `_ask`."""
+        number, held = self._number, self._held
+        if (held.interrupted and (number, token) in held.interrupted) or not calls.may_acquire():
+            return self._ask(op, token, seconds, stop, [])
+        patience = _PATIENCE_NS if seconds is None else int(min(_PATIENCE_NS, seconds * 1e9))
+        outcome: list[int] = []
+        try:
+            outcome += map(_c_acquire, (number,), (token,), (patience,))  # cannot be interrupted halfway
+            if outcome[0] == 0:
+                held.holds[number, token] = _NORMAL
+                return True
+            return self._ask(op, token, seconds, stop, outcome if outcome[0] > 0 else [])
+        except BaseException:
+            if outcome == [0]:
+                held.holds[number, token] = _NORMAL
+                self._release(token)
+            elif outcome and outcome[0] > 0:
+                undo = functools.partial(self._undo, token)
+                calls.abandon((op, number, token, 0, 0), outcome, f"acquiring {self._what}", undo)
+            raise
+
+    def _release(self, token: int) -> bool:
+        key, holds = (self._number, token), self._held.holds
+        if holds.get(key) is _NORMAL:
+            try:
+                if holds.pop(key, None) is None:
+                    return False
+                if _c_release(self._number, token):
+                    return True
+                holds[key] = _NORMAL
+            except BaseException:
+                self._held.restore(*key, _NORMAL)
+                raise
+        return super()._release(token)
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
         """Like `acquire`, for coroutines: the task owns the lock.  A cancelled task does not acquire it."""
         return await self._acquire_async(Op.LOCK_ACQUIRE, timeout)
 
     def __enter__(self) -> Lock:
-        return self._entered(self.acquire(self._timeout))
+        return self if self.acquire(self._timeout) else self._entered(False)
 
     async def __aenter__(self) -> Lock:
         return self._entered(await self.acquire_async(self._timeout))
@@ -361,7 +424,8 @@ class Lock(RobustLock):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._exit(error)
+        if not self._release(owners.plain_token()):
+            self._exit(error)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -48,6 +48,11 @@ def thread_token() -> int:
     return _thread.token
 
 
+def plain_token() -> int:
+    """Return the token of this thread if the caller is known to have no other token; otherwise 0."""
+    return 0 if _thread.may_be_pooled or _lineage.get() else _thread.token
+
+
 def task_token() -> int:
     """Return the token of the running task."""
     return _token_of(sys.modules["asyncio"].current_task())

@@ -1,0 +1,71 @@
+/* A worker's side of locks: acquire and release in the lock's cell (cell.h) if it is open, otherwise through a slot.
+ *
+ * A thread waits here only briefly.  After that it joins the manager's queue, which provides fairness, timeouts and
+ * `dsm status`.  For the same reason, a wake-up that is lost with a dying worker only delays the other threads.
+ */
+#include "cell.h"
+#include "worker.h"
+
+#include <linux/futex.h>
+#include <sys/syscall.h>
+
+/* The word that names this thread as the owner; 0 if the thread cannot use cells. */
+static uint64_t held_word(uint32_t number, uint64_t token) {
+  uint32_t identity = load_ordered(&dsm_worker.board->identity);
+  if (!identity || token > UINT32_MAX) return 0;
+  return dsm_cell_word(number, DSM_CELL_HELD, (uint8_t)(identity - 1), (uint32_t)token);
+}
+
+static bool release_cell(uint32_t number, uint64_t held) {
+  struct dsm_cell *cell = &dsm_worker.node->cells[number % DSM_CELLS];
+  uint64_t old = dsm_cell_release(cell, number, held);
+  if (old & DSM_CELL_SLEEPERS) syscall(SYS_futex, dsm_cell_futex(cell), FUTEX_WAKE, 1, NULL, NULL, 0);
+  return old != 0;
+}
+
+static bool acquire_cell(uint32_t number, uint64_t held, uint64_t patience_ns) {
+  struct dsm_cell *cell = &dsm_worker.node->cells[number % DSM_CELLS];
+  uint64_t start = 0;
+  while (!dsm_cell_acquire(cell, number, held)) {
+    uint64_t word = load_ordered(&cell->word);
+    if (dsm_cell_state(word, number) == DSM_CELL_CLOSED) return false;
+    uint64_t now = dsm_now();
+    if (!start) start = now;
+    if (now - start >= patience_ns) return false;
+    if (dsm_cell_state(word, number) == DSM_CELL_FREE) continue;
+    if (!atomic_compare_exchange_strong(&cell->word, &word, word | DSM_CELL_SLEEPERS)) continue;
+    dsm_futex_wait(dsm_cell_futex(cell), (uint32_t)word | DSM_CELL_SLEEPERS, patience_ns - (now - start));
+    held |= DSM_CELL_SLEEPERS; /* a release wakes one thread, which must wake the next */
+  }
+  store_relaxed(&cell->since, dsm_now());
+  return true;
+}
+
+/* Once the manager is dead, the home may give the lock to another node.  Once it has removed this worker, it would not
+ * notice the worker's death. */
+static bool is_attached(void) {
+  dsm_check_manager();
+  return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);
+}
+
+int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns) {
+  if (!dsm_worker_runs()) return -ESRCH;
+  uint64_t held = held_word(number, token), result;
+  if (held && acquire_cell(number, held, (uint64_t)patience_ns)) {
+    if (is_attached()) return 0;
+    release_cell(number, held);
+  }
+  if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
+  int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, 0, 0);
+  uint32_t status;
+  if (call < 0 || dsm_call_wait((uint32_t)call, patience_ns, &status, &result) != 1) return call;
+  if (status != 0 || !is_attached()) return call;
+  dsm_call_end((uint32_t)call);
+  return 0;
+}
+
+int dsm_lock_release(uint32_t number, uint64_t token) {
+  if (!dsm_worker_runs() || load_ordered(&dsm_worker.node->replicated)) return 0;
+  uint64_t held = held_word(number, token);
+  return (held && release_cell(number, held)) || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) == 0;
+}
