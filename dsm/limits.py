@@ -56,6 +56,10 @@ LOAN_MIN_BYTES = 64 * 1024
 MAX_DIFF_BYTES = 4 * 1024 * 1024
 #: Maximum number of bytes of write notices that one message about a synchronization object can carry.
 MAX_NOTICE_BYTES = 4 * 1024 * 1024
+#: A barrier is lent once the same workers have met this many times in a row, unless it has too many parties.
+BARRIER_STREAK, MAX_LENT_PARTIES = 3, 32767
+#: Maximum number of children of a node in the tree of a lent barrier (`struct dsm_tree` has room for 8).
+BARRIER_FANOUT = 8
 #: Maximum size in bytes of a control message on a node's local socket.
 MAX_CONTROL_BYTES = 128 * 1024
 #: Maximum number of rows in one answer to a request for the page table, across all nodes.

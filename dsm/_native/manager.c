@@ -150,7 +150,7 @@ static void report_slot(struct dsm_worker_board *board, uint32_t worker, uint32_
   struct dsm_slot *from = &board->slots[slot];
   const uint64_t values[8] = {worker, slot, from->op, from->object, from->a, from->b, from->c, from->ip};
   memcpy(event, values, sizeof values);
-  if (from->op == DSM_OP_TOUCHED || from->op & DSM_OP_NO_REPLY) free_slot(board, slot);
+  if (from->op == DSM_OP_TOUCHED || from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY) free_slot(board, slot);
 }
 
 static uint32_t collect_worker(struct member *member, uint32_t worker, uint64_t *events, uint32_t room) {
@@ -349,7 +349,7 @@ int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, ui
   for (uint32_t i = 0; i < DSM_SLOTS && found < max_slots; i++) {
     struct dsm_slot *slot = &from->slots[i];
     if (load_acquire(&slot->state) != DSM_SLOT_POSTED || slot->op & DSM_OP_NO_REPLY) continue;
-    if (slot->op == DSM_OP_TOUCHED) continue;
+    if (slot->op == DSM_OP_TOUCHED || slot->op == DSM_OP_GATHERED) continue;
     const uint64_t values[8] = {i,       slot->op, slot->object, slot->a,
                                 slot->b, slot->c,  slot->thread, load_relaxed(&slot->since)};
     memcpy(out + 8 * (size_t)found++, values, sizeof values);

@@ -74,6 +74,7 @@
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
 #define DSM_OP_TOUCHED 3u           /* a page with DSM_MARK was used; the manager frees the slot without an answer */
+#define DSM_OP_GATHERED 4u          /* a meeting is full (meeting.h); the manager frees the slot without an answer */
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_NO_REPLY 0x40000000u /* flag of a call: the manager frees the slot without an answer */
@@ -104,6 +105,30 @@ struct dsm_command {
   uint32_t region;
   uint32_t count;
   uint64_t page;
+};
+
+/* ---- meetings: arrivals at lent barriers (meeting.h) ---- */
+
+#define DSM_MEETINGS 256 /* a barrier uses the meeting with its number modulo this */
+
+struct dsm_meeting {
+  _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */
+  _Atomic uint32_t sleepers;
+  /* The manager changes the rest only while the meeting is closed. */
+  _Atomic uint32_t object, quota, is_local;
+  _Atomic uint8_t kinds[DSM_WORKERS]; /* 1 + operand b of the calls that a worker may make here; 0: none */
+};
+
+struct dsm_seat {
+  uint64_t token, since;
+  uint32_t object, round;
+  uint16_t position, previous; /* how many threads arrived before this one, and the last of them */
+  _Atomic uint32_t is_local;   /* the thread waits for the end of the round, not for an answer */
+};
+
+struct dsm_meetings {
+  struct dsm_meeting meetings[DSM_MEETINGS];
+  struct dsm_seat seats[DSM_SLOTS][DSM_WORKERS]; /* low slots are used first, so few pages are ever touched */
 };
 
 /* ---- samples: faults with their source lines (samples.c) ---- */
@@ -137,6 +162,7 @@ struct dsm_node_board {
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];
+  struct dsm_meetings meetings;
 };
 
 struct dsm_worker_board {

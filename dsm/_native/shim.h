@@ -232,6 +232,57 @@ void dsm_cache_counters(struct dsm_cache *cache, uint64_t *out);
 int dsm_cache_stack(struct dsm_cache *cache, uint32_t cls, uint64_t *out);
 int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out);
 
+/* ---- lent barriers (meeting.c, barrier.c); see also dsm/manager/meetings.py ------------------------- */
+
+struct dsm_meetings;
+struct dsm_barriers; /* the short path */
+
+struct dsm_seated {
+  uint64_t token, since;
+  uint16_t waiter; /* worker * DSM_SLOTS + slot */
+};
+
+/* The stages of a round on one node.  DSM_RELEASED waits for the children, and DSM_REPORTED for the parent. */
+enum dsm_tree_stage { DSM_GATHERING, DSM_RELEASING, DSM_RELEASED, DSM_REPORTED, DSM_ACQUIRING };
+
+struct dsm_tree {
+  struct dsm_meetings *meetings;
+  uint32_t object, parties;
+  uint64_t loan, round;
+  enum dsm_tree_stage stage;
+  uint16_t node;
+  int32_t parent; /* -1 at the root */
+  uint32_t children, child[8];
+  uint32_t first[9];         /* where the parties of each child begin, and where those of the last one end */
+  uint32_t arrived;          /* one bit for each child */
+  struct dsm_seated *seated; /* for this node's own parties */
+  uint64_t *times, *indices; /* for all parties of the subtree */
+};
+
+/* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
+int dsm_meeting_arrive(struct dsm_meetings *all, uint16_t waiter, uint32_t object, uint64_t token, uint64_t kind,
+                       uint64_t now);
+/* The arrival index of a thread whose local round is complete; otherwise -EAGAIN. */
+int dsm_seat_index(struct dsm_meetings *all, uint16_t waiter);
+/* Call BARRIER_WAIT and wait briefly.  Returns -2 - index if all parties have met, -1 if the call has not begun, and
+ * otherwise the call, which Python must finish (slots.c). */
+int64_t dsm_call_barrier(uint32_t object, uint64_t token, uint64_t kind);
+
+void dsm_meeting_open(struct dsm_meetings *all, uint32_t object, uint32_t quota, const uint8_t *kinds, int is_local);
+uint32_t dsm_meeting_list(struct dsm_meetings *all, uint32_t object, struct dsm_seated *out, uint32_t room);
+uint32_t dsm_meeting_close(struct dsm_meetings *all, uint32_t object, struct dsm_seated *out, uint32_t room);
+int dsm_tree_gather(struct dsm_tree *tree);
+int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
+                    uint64_t now);
+int dsm_tree_combine(struct dsm_tree *tree, uint64_t now);
+int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices);
+void dsm_tree_restart(struct dsm_tree *tree);
+struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
+void dsm_barriers_free(struct dsm_barriers *barriers);
+struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers);
+/* Let the short path serve a tree; NULL takes it back. */
+void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree);
+
 /* ---- the worker: start and stop (worker.c) ---------------------------------------------------------- */
 
 struct dsm_worker_options {

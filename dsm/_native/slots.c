@@ -7,6 +7,7 @@
  * may belong to another thread.  A call from before the restart then ends with the status `closed` and does not free
  * the slot.
  */
+#include "meeting.h"
 #include "worker.h"
 
 #include <poll.h>
@@ -64,7 +65,7 @@ SIGNAL_SAFE static uint64_t cached_thread_id(void) {
   return id;
 }
 
-SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
   store_relaxed(&slot->sleeping, 0);
   store_relaxed(&slot->since, 0);
@@ -76,6 +77,10 @@ SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, co
   slot->ip = ip;
   slot->thread = cached_thread_id();
   store_release(&slot->state, DSM_SLOT_POSTED);
+}
+
+SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
+  fill_slot(number, op, object, abc, ip);
   atomic_fetch_or(&dsm_worker.board->pending[number / 64], UINT64_C(1) << number % 64);
   dsm_ring();
 }
@@ -86,6 +91,40 @@ SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page) {
   if (slot < 0) return;
   const uint64_t abc[3] = {page, 0, 0};
   dsm_slot_post((uint32_t)slot, DSM_OP_TOUCHED, region, abc, 0);
+}
+
+/* ---- calls that wait in a meeting (meeting.h) ---- */
+
+/* Returns false if the slot's call cannot have a seat. */
+SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter) {
+  uint32_t identity = load_relaxed(&dsm_worker.board->identity);
+  *waiter = (uint16_t)((identity - 1) * DSM_SLOTS + (slot - dsm_worker.board->slots));
+  return identity && slot->op == DSM_OP_BARRIER_WAIT;
+}
+
+/* Returns false if the call must be posted instead. */
+static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
+  fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
+  uint16_t waiter;
+  if (!find_seat(&dsm_worker.board->slots[number], &waiter)) return false;
+  int arrival = dsm_meeting_arrive(&dsm_worker.node->meetings, waiter, object, abc[0], abc[1], dsm_now());
+  /* The report needs its own slot, because the manager may answer the call before it collects the report. */
+  uint32_t status = 0;
+  int report = arrival > 0 ? dsm_slot_take(&status) : -1;
+  if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
+  return arrival >= 0;
+}
+
+/* The arrival index, if this is a call whose local round is complete; otherwise negative. */
+SIGNAL_SAFE static int local_index(const struct dsm_slot *slot) {
+  uint16_t waiter;
+  return find_seat(slot, &waiter) ? dsm_seat_index(&dsm_worker.node->meetings, waiter) : -ENOENT;
+}
+
+SIGNAL_SAFE static int sleep_at(struct dsm_slot *slot, uint64_t timeout_ns) {
+  uint16_t waiter;
+  int woken = find_seat(slot, &waiter) ? dsm_seat_sleep(&dsm_worker.node->meetings, waiter, timeout_ns) : -ENOENT;
+  return woken == -ENOENT ? dsm_futex_wait(&slot->state, DSM_SLOT_POSTED, timeout_ns) : woken;
 }
 
 /* ---- waiting ---- */
@@ -128,7 +167,12 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
     *result = slot->result;
     return true;
   }
-  return is_hopeless(status);
+  if (is_hopeless(status)) return true;
+  int index = local_index(slot);
+  if (index < 0) return false;
+  *status = 0;
+  *result = (uint64_t)index;
+  return true;
 }
 
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
@@ -152,7 +196,7 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
     if (timeout_ns >= 0 && (uint64_t)timeout_ns - waited < slice) slice = (uint64_t)timeout_ns - waited;
     store_ordered(&slot->sleeping, 1);
     fence_ordered();
-    int woken = dsm_futex_wait(&slot->state, DSM_SLOT_POSTED, slice);
+    int woken = sleep_at(slot, slice);
     if (woken == -ETIMEDOUT) dsm_check_manager();
     if (is_over(slot, generation, status, result)) return 1;
     if (once && (woken == -EINTR || (woken == -ETIMEDOUT && slice == SLICE_NS))) return -EINTR;
@@ -184,7 +228,8 @@ int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_
   int slot = take_free_slot();
   if (slot < 0) return slot;
   const uint64_t abc[3] = {a, b, c};
-  dsm_slot_post((uint32_t)slot, op, object, abc, 0);
+  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc);
+  if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
 }
 
@@ -207,5 +252,20 @@ void dsm_call_end(uint32_t call) {
   /* Until the manager has answered, it may still write to the slot.  So the slot stays taken, unless it never
    * answers. */
   bool answered = load_acquire(&dsm_worker.board->slots[slot].state) == DSM_SLOT_DONE;
+  answered |= local_index(&dsm_worker.board->slots[slot]) >= 0;
   if (answered || load_ordered(&dsm_worker.lost) || load_ordered(&dsm_worker.ended)) dsm_slot_free(slot);
+}
+
+#define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
+
+int64_t dsm_call_barrier(uint32_t object, uint64_t token, uint64_t kind) {
+  /* Python limits the number of waiting threads, and does not count this one yet. */
+  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return -1;
+  int call = dsm_call_begin(DSM_OP_BARRIER_WAIT, object, token, kind, 0);
+  if (call < 0) return -1;
+  uint32_t status;
+  uint64_t result;
+  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status || result > INT32_MAX) return call;
+  dsm_call_end((uint32_t)call);
+  return -2 - (int64_t)result;
 }

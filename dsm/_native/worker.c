@@ -148,7 +148,7 @@ static bool slots_in_use(void) {
   for (uint32_t i = 0; i < DSM_SLOTS; i++) {
     bool used = load_ordered(&board->used[i / 64]) >> i % 64 & 1;
     uint32_t op = board->slots[i].op;
-    if (used && op != DSM_OP_TOUCHED && !(op & DSM_OP_NO_REPLY)) return true;
+    if (used && op != DSM_OP_TOUCHED && op != DSM_OP_GATHERED && !(op & DSM_OP_NO_REPLY)) return true;
   }
   return false;
 }

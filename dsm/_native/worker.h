@@ -10,6 +10,7 @@
  *   poison.c     pages that could not be served, and the errors that Python raises for them
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
+ *   meeting.c    arrivals at lent barriers
  *   slots.c      questions to the manager
  *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching

@@ -24,6 +24,7 @@ the same run.
 `direct`      copies between the frames of nodes on one host; all other rows use TCP
 `starting`    the start of a worker, against the import of numpy
 `programs`    the examples on several nodes, each run under `tally`
+`barriers`    a barrier within one node, against multiprocessing
 `rows`        combines repeated measurements into a row, and prints rows
 `noise`       detects other work on the machine
 `floors`      what the machine can do without dsm
@@ -46,6 +47,7 @@ ROWS = {
     **dict.fromkeys(("hit", "scan", "contended", "barrier", "atomic", "metadata"), "basic"),
     **dict.fromkeys(("lock", "local"), "locks"),
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults"),
+    "local-barrier": "barriers",
     "steps": "steps",
     "topology": "topology",
     **dict.fromkeys(("strides", "random"), "access"),

@@ -103,7 +103,7 @@ ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
     "hit": _hit,
     "scan": _scan,
     "contended": partial(_synchronization, "lock, two nodes compete", _lock_us, 3.0),
-    "barrier": partial(_synchronization, "barrier", _barrier_us, 3.0),
+    "barrier": partial(_synchronization, "barrier", _barrier_us, 2.5),
     "atomic": partial(_synchronization, "atomic", _atomic_us, None),
     "metadata": _metadata,
 }

@@ -49,6 +49,8 @@ class SlotCall(msgspec.Struct, gc=False):
     stage: Stage = Stage.UNSENT
     #: True if a CANCEL was sent for this call.
     cancelled: bool = False
+    #: True if the thread has already arrived at a lent barrier, so the home must learn of the call.
+    resubmitted: bool = False
 
     def must_follow(self, other: SlotCall) -> bool:
         """Whether `other` must finish first, because both calls are from one thread and for one lock."""

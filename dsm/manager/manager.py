@@ -35,6 +35,7 @@ from dsm.manager.heartbeats import Heartbeats
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
+from dsm.manager.meetings import OP_GATHERED, Meetings
 from dsm.manager.membership import Membership
 from dsm.manager.movabledepot import MovableDepot
 from dsm.manager.objectstreams import ObjectStream
@@ -200,6 +201,8 @@ class Manager:
         if self.paths.enabled:
             self.paths.add(self.sync.delegation.start(self.node_fd), lambda records: None)
             self.loop.before_wait.append(self.sync.delegation.delegate)
+        meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
+        self.paths.add(meetings.path, lambda records: None)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(self.sessions, self.board, self.members, self.pages)
         regions = RegionRequests(self.sessions, self._client, self.pages)
@@ -248,6 +251,7 @@ class Manager:
         self._inbox.families[Family.SYNC] = self.sync.message
         calls = self.pages.calls
         calls[Op.CANCEL] = self._cancel
+        calls[OP_GATHERED] = self.sync.barriers.gathered
         for op in Op:
             if op >= Op.LOCK_ACQUIRE and op != Op.CANCEL:
                 calls[op] = self.sync.call
@@ -321,6 +325,7 @@ class Manager:
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
         self.paths.set_epoch(self.members.epoch)
+        self.sync.barriers.review()
         self.on_epoch()
         epoch, nodes, roster = self.members.epoch, tuple(self.members.nodes), self.members.roster
         self.pages.run(partial(self._census.take_epoch, epoch, nodes, roster.replicas > 0))
@@ -336,11 +341,13 @@ class Manager:
 
     def _add_region(self, region: RegionInfo, done: Callable[[], None]) -> None:
         self.pages.add_region(region)
+        self.sync.barriers.review()
         done()
 
     def _drop_region(self, number: int, done: Callable[[], None]) -> None:
         self._leases.region_ends(number)
         self.pages.drop_region(number, done)
+        self.sync.barriers.review()
 
     def _add_object(self, described: SyncObject, done: Callable[[], None]) -> None:
         self.sync.create_announced(described)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from dsm.coherence.release import intervals
 from dsm.coherence.release.fence import Fence
@@ -101,6 +101,14 @@ class Ordering:
         else:
             then()
 
+    def after_calls(self, workers: Iterable[int], then: Callable[[], None]) -> None:
+        """Call `then()` after earlier calls from all these workers."""
+        busy = [worker for worker in workers if worker in self._waiting]
+        if busy:
+            self.in_order(busy[0], lambda: self.after_calls(busy[1:], then))
+        else:
+            then()
+
     def in_order(self, worker: int, then: Callable[[], None]) -> None:
         """Call `then()` after earlier calls from the worker, or immediately if none is waiting."""
         waiting = self._waiting.get(worker)
@@ -128,11 +136,11 @@ class Ordering:
 
     def call_payload(self, node: int) -> bytes:
         """Return the payload of a call to another node: the time of this node, with write notices."""
-        return self._pack(node, self._fence.time)
+        return self.payload(node, self._fence.time)
 
     def reply_payload(self, node: int, time: Time) -> bytes:
         """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
-        return b"" if covers(self._acquired.get(node, ()), time) else self._pack(node, time)
+        return b"" if covers(self._acquired.get(node, ()), time) else self.payload(node, time)
 
     def read_call(self, node: int, payload: memoryview) -> Time:
         """Decode, record and return the vector time of the calling node.
@@ -161,13 +169,14 @@ class Ordering:
             self._noticed[node] = join(self._noticed.get(node, ()), time)
         return time
 
-    def _pack(self, node: int, time: Time) -> bytes:
+    def payload(self, node: int, time: Time, prefix_bytes: int = _PREFIX_BYTES) -> bytes:
+        """Return a vector time with the notices that `node` may lack, leaving room for a prefix."""
         if not time:
             return b""
         known = join(self._acquired.get(node, ()), self._noticed.get(node, ()))
         notices = intervals.encode(self._fence.log.since(known, time))
         head = _COUNT.pack(len(time)) + struct.pack(f"<{len(time)}I", *time)
-        if _PREFIX_BYTES + len(head) + len(notices) > MAX_NOTICE_BYTES:
+        if prefix_bytes + len(head) + len(notices) > MAX_NOTICE_BYTES:
             return head  # a receiver without the notices invalidates all its copies
         self._noticed[node] = join(self._noticed.get(node, ()), time)
         return head + notices

@@ -217,6 +217,7 @@ class _Part:
         self._now = time.monotonic_ns()
         self._revoking = pages.access.revoking()
         self._fenced = set() if self._engine.fence.is_idle else sync.calls.waiting_for_memory()
+        self._fenced |= sync.barriers.waiting_for_memory()
         self.left_out = 0
 
     def limited(self, entries: Iterable[T]) -> tuple[T, ...]:
@@ -385,7 +386,7 @@ class _Part:
             yield self._object(it, node)
 
     def lent(self) -> Iterable[ObjectStatus]:
-        """Yield the locks that are lent to this node."""
+        """Yield the locks and barriers that are lent to this node."""
         sync = self._sync
         for it in sync.describe_lent():
             yield self._object(it, sync.objects[it.object].home)

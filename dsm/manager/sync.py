@@ -8,6 +8,7 @@ one message and one reply.  Other modules do the rest:
 * `dsm.manager.ordering` performs the memory release before a call, and the memory acquire after its reply;
 * `dsm.manager.lending` serves calls for locks that are lent to this node;
 * `dsm.manager.delegation` lets workers and C code handle the simple calls for locks;
+* `dsm.manager.barriers` lends barriers, and completes their rounds;
 * `dsm.manager.syncreplicas` carries all calls and replies once the cluster has replicas.
 """
 
@@ -22,6 +23,7 @@ from dsm._native import OP_NO_REPLY
 from dsm.companies.replicator import Replicator
 from dsm.errors import InternalError, Status, WireError
 from dsm.limits import MAX_WORKERS_PER_NODE
+from dsm.manager.barriers import LentBarriers
 from dsm.manager.calls import NO_TICKET, PendingCalls, SlotCall, Stage
 from dsm.manager.delegation import Delegation
 from dsm.manager.lending import Lending
@@ -120,8 +122,20 @@ class Sync:
             lambda reply, object_time: self._reply(reply.ticket, reply.status, reply.result, object_time),
             partial(call_later, grace_s),
         )
+        self.barriers = LentBarriers(
+            node,
+            links,
+            self.home.barriers,
+            self.objects,
+            ordering,
+            self._send,
+            wake,
+            call_later,
+            self._resubmit,
+        )
         self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
             **dict.fromkeys((*_OPS, _RETURN), self._receive_call),
+            **self.barriers.handlers,
             _REPLY: self._receive_reply,
             _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
@@ -133,6 +147,7 @@ class Sync:
 
     def _start_replication(self) -> None:
         self.delegation.stop()
+        self.barriers.stop()
         self._is_replicated = True
         calls = (*_OPS, _RETURN, _REMOVE_WORKER, SyncKind.CREATE)
         self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
@@ -171,9 +186,9 @@ class Sync:
         return list(self.replicas.homes.describe()) if self._is_replicated else self.home.describe()
 
     def describe_lent(self) -> list[Description]:
-        """Describe the locks that are lent to this node."""
+        """Describe the locks and barriers that are lent to this node."""
         self.delegation.reclaim_all()
-        return list(self.lending.describe(self.objects))
+        return [*self.lending.describe(self.objects), *self.barriers.describe()]
 
     # -- calls of this node's threads ----------------------------------------------------------------------
 
@@ -203,6 +218,22 @@ class Sync:
         else:
             self.ordering.in_order(call.worker, send)
 
+    def _resubmit(self, call: SlotCall, is_released: bool) -> None:
+        """Send the call of a thread that was waiting at a lent barrier, even if it stops waiting first."""
+        call.resubmitted = True
+        ticket = self.calls.add(call)
+
+        def send() -> None:
+            call.stage = Stage.SENT
+            self._request(call.op, call.number, ticket, call.worker, call.a, call.b)
+            if call.cancelled:
+                self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
+
+        if is_released:
+            send()
+        else:
+            self.ordering.release(call.worker, send)
+
     def post(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Perform an operation for a worker's thread that does not wait for a reply."""
         op &= ~OP_NO_REPLY
@@ -231,15 +262,16 @@ class Sync:
 
         The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
         arrives in time, the call is withdrawn: the thread continues without a reply.  `number` is the call's
-        object, which is needed to find a call for a delegated lock.
+        object, which is needed to find a call for a delegated lock or a lent barrier.
         """
         self.delegation.reclaim(number)
+        self.barriers.close(number)
         calls = self.calls
         ticket = calls.find(waiter)
         if ticket == NO_TICKET:
             return False
         call = calls.waiting[ticket]
-        if call.stage is Stage.UNSENT:
+        if call.stage is Stage.UNSENT and not call.resubmitted:
             del calls.waiting[ticket]
             self._wake(waiter, Status.CANCELLED, 0)
             return True
@@ -247,7 +279,8 @@ class Sync:
             self._finish(ticket, Status.CANCELLED, 0)
             return True
         call.cancelled = True
-        self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
+        if call.stage is not Stage.UNSENT:
+            self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
         if ticket in calls.waiting:
             self._call_later(WITHDRAW_S, lambda: self._withdraw(ticket))
         return True
@@ -293,7 +326,19 @@ class Sync:
         self.delegation.reclaim(number)
         if time_there and (op in RELEASING or op == _RETURN):
             self.ordering.times.join(number, time_there)
+        if op in _BARRIER_OPS:
+            self.barriers.admit(
+                op, number, partial(self._serve_barrier, op, number, node, ticket, worker, a, b)
+            )
+            return
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
+
+    def _serve_barrier(
+        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int
+    ) -> None:
+        replies = self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns())
+        self.barriers.offer(number)
+        self._deliver(replies)
 
     def _deliver(self, replies: list[Reply]) -> None:
         """Send this home's replies to other nodes, and deliver local replies directly."""
@@ -358,6 +403,7 @@ class Sync:
     def remove_worker(self, worker: int, rank: int, died: bool) -> None:
         """Tell all homes that a local worker has exited; `rank` is -1 for a worker without a rank."""
         self.delegation.reclaim_all()
+        self.barriers.close_all()
         self.calls.remove_worker(worker)
         self.lending.remove_waiters(worker)
         # The next owners of its locks must see its writes, which are still in this node's frames.
@@ -372,6 +418,7 @@ class Sync:
                 call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
                 self.replicas.send(home, call)
             return
+        self.barriers.close_all()
         self.ordering.times.join_all(self.ordering.time)
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
@@ -382,6 +429,7 @@ class Sync:
     def remove_node(self, node: int) -> None:
         """Remove a dead node's threads, and end all calls on objects that were lost with it."""
         self.delegation.reclaim_all()
+        self.barriers.close_all()
         self.ordering.remove_node(node)
         lost = {node}
         if self._is_replicated:
@@ -400,6 +448,7 @@ class Sync:
 
     def set_missing_ranks(self, missing: Mapping[int, int]) -> None:
         """Record which ranks of the job have no process, and the node on which each one ran."""
+        self.barriers.close_all()
         self.replicas.set_missing_ranks(missing)
         if not self._is_replicated:
             self._deliver(self.home.set_missing_ranks(missing))
@@ -449,6 +498,7 @@ class Sync:
         _check_worker(worker)
         self.delegation.reclaim_all()
         self.ordering.times.join_all(self.ordering.read_call(node, payload))
+        self.barriers.close_all()
         now = time.monotonic_ns()
         self._deliver(self.home.remove_worker(node, worker, now, died=died != 0, rank=rank & NO_RANK))
 

@@ -21,6 +21,9 @@ which parties to expect.  While a rank has no process, every thread that is wait
 even after a reset.  The barrier is reset when the last missing rank has a process again.  For such barriers,
 this rule replaces the one about members that die between rounds.
 
+*Loans.* While a barrier is lent (`dsm.manager.barriers`), its state here is that between two rounds.  After a
+recall, the threads that were waiting on their nodes arrive here late, and report how long they have waited.
+
 *Replicas.* With replicas, a barrier whose parties are all ranks continues without the ranks of dead nodes.
 All parties of a round get the same list of absent ranks.  A departed worker breaks such a barrier only once
 its node has outlived it, because the whole host may be failing.
@@ -31,11 +34,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from dsm.errors import InternalError, Status
+from dsm.limits import BARRIER_STREAK, MAX_LENT_PARTIES
 from dsm.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.sync.state import Description, Reply, SyncState
 from dsm.types import SyncObject
-from dsm.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, cause_word
+from dsm.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, arrival_of, cause_word
 
 _BROKEN = int(Status.BROKEN)
 _THREADS, _RANKS = int(Parties.THREADS), int(Parties.RANKS)
@@ -61,6 +67,8 @@ class BarrierState(SyncState):
         "_has_other_parties": bool,
         "doubts": dict[tuple[int, int], int],
         "_absences": list[tuple[int, ...]],
+        "_lent_rounds": int,
+        "_lent_indices": dict[int, tuple[int, ...]],
     }
 
     def __init__(self, info: SyncObject, missing: Mapping[int, int]) -> None:
@@ -96,6 +104,17 @@ class BarrierState(SyncState):
         self.doubts: dict[tuple[int, int], int] = {}
         #: The distinct lists of ranks that were absent from completed rounds.
         self._absences: list[tuple[int, ...]] = [()]
+        #: How many rounds the last loan completed, and the arrival indices on each node in the last of them.
+        self._lent_rounds = 0
+        self._lent_indices: dict[int, tuple[int, ...]] = {}
+        # The rest matters only without replicas, so it is not saved.
+        #: (node, worker) -> the `Parties` of its latest call.
+        self._kinds: dict[tuple[int, int], int] = {}
+        #: The (node, worker) of each party of the last round, and how many rounds in a row they have met.
+        self._regulars: list[tuple[int, int]] = []
+        self._streak = 0
+        #: The time and the cause of the last reset.
+        self._last_reset: tuple[int, int] | None = None
 
     @property
     def _counts_living(self) -> bool:
@@ -110,8 +129,18 @@ class BarrierState(SyncState):
     def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Once all parties have arrived, reply OK with the caller's arrival index; on a break, reply BROKEN.
 
-        `b` is a value of `Parties`.
+        `b` is a value of `Parties`, or an `arrival_word`.
         """
+        b, waited, round, position = arrival_of(b)
+        if b > max(Parties):
+            return [self.reply(caller, int(Status.USAGE))]
+        if (index := self._lent_index(caller.node, round, position)) is not None:
+            return [self.reply(caller, 0, index)]
+        if self._lost is None:
+            self._kinds[caller.node, caller.owner[0]] = b
+            caller = replace(caller, since=caller.since - waited)
+            if waited and (cause := self._reset_after(caller.since)) is not None:
+                return [self.reply(caller, _BROKEN, cause)]
         self._members.add((caller.node, caller.owner[0]))
         replies: list[Reply] = []
         self._has_other_parties |= b == _THREADS
@@ -136,7 +165,13 @@ class BarrierState(SyncState):
             self._absences.append(absent)
         self.doubts.clear()
         first = self._absences.index(absent) << ABSENCES_SHIFT
-        return [self.reply(waiter, 0, result) for result, waiter in enumerate(self._waiting.clear(), first)]
+        waiting = self._waiting.clear()
+        if self._lost is None:
+            waiting.sort(key=lambda waiter: waiter.since)
+            workers = sorted((waiter.node, waiter.owner[0]) for waiter in waiting)
+            self._streak = self._streak + 1 if workers == self._regulars else 1
+            self._regulars = workers
+        return [self.reply(waiter, 0, result) for result, waiter in enumerate(waiting, first)]
 
     def _absent(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Reply with one bit for each of the ranks `b` to ``b + 63`` that is on list `a`."""
@@ -146,6 +181,8 @@ class BarrierState(SyncState):
 
     def _reset(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         replies = self._break(cause_word(Cause.RESET, caller.node, caller.owner[0]))
+        if self._lost is None:
+            self._last_reset = caller.since, self._cause
         self._restore()
         return [*replies, self.reply(caller)]
 
@@ -153,6 +190,30 @@ class BarrierState(SyncState):
         replies = self._break(cause_word(Cause.ABORTED, caller.node, caller.owner[0]))
         self._inform(caller)
         return [*replies, self.reply(caller)]
+
+    # -- loans -------------------------------------------------------------------------------------------
+
+    def regular_parties(self) -> list[tuple[int, int, Parties]]:
+        """Return the node, worker and operand of each party if the barrier can be lent now, else nothing."""
+        if self._streak < BARRIER_STREAK or self._waiting or self._parties > MAX_LENT_PARTIES:
+            return []
+        if self._is_broken or (self._is_of_ranks and self._missing):
+            return []
+        return [(*member, Parties(self._kinds[member])) for member in self._regulars]
+
+    def end_loan(self, rounds: int, indices: dict[int, tuple[int, ...]]) -> None:
+        """Record how many rounds a loan completed, and the arrival indices on each node in the last one."""
+        self._lent_rounds, self._lent_indices, self._streak = rounds, indices, 0
+
+    def _lent_index(self, node: int, round: int | None, position: int) -> int | None:
+        """Return the index of a resubmitted thread whose round is already complete (ordering rule 60)."""
+        indices = self._lent_indices.get(node, ())
+        is_complete = round is not None and round != self._lent_rounds % 2
+        return indices[position] if is_complete and position < len(indices) else None
+
+    def _reset_after(self, arrival: int) -> int | None:
+        """Return the cause to report if the barrier was reset after this time."""
+        return self._last_reset[1] if self._last_reset and arrival < self._last_reset[0] else None
 
     # -- breaking and recovering -------------------------------------------------------------------------
 
@@ -168,6 +229,8 @@ class BarrierState(SyncState):
         self._informed = {
             (node, owner) for node, owner in self._informed if not departure.includes(node, owner[0])
         }
+        if lost_member:
+            self._streak = 0
         lost_waiter = bool(self._waiting.remove_departed(departure))
         if departure.worker is None:
             self.doubts = {key: cause for key, cause in self.doubts.items() if key[0] != departure.node}
@@ -186,6 +249,7 @@ class BarrierState(SyncState):
 
     def set_lost_ranks(self, lost: tuple[int, ...]) -> list[Reply]:
         """With replicas, stop waiting for the ranks of dead nodes.  Their threads must have departed."""
+        self._kinds, self._regulars, self._streak, self._last_reset = {}, [], 0, None
         self._lost = tuple(rank for rank in lost if rank < self._parties)
         self._restore_if_all_know()
         return self._complete_round() if self._waiting else []

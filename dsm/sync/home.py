@@ -56,7 +56,7 @@ class SyncHome:
         self._missing: Mapping[int, int] = {}
         #: Ranks that died with their nodes; None without replicas.
         self._lost: tuple[int, ...] | None = None
-        self._barriers: dict[int, BarrierState] = {}
+        self.barriers: dict[int, BarrierState] = {}
         self._kinds: dict[str, Callable[[SyncObject], SyncState]] = {
             "lock": lambda info: LockState(info, lambda node: self._lost is None and may_lend(node)),
             "condition": self._new_condition,
@@ -88,7 +88,7 @@ class SyncHome:
         self._highest = max(self._highest, number)
 
     def _new_barrier(self, info: SyncObject) -> SyncState:
-        barrier = self._barriers[info.object] = BarrierState(info, self._missing)
+        barrier = self.barriers[info.object] = BarrierState(info, self._missing)
         if self._lost is not None:
             barrier.set_lost_ranks(self._lost)
         return barrier
@@ -109,7 +109,7 @@ class SyncHome:
     def drop(self, number: int) -> list[Reply]:
         """Forget an object.  Calls that are waiting for it, and any later calls, end with CLOSED."""
         state = self._states.pop(number, None)
-        self._barriers.pop(number, None)
+        self.barriers.pop(number, None)
         return [] if state is None else state.close()
 
     def request(
@@ -186,7 +186,7 @@ class SyncHome:
         Job-wide barriers are broken while a rank is missing.
         """
         self._missing = dict(missing)
-        return [reply for each in self._barriers.values() for reply in each.set_missing_ranks(self._missing)]
+        return [reply for each in self.barriers.values() for reply in each.set_missing_ranks(self._missing)]
 
     def describe(self) -> list[Description]:
         """Describe every object, in the order of their numbers."""
@@ -206,15 +206,15 @@ class SyncHome:
     def set_lost_ranks(self, lost: tuple[int, ...]) -> list[Reply]:
         """Record all ranks that died with their nodes, after `remove_node`."""
         self._lost = lost
-        return [reply for each in self._barriers.values() for reply in each.set_lost_ranks(lost)]
+        return [reply for each in self.barriers.values() for reply in each.set_lost_ranks(lost)]
 
     def doubts(self) -> set[tuple[int, int]]:
         """Return the departed workers (node, worker) for which barriers await `outlived` or `remove_node`."""
-        return {worker for each in self._barriers.values() for worker in each.doubts}
+        return {worker for each in self.barriers.values() for worker in each.doubts}
 
     def outlived(self, node: int, worker: int) -> list[Reply]:
         """Break the barriers that need a worker that has departed from a living node."""
-        return [reply for each in self._barriers.values() for reply in each.outlived(node, worker)]
+        return [reply for each in self.barriers.values() for reply in each.outlived(node, worker)]
 
     def save(self) -> SavedHome:
         """Return the state of all objects."""

@@ -171,6 +171,21 @@ def notify_word(condition: int, count: int) -> int:
     return min(count, NOTIFY_ALL) << CONDITION_BITS | condition
 
 
+def arrival_word(kind: int, waited_ns: int, round: int | None, position: int) -> int:
+    """Return operand b of BARRIER_WAIT for a thread that has been waiting at a lent barrier.
+
+    `kind` is a value of `Parties`.  `round` is None unless the tree may have counted the thread.  `position`
+    is the number of threads that arrived before it on its node.
+    """
+    waited_us = min(max(waited_ns // 1000, 1), WORD_MASK >> 20)
+    return waited_us << 20 | position << 4 | (0 if round is None else 2 | round % 2) << 2 | kind
+
+
+def arrival_of(word: int) -> tuple[int, int, int | None, int]:
+    """Decode operand b of BARRIER_WAIT into the arguments of `arrival_word`; the round is modulo 2."""
+    return word & 3, (word >> 20) * 1000, word >> 2 & 1 if word & 8 else None, word >> 4 & 0xFFFF
+
+
 def undo_steps(op: int, a: int, b: int, owner_died: bool) -> list[tuple[int, int, int]]:
     """Return the operations (op, a, b) needed to undo a withdrawn call that was granted anyway.
 
@@ -209,6 +224,14 @@ class SyncKind(IntEnum):
     #: Home to every node when replication starts, and the answer.  No unnumbered message follows them.
     FLUSH = 6
     FLUSHED = 7
+    #: Home to node: page = number of a barrier's loan.  The payload is a `BarrierPlan`, or empty (recall).
+    PLAN = 12
+    #: Child to parent, and parent to child: page = loan, value = round, count = parties of the child's
+    #: subtree.  The payload starts with a u64 for each: how many ns it has waited, or its arrival index.
+    ARRIVE = 13
+    PROCEED = 14
+    #: Node to home, after a recall: the node has resubmitted its waiting threads.
+    PLAN_ENDED = 15
 
 
 class Returned(IntFlag):

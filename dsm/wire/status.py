@@ -263,7 +263,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     demands: tuple[RevocationStatus, ...] = ()
     #: Objects whose home is this node.
     objects: tuple[ObjectStatus, ...] = ()
-    #: Locks that are lent to this node.
+    #: Locks and barriers that are lent to this node.
     lent: tuple[ObjectStatus, ...] = ()
     #: Regions that cannot be opened yet; only from the coordinator.
     unready: tuple[Unready, ...] = ()
@@ -321,16 +321,22 @@ def company_state(company: Company, roster: Roster) -> str:
 
 
 def with_lent(parts: tuple[NodeStatus, ...]) -> tuple[NodeStatus, ...]:
-    """Add the owner and the waiters to each lent lock, as reported by the node that has the lock."""
+    """Add the owner and the waiters to each lent lock or barrier, as reported by its borrowers."""
     here = {(part.node, it.object): it for part in parts for it in part.lent}
     if not here and not any(it.lent >= 0 for part in parts for it in part.objects):
         return parts
-    return tuple(
-        msgspec.structs.replace(
-            part, objects=tuple(_joined(it, here.get((it.lent, it.object))) for it in part.objects)
-        )
-        for part in parts
-    )
+    seated: dict[int, list[PartyStatus]] = {}
+    for it in here.values():
+        if it.kind == "barrier":
+            seated.setdefault(it.object, []).extend(it.waiting)
+
+    def complete(it: ObjectStatus) -> ObjectStatus:
+        if it.object not in seated:
+            return _joined(it, here.get((it.lent, it.object)))
+        waiting = sorted((*it.waiting, *seated[it.object]), key=lambda party: -party.since_s)
+        return msgspec.structs.replace(it, waiting=tuple(waiting))
+
+    return tuple(msgspec.structs.replace(part, objects=tuple(map(complete, part.objects))) for part in parts)
 
 
 def _joined(it: ObjectStatus, borrower: ObjectStatus | None) -> ObjectStatus:

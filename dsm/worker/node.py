@@ -589,8 +589,8 @@ class Node(PageCalls, ObjectCalls):
             the barrier died.  The barrier works again after every thread has received this error.  A barrier
             for all workers of a job stays broken until every rank has a running process.
         """
-        seconds = arguments.check_timeout(timeout)
-        return self._barrier(name, parties).wait(seconds)
+        seconds = None if timeout is None else arguments.check_timeout(timeout)
+        return Barrier.open(self._objects, self._attachment, name, parties).wait(seconds)
 
     async def barrier_async(
         self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None

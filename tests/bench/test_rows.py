@@ -160,6 +160,8 @@ direct._BYTES = 4 << 20
 from dsm.bench import access
 access._ROW_COUNT = 16
 watched._SECONDS = 0.05
+from dsm.bench import barriers
+barriers._BARRIERS = 20
 from dsm.bench import dashboard
 dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05
 memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from helpers import documentation
+from helpers import barriermutants, documentation
 from helpers.lockmutants import locks
 from helpers.takeovermutants import takeovers
 from simulator.runner import MODELS
@@ -17,6 +17,7 @@ RULES = {
     for number, text in re.findall(r"^## Rule (\d+): (.*?)(?=^## |\Z)", PAGE.read_text(), re.M | re.S)
 }
 MUTANTS = {name: model.mutants for name, model in MODELS.items()} | {"takeovers": takeovers, "locks": locks}
+MUTANTS["barriers"] = barriermutants.mutant
 every_rule = pytest.mark.parametrize("number", RULES)
 
 

@@ -7,6 +7,7 @@ calls.  The home of an object decides which thread gets it and when (`dsm.sync`)
 from __future__ import annotations
 
 import functools
+import threading
 from typing import Any
 
 from dsm import arguments
@@ -52,12 +53,19 @@ def _reopen(cluster: str, kind: str, name: str, *options: Any) -> Any:
     return getattr(current.attach_to(cluster, f"{kind} {name!r}"), kind)(name, *options)
 
 
+class _ThreadHandles(threading.local):
+    def __init__(self) -> None:
+        #: The barriers that this thread has opened, by the arguments of `Node.barrier`.
+        self.barriers: dict[tuple[str | None, int | None], Any] = {}
+
+
 class ObjectTable:
     """Synchronization objects that this process has opened; they live as long as their cluster."""
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
         self._known: dict[tuple[str, str], SyncObject] = {}
+        self.of_thread = _ThreadHandles()
         #: The ranks that took part in this process's last barrier of all ranks; None if none was absent.
         self.last_survivors: tuple[int, ...] | None = None
         #: The same for earlier rounds, by barrier and number of its list of absent ranks.
@@ -66,6 +74,7 @@ class ObjectTable:
     def clear(self) -> None:
         """Forget all objects, because a forked child has to open them again."""
         self._known.clear()
+        self.of_thread = _ThreadHandles()
 
     def get(self, kind: str, name: str, value: int = 0, bounded: bool = False) -> SyncObject:
         """Create or open the object of that kind and name."""

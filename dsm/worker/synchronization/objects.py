@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, SupportsIndex
 
-from dsm import arguments
+from dsm import _native, arguments
 from dsm.errors import UsageError, WaitTimeoutError
 from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
@@ -17,6 +17,10 @@ from dsm.worker import calls
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
+
+_call_barrier = _native.lib.dsm_call_barrier
+#: A timeout starts after `_call_barrier` has waited for up to 10 ms, so shorter timeouts than this skip it.
+_LONG_TIMEOUT_S = 1.0
 
 
 class Semaphore(SyncHandle):
@@ -309,7 +313,7 @@ def release_memory(fence: SyncObject) -> None:
 
 
 class Barrier(SyncHandle):
-    """A barrier; `Node.barrier` and `Node.reset_barrier` use it.
+    """One thread's handle to a barrier; `Node.barrier` and `Node.reset_barrier` use it.
 
     Parameters
     ----------
@@ -325,6 +329,7 @@ class Barrier(SyncHandle):
         super().__init__(cluster, info)
         self._parties = parties
         self._objects = objects
+        self._operands = (self._number,), (thread_token(),), (int(parties),)
 
     @classmethod
     def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
@@ -332,6 +337,17 @@ class Barrier(SyncHandle):
 
         If `name` is None, open the job's barrier.  If `parties` is None, use the size of the job.
         """
+        known = objects.of_thread.barriers
+        is_plain = (name is None or type(name) is str) and (parties is None or type(parties) is int)
+        barrier: Barrier | None = known.get((name, parties)) if is_plain else None
+        if barrier is None or attachment.session.lost:
+            barrier = cls._open(objects, attachment, name, parties)
+            if is_plain and (parties or attachment.job_size):  # a lone worker may get company
+                known[name, parties] = barrier
+        return barrier
+
+    @classmethod
+    def _open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
         launched, size = attachment.attached.launched, attachment.job_size
         is_default = parties is None
         if parties is None:
@@ -356,7 +372,21 @@ class Barrier(SyncHandle):
 
     def wait(self, timeout: float | None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
-        return self._wait(thread_token(), timeout)
+        begun: list[int] = []
+        try:
+            if (timeout is None or timeout >= _LONG_TIMEOUT_S) and calls.may_acquire():
+                begun.extend(map(_call_barrier, *self._operands))  # one step that cannot be interrupted
+                if begun[0] < -1:
+                    if self._parties:
+                        self._objects.last_survivors = None
+                    return -2 - begun[0]
+                if begun[0] < 0:
+                    begun.clear()
+            return self._wait(thread_token(), timeout, begun=begun)
+        except BaseException:
+            if begun and begun[0] >= 0:
+                calls.abandon((Op.BARRIER_WAIT, self._number, 0, 0, 0), begun, self._what, lambda _: None)
+            raise
 
     @staticmethod
     async def wait_async(opening: Callable[[], Barrier], timeout: float | None) -> int:
@@ -367,11 +397,17 @@ class Barrier(SyncHandle):
         token, stop = task_token(), calls.Cancellation()
         return await coroutines.in_thread(lambda: opening()._wait(token, timeout, stop), stop)
 
-    def _wait(self, token: int, timeout: float | None, stop: calls.Cancellation | None = None) -> int:
+    def _wait(
+        self,
+        token: int,
+        timeout: float | None,
+        stop: calls.Cancellation | None = None,
+        begun: list[int] | None = None,
+    ) -> int:
         what = f"waiting at barrier {self.name!r} of {self._info.value} parties"
         result = calls.ask(
             Op.BARRIER_WAIT, self._number, token, self._parties, what=what, timeout=timeout,
-            meaning=self._explain, stop=stop,
+            meaning=self._explain, stop=stop, begun=begun,
         )  # fmt: skip
         absences, index = divmod(result, 1 << ABSENCES_SHIFT)
         if self._parties:

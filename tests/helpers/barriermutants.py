@@ -1,0 +1,71 @@
+"""Mutants of lent barriers."""
+
+from __future__ import annotations
+
+from dsm.manager.barriers import LentBarriers
+from dsm.manager.ordering import Ordering
+from dsm.manager.sync import Sync
+from dsm.sync.barrier import BarrierState
+from dsm.wire.calls import arrival_of, arrival_word
+from simulator.mutants import Mutants
+
+mutant = Mutants()
+
+
+@mutant(58, breaks=Ordering.release_now)
+def arrived_before_release(release_now, ordering, then):
+    """A node reports its arrival without a memory release."""
+    then()
+
+
+@mutant(58, breaks=LentBarriers._advance)
+def time_of_child_dropped(advance, barriers, meeting, arrived):
+    """A node passes on only its own vector time."""
+    advance(barriers, meeting, barriers._ordering.time)
+
+
+@mutant(58, breaks=LentBarriers._proceed)
+def woken_before_acquire(proceed, barriers, meeting, target):
+    """Threads leave a round without a memory acquire."""
+    proceed(barriers, meeting, ())
+
+
+@mutant(58, breaks=Sync._resubmit)
+def resubmitted_before_release(resubmit, sync, call, is_released):
+    """A resubmitted call skips the memory release."""
+    resubmit(sync, call, True)
+
+
+@mutant(59, breaks=LentBarriers.close_all)
+def loan_survives_departure(close_all, barriers):
+    """A death does not end the loan."""
+
+
+@mutant(59, breaks=LentBarriers._take)
+def early_arrival_dropped(take, barriers, number, message):
+    """An ARRIVE that overtakes the plan is lost."""
+    return message.loan > barriers._loans.get(number, 0) or take(barriers, number, message)
+
+
+@mutant(60, breaks=BarrierState._lent_index)
+def counted_twice(lent_index, state, node, round, position):
+    """A thread whose round is complete also counts in the next one."""
+
+
+@mutant(60, breaks=LentBarriers.admit)
+def reset_before_resubmissions(admit, barriers, op, number, execute):
+    """A reset does not wait for the threads on other nodes."""
+    barriers.recall(number)
+    execute()
+
+
+@mutant(60, breaks=BarrierState._reset_after)
+def reset_missed(reset_after, state, arrival):
+    """A thread that was waiting on a stopped node during a reset keeps waiting."""
+
+
+@mutant(60, breaks=BarrierState._wait)
+def waiting_time_ignored(wait, state, caller, a, b):
+    """A resubmitted thread counts as having just arrived."""
+    kind, _, round, position = arrival_of(b)
+    return wait(state, caller, a, arrival_word(kind, 0, round, position) if b > kind else b)
