@@ -180,11 +180,11 @@ def test_imports_go_downward(module):
 
 
 def test_the_simulator_drives_the_pure_protocol_alone():
-    """The metadata model is the exception: it runs the manager's coordinator on simulated links."""
+    """The exceptions run the manager's coordinator, and the decisions of its short path."""
     above = {
         f"{path.name}: {imported}"
         for path in (ROOT / "tests" / "simulator").glob("**/*.py")
-        if not path.name.startswith("test_") and "metadata" not in (path.stem, path.parent.name)
+        if not path.name.startswith("test_") and not {"metadata", "short"} & {path.stem, path.parent.name}
         for _, imported in _imports(path, "")
         if _within(imported, "dsm") and FLOORS[_home(imported)] > 1
     }

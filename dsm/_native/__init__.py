@@ -271,6 +271,11 @@ class Tables:
         self._c_lower = lib.dsm_lower
         self._c_lower_runs = lib.dsm_lower_runs
 
+    @property
+    def native(self) -> Any:
+        """The `struct dsm_tables`, which is valid until `close`."""
+        return self._tables
+
     def close(self) -> None:
         """Unmap the tables."""
         if self._tables:

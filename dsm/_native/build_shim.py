@@ -16,11 +16,14 @@ from cffi import FFI
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
+#: The headers that declare what Python uses.
+HEADERS = ("shim.h", "short.h")
 
 
 def declarations() -> str:
-    """Return the declarations of shim.h without comments and preprocessor lines, which cffi cannot read."""
-    text = re.sub(r"/\*.*?\*/", "", (HERE / "shim.h").read_text(), flags=re.DOTALL)
+    """Return the text of `HEADERS` without comments and preprocessor lines, which cffi cannot read."""
+    text = "".join((HERE / name).read_text() for name in HEADERS)
+    text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
     return re.sub(r"^#.*$", "", text, flags=re.MULTILINE)
 
 
@@ -33,7 +36,7 @@ def builder(base: Path) -> FFI:
     names = sorted(path.name for path in HERE.glob("*.c") if path.name != "_shim.c")
     ffi.set_source(
         "dsm._native._shim",
-        '#include "shim.h"',
+        "\n".join(f'#include "{name}"' for name in HEADERS),
         sources=[(here / name).as_posix() for name in names],
         depends=[(here / path.name).as_posix() for path in sorted(HERE.glob("*.h"))],
         include_dirs=[here.as_posix()],

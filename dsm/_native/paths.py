@@ -28,6 +28,8 @@ class ShortPaths:
         self._board = board._board
         #: The state and the replay function of each path, by number.
         self._added: list[tuple[Any, Callable[[memoryview], None]]] = []
+        #: Called before the log is replayed, unless it is empty.
+        self.before_replay: Callable[[], None] = lambda: None
         size = ffi.new("uint32_t *")
         self._log = memoryview(ffi.buffer(lib.dsm_board_log(self._board, size), size[0]))
         board.on_logged = self._replay
@@ -46,6 +48,7 @@ class ShortPaths:
         lib.dsm_links_set_epoch(lib.dsm_board_links(self._board), epoch)
 
     def _replay(self, logged: int) -> None:
+        self.before_replay()
         log, at = self._log, 0
         while at < logged:
             number, size = _unpack_run(log, at)

@@ -62,7 +62,12 @@ class EngineBase(abc.ABC):
         self._to_resume: list[RegionBase] = []
         #: Token of a `Lower` -> its region.
         self._lowering: dict[int, RegionBase] = {}
-        self._tokens = 0
+        #: Numbers of the regions whose reservations may have changed since the last hand-over to the short
+        #: path.
+        self.changed: set[int] = set()
+        #: False while a fault is adopted from the short path, which reports it to read-ahead separately.
+        self.looks_ahead = True
+        self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0
 
@@ -73,9 +78,9 @@ class EngineBase(abc.ABC):
 
     def next_token(self, region: RegionBase) -> int:
         """Return a token for a `Lower` of `region`."""
-        self._tokens += 1
-        self._lowering[self._tokens] = region
-        return self._tokens
+        self.last_token += 1
+        self._lowering[self.last_token] = region
+        return self.last_token
 
     def resume_later(self, region: RegionBase) -> None:
         """Call the region's `resume` after the current step, not in the middle of it."""
@@ -216,6 +221,10 @@ class RegionBase(abc.ABC):
     @abc.abstractmethod
     def recheck_soon(self) -> None:
         """Bring `deadline` forward, because a thread has just received its page."""
+
+    @abc.abstractmethod
+    def busy_ranges(self) -> set[tuple[int, int]]:
+        """Return the ranges (page, count) for which this node is serving or delaying a request."""
 
     @abc.abstractmethod
     def check(self, message: Message) -> str | None:

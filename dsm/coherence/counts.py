@@ -32,6 +32,16 @@ class PageCounts:
         #: Page -> the number of times its byte has overflowed.
         self._high: dict[int, int] = {}
 
+    @property
+    def low_bytes(self) -> memoryview:
+        """The lowest byte of each counter."""
+        return self._low
+
+    @property
+    def has_wrapped(self) -> bool:
+        """True once any byte has overflowed."""
+        return bool(self._high)
+
     def one(self, page: int) -> None:
         """Increment the counter of a page."""
         low = self._low

@@ -76,6 +76,7 @@ class Engine(EngineBase):
         """Forget a destroyed region.  Waits end with `CLOSED`, and late messages are ignored."""
         region = self.regions.pop(number, None)
         self.held_back.discard(number)
+        self.changed.discard(number)
         self.fence.drop_region(number)
         if region is not None:
             region.requester.end_all(Status.CLOSED)
@@ -93,6 +94,7 @@ class Engine(EngineBase):
             return
         self.now = now
         self.dead.add(node)
+        self.changed.update(self.regions)
         for number in list(self.regions):
             self.regions[number].node_lost(node)
             self._drain()
@@ -116,6 +118,7 @@ class Engine(EngineBase):
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
         """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
         self.now = now
+        self.changed.add(region)
         self.regions[region].requester.fault(page, write, waiter, worker, ip)
         if self.inbox or self._to_resume:
             self._drain()
@@ -123,18 +126,21 @@ class Engine(EngineBase):
     def prefetch(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
         """Fetch pages.  Ends with `Wake` once each has arrived, even if some have since been revoked."""
         self.now = now
+        self.changed.add(region)
         self.regions[region].requester.bulks.begin(page, count, write, waiter, False)
         self._drain()
 
     def pin(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
         """Fetch pages and hold them until `unpin`.  `Wake` follows once all are present."""
         self.now = now
+        self.changed.add(region)
         self.regions[region].requester.bulks.begin(page, count, write, waiter, True)
         self._drain()
 
     def unpin(self, region: int, page: int, count: int, write: bool, now: int) -> None:
         """End the pin that was made with the same arguments."""
         self.now = now
+        self.changed.add(region)
         self.regions[region].unpin(page, count, write)
         self._drain()
 
@@ -147,6 +153,7 @@ class Engine(EngineBase):
         found = self.regions[region]
         if not isinstance(found, ReleaseRegion):
             return False
+        self.changed.add(region)
         found.requester.rehomings.begin(page, count, waiter)
         self._drain()
         return True
@@ -215,6 +222,7 @@ class Engine(EngineBase):
         self.now = now
         region = self.regions.get(message.region)
         if region is not None:
+            self.changed.add(region.number)
             region.requester.install(message)
             if self.inbox or self._to_resume:
                 self._drain()
@@ -235,6 +243,7 @@ class Engine(EngineBase):
         self.now = now
         region = self._lowering.pop(token, None)
         if region is not None and region.number in self.regions:
+            self.changed.add(region.number)
             region.lowered(token)
             if self.inbox or self._to_resume:
                 self._drain()
@@ -282,6 +291,24 @@ class Engine(EngineBase):
         self.effects.clear()
         return effects
 
+    # -- the short path ----------------------------------------------------------------------------------
+
+    def adopt_fault(
+        self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int
+    ) -> None:
+        """Handle a fault like `fault`, but leave read-ahead to a later `look_ahead`."""
+        self.looks_ahead = False
+        self.fault(region, page, write, waiter, worker, ip, now)
+        self.looks_ahead = True
+
+    def look_ahead(self, faults: list[tuple[int, int, int, bool]], now: int) -> None:
+        """Show read-ahead the faults (region, page, worker, write) that the short path has taken."""
+        self.now = now
+        for region, page, worker, write in faults:
+            self.changed.add(region)
+            self.regions[region].requester.look_ahead(page, worker, write)
+        self._drain()
+
     # -- reports -----------------------------------------------------------------------------------------
 
     @property
@@ -327,6 +354,7 @@ class Engine(EngineBase):
             region = regions.get(message.region)
             if region is None:
                 continue
+            self.changed.add(region.number)
             recent(message)
             handler = region.handlers.get(message.kind)
             try:

@@ -29,6 +29,11 @@ def key_of(region: int, page: int) -> int:
     return region << _REGION_SHIFT | page
 
 
+def page_of(key: int) -> tuple[int, int]:
+    """Return the region and page number of a key."""
+    return divmod(key, 1 << _REGION_SHIFT)
+
+
 class HoldTimes:
     """Hold times of one node's pages, which are identified by `key_of`."""
 
@@ -107,6 +112,11 @@ class HoldTimes:
             end = page + count
             time = max((t for p, t in held.items() if page <= p < end), default=0)
         return time if time > now else 0
+
+    def held(self, now: int) -> set[int]:
+        """Return the pages that are held, or whose hold time will start when a thread maps its page."""
+        self._until = {page: time for page, time in self._until.items() if time > now}
+        return set(self._until).union(self.unapplied.values(), *self._kept.values())
 
     def _release(self, waiter: int, time: int) -> None:
         if self._kept:

@@ -139,7 +139,8 @@ class Requester:
         self.waiting.setdefault(page, []).append(FaultWait(waiter, write, engine.ages, engine.now))
         if state in (_INVALID, _SHARED):
             self.ask(page, 1, write)
-        self.look_ahead(page, worker, write, state in _PENDING)
+        if engine.looks_ahead:
+            self.look_ahead(page, worker, write, state in _PENDING)
 
     def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> bool:
         """Request the pages that are likely to follow a fault; return whether any were predicted.
@@ -271,6 +272,24 @@ class Requester:
         """Mark pages of a request as answered or void, and drop the request once none are pending."""
         if not request.close(page, count):
             del self.requests[number]
+
+    # -- faults that the short path has served -----------------------------------------------------------
+
+    def note_fault(
+        self, page: int, write: bool, waiter: int, worker: int, instruction: int, now: int
+    ) -> None:
+        """Do the bookkeeping of `fault`."""
+        region = self.region
+        (region.table.faults_write if write else region.table.faults_read).one(page)
+        region.hold.applied(waiter, now)
+        region.hold.fault(region.base + page, waiter, worker, instruction, now)
+
+    def note_installed(self, page: int, waiter: int, now: int) -> None:
+        """Do the bookkeeping of `install`."""
+        region = self.region
+        region.table.versions.one(page)
+        region.marks.discard(page)
+        region.hold.granted(waiter, region.base + page, now)
 
     # -- declined and void read-ahead -------------------------------------------------------------------
 

@@ -66,6 +66,15 @@ class SequentialRegion(RegionBase):
         """Bring `deadline` forward, because a thread has just received its page."""
         self.holder.recheck_soon()
 
+    def busy_ranges(self) -> set[tuple[int, int]]:
+        """Return the ranges (page, count) of all transactions, searches and revocations."""
+        ranges = set()
+        for transaction in set(self.directory.busy.values()):
+            ranges.add((transaction.page, transaction.count))
+        for revocation in self.holder.pending:
+            ranges.add((revocation.page, revocation.count))
+        return ranges
+
     def check(self, message: Message) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:

@@ -110,6 +110,11 @@ class WorkerAccess:
             del self._missing[token]
             self._lowered(token)
 
+    @property
+    def is_revoking(self) -> bool:
+        """True while a revocation is waiting for a worker."""
+        return bool(self._missing)
+
     def revoking(self) -> dict[int, tuple[int, ...]]:
         """Map the token of each pending revocation to the workers that have yet to acknowledge it."""
         found: dict[int, tuple[int, ...]] = {}

@@ -164,6 +164,7 @@ class Manager:
             status,
             self._statistics,
         )
+        self.pages.short.start(self.paths, self.loop)  # last, so that its hand-over follows all other work
         self._acceptor.start()
         self.sessions.accept_workers(cluster_address(self.members.cluster.hex()))
         self._check_silence()

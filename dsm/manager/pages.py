@@ -7,6 +7,8 @@ node.  When the answer arrives, `message` writes the page into its frame and rep
 engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
 
 `perform` carries out the effects strictly in the engine's order.
+
+Simple faults never get here, because the short path serves them in C (`shortpages`).
 """
 
 from __future__ import annotations
@@ -50,6 +52,7 @@ from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.loans import FrameLoans
 from dsm.manager.payloads import Payloads
+from dsm.manager.shortpages import ShortPages
 from dsm.manager.twins import Twins
 from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
@@ -110,6 +113,7 @@ class PageDriver:
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(board, self._lowered)
+        self.short = ShortPages(self.engine, self.access, self.perform)
         self.frames: dict[int, Frames] = {}
         self.backups = BackupPages(self.frames)
         #: Epoch of the cluster, which goes into every header.
@@ -171,7 +175,9 @@ class PageDriver:
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
+                    self.short.add_frames(frames)
                 except BaseException:
+                    self.engine.drop_region(region.region)
                     self.access.drop_region(region.region)
                     frames.close()
                     raise
@@ -192,6 +198,7 @@ class PageDriver:
         self._payloads.drop_region(number)
         self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].invalidations
+        self.short.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
         self.on_dropped(number)
@@ -211,8 +218,6 @@ class PageDriver:
 
     def posted(self, words: list[int]) -> None:
         """Handle the faults and calls that threads of this node's workers have posted on the board."""
-        if len(words) > EVENT_WORDS:
-            words = _without_reply_first(words)
         for at in range(0, len(words), EVENT_WORDS):
             worker, slot, op, number, a, b, c, ip = words[at : at + EVENT_WORDS]
             if op in (OP_FAULT_READ, OP_FAULT_WRITE):
@@ -513,17 +518,3 @@ class PageDriver:
                 frames.reclaim(self.engine.regions[number].table.unreachable())
         self._reclaim.clear()
         self._closing = [frames for frames in self._closing if not frames.close()]
-
-
-def _without_reply_first(words: list[int]) -> list[int]:
-    """Move the calls that expect no reply to the front.
-
-    Slots are not read in the order in which they were posted, and a thread that does not wait for a reply may
-    already have posted its next call.
-    """
-    without_reply: list[int] = []
-    others: list[int] = []
-    for at in range(0, len(words), EVENT_WORDS):
-        event = words[at : at + EVENT_WORDS]
-        (without_reply if event[2] & OP_NO_REPLY else others).extend(event)
-    return without_reply + others

@@ -46,19 +46,21 @@ class StatisticsRequests:
 
     def counters(self) -> Counters:
         """Return this node's counters."""
-        pages = self._pages
+        pages, short = self._pages, self._pages.short.native
         traffic = self._members.traffic()
         values = {
-            "pages_in": pages.pages_in,
-            "pages_out": pages.pages_out,
+            "pages_in": pages.pages_in + short.pages_in,
+            "pages_out": pages.pages_out + short.pages_out,
             "pages_direct": pages.loans.pages_in,
-            "bytes_in": pages.bytes_in,
-            "bytes_out": pages.bytes_out,
+            "bytes_in": pages.bytes_in + short.bytes_in,
+            "bytes_out": pages.bytes_out + short.bytes_out,
             "messages_in": traffic.messages_in,
             "messages_out": traffic.messages_out,
             "message_bytes_in": traffic.bytes_in,
             "message_bytes_out": traffic.bytes_out,
             "invalidations": pages.invalidations,
+            "short_faults": short.faults,
+            "short_requests": short.requests,
         }
         live = [self._board.statistics(worker) for worker in self._sessions.workers]
         counters, latency = _sum([self._past, *live])

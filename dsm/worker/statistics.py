@@ -39,6 +39,9 @@ class Statistics:
     latency_ns_log2
         Histogram of fault latencies.  The entry with index k counts faults that took 2^k to 2^(k+1)
         nanoseconds.
+    short_faults, short_requests
+        Faults of this node, and page requests from other nodes, that the manager served on its short path,
+        without running Python.
     pages_direct
         The part of `pages_in` that was copied directly from the memory of a node on the same host.
     """
@@ -60,6 +63,8 @@ class Statistics:
     poisoned: int = 0
     lease_late_ns: int = 0
     latency_ns_log2: tuple[int, ...] = ()
+    short_faults: int = 0
+    short_requests: int = 0
     pages_direct: int = 0
 
     @property

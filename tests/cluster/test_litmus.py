@@ -15,20 +15,27 @@ ROUNDS = 60
 ONE_PAGE, OWN_PAGES = 1, sequential_programs.ITEMS
 
 
-@pytest.fixture(scope="module", params=[(1, 4), (2, 2), (4, 1)], ids=lambda s: f"{s[0]}x{s[1]}")
+def _cluster(nodes, workers, short_path):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSM_FAST_PATH", str(short_path))
+        cluster = Cluster(nodes=nodes, workers=workers)
+    with cluster:
+        cluster.nodes = nodes
+        yield cluster
+
+
+def _name(shape):
+    return f"{shape[0]}x{shape[1]}" + ("" if shape[2] else "-python")
+
+
+@pytest.fixture(scope="module", params=[(1, 4, 1), (2, 2, 1), (4, 1, 1), (2, 2, 0)], ids=_name)
 def cluster(request):
-    nodes, workers = request.param
-    with Cluster(nodes=nodes, workers=workers) as cluster:
-        cluster.nodes = nodes
-        yield cluster
+    yield from _cluster(*request.param)
 
 
-@pytest.fixture(scope="module", params=[(1, 2), (2, 1)], ids=lambda s: f"{s[0]}x{s[1]}")
+@pytest.fixture(scope="module", params=[(1, 2, 1), (2, 1, 1), (2, 1, 0)], ids=_name)
 def pair(request):
-    nodes, workers = request.param
-    with Cluster(nodes=nodes, workers=workers) as cluster:
-        cluster.nodes = nodes
-        yield cluster
+    yield from _cluster(*request.param)
 
 
 @pytest.mark.parametrize("apart", [ONE_PAGE, OWN_PAGES])

@@ -20,7 +20,17 @@ from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
 from simulator.metadata.cluster import MetadataCluster
-from simulator.mutants import Mutants, bounded, companies, metadata, pages, release, savepoints, sequential
+from simulator.mutants import (
+    Mutants,
+    bounded,
+    companies,
+    metadata,
+    pages,
+    release,
+    savepoints,
+    sequential,
+    short,
+)
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
@@ -30,6 +40,7 @@ from simulator.savepoints import (
     BoundedSavepointCluster,
     SavepointCluster,
 )
+from simulator.short import SHORT_PARTS, SHORT_RELEASE_PARTS, ShortCluster, ShortReleaseCluster
 from simulator.world import TRACE_TAIL, Violation
 
 #: Events after which a seed whose programs have not ended counts as a livelock.
@@ -67,6 +78,10 @@ MODELS = {
         savepoints.bounded_mutant,
         4_000,
         frozenset(TRANSITIONS),
+    ),
+    "short": Model(ShortCluster, SHORT_PARTS, short.mutant, 3_000, frozenset(TRANSITIONS)),
+    "short_release": Model(
+        ShortReleaseCluster, SHORT_RELEASE_PARTS, short.release_mutant, 2_000, frozenset(TRANSITIONS)
     ),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),

@@ -130,6 +130,10 @@ class ReleaseRegion(ReleaseBase):
 
     # -- checks and reports --------------------------------------------------------------------------------
 
+    def busy_ranges(self) -> set[tuple[int, int]]:
+        """Return the ranges (page, count) of the requests that are queued at the home."""
+        return {(part.page, part.count) for parts in self.home.queue.values() for part in parts}
+
     def check(self, message: Message) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:

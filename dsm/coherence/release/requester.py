@@ -311,6 +311,20 @@ class ReleaseRequester(Requester):
             if home in region.engine.dead:
                 self.directory_lost(home)
 
+    # -- faults that the short path has served -------------------------------------------------------------
+
+    def note_installed(self, page: int, waiter: int, now: int) -> None:
+        """Do the bookkeeping of `install`."""
+        self.in_copyset[page] = True
+        super().note_installed(page, waiter, now)
+
+    def note_fault(
+        self, page: int, write: bool, waiter: int, worker: int, instruction: int, now: int
+    ) -> None:
+        """Do the bookkeeping of `fault`."""
+        self._patterns.used(page)
+        super().note_fault(page, write, waiter, worker, instruction, now)
+
     # -- data that is no longer wanted ---------------------------------------------------------------------
 
     def void_pages(self, pages: Pages) -> None:

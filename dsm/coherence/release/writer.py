@@ -101,6 +101,11 @@ class Writer:
         """True while a round, or a diff for an acquire, is in progress."""
         return bool(self.lowering or self.flushes)
 
+    @property
+    def home_twins(self) -> memoryview:
+        """One byte for each page, which is 1 if the page has a twin although this node is its home."""
+        return self._twinned.data
+
     # -- pages become writable -----------------------------------------------------------------------------
 
     def wants_home(self, page: int) -> bool:

@@ -1,0 +1,118 @@
+"""Real managers take the short path for simple faults, and programs behave the same with and without it."""
+
+from __future__ import annotations
+
+import os
+import random
+
+import pytest
+
+from dsm.testing import Cluster
+from helpers import release_programs, sequential_programs
+from helpers.sequential_programs import ITEMS
+
+#: Pages that are too far apart and too irregular for read-ahead.
+PAGES = [16 * block for block in random.Random(1).sample(range(512), 40)]
+
+
+@pytest.fixture(scope="module", params=[True, False], ids=["on", "off"])
+def three(request):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSM_FAST_PATH", str(int(request.param)))
+        with Cluster(nodes=3) as cluster:
+            cluster.is_short = request.param
+            yield cluster
+
+
+def _visit(node, name, options, value):
+    """Write `value`, unless it is None, to the second item of each page; return the first two items."""
+    array = node.array(name, (8192, ITEMS), "i8", **options)
+    if value is not None:
+        for page in PAGES:
+            array[page, 1] = value
+    return [array[page, :2].tolist() for page in PAGES]
+
+
+def _number_pages(node, name, options):
+    array = node.array(name, (8192, ITEMS), "i8", **options)
+    for page in PAGES:
+        array[page, 0] = page
+
+
+def _statistics(node):
+    node.barrier()
+    return node.statistics()
+
+
+@pytest.mark.parametrize(
+    ("consistency", "home", "value"),
+    [*(("sequential", home, value) for home in range(3) for value in (None, 7)), ("release", 1, None)],
+)
+def test_cold_faults_take_the_short_path_wherever_the_directory_is(three, consistency, home, value):
+    array = f"{consistency} {home} {value}", {"consistency": consistency, "home": home}
+    three.workers[1].call(_number_pages, *array)
+    before = three.all(_statistics)
+    assert three.workers[0].call(_visit, *array, value) == [[page, value or 0] for page in PAGES]
+    after = three.all(_statistics)
+
+    def grown(node, counter):
+        return getattr(after[node], counter) - getattr(before[node], counter)
+
+    assert grown(0, "pages_in") == grown(1, "pages_out") == len(PAGES)
+    for count in grown(0, "short_faults"), grown(1, "short_requests"), grown(home or 1, "short_requests"):
+        # The engine adopts a fault whenever a timer or another message wakes it.
+        assert count > len(PAGES) // 2 if three.is_short else count == 0
+    three.all(_statistics)
+    three.workers[1].call(_visit, *array, 9)  # faults only if C has revoked this worker's write access
+    three.all(_statistics)
+    assert three.workers[0].call(_visit, *array, None) == [[page, 9] for page in PAGES]
+
+
+def _peterson(node, rounds):
+    """Count under Peterson's lock, on new pages in each round.  The third node is only a directory node."""
+    cells = node.array("peterson", (rounds * 64, ITEMS), "i8", home="block")[:, 0]
+    pages = random.Random(2).sample(range(0, len(cells), 16), 4 * rounds)
+    me, other = node.rank, 1 - node.rank
+    for at in range(0, len(pages), 4):
+        *wants, turn, count = pages[at : at + 4]
+        node.barrier()
+        for _ in range(3 if me < 2 else 0):
+            cells[wants[me]] = 1
+            cells[turn] = other
+            while cells[wants[other]] and cells[turn] == other:
+                os.sched_yield()
+            cells[count] += 1
+            cells[wants[me]] = 0
+    node.barrier()
+    return {int(cells[count]) for count in pages[3::4]}
+
+
+def test_petersons_lock_excludes(three):
+    assert three.all(_peterson, 12) == [{6}] * 3
+
+
+def _soak(node, consistency, rounds):
+    """Increment this rank's item on random pages, and check random pages after each barrier."""
+    array = node.array(f"soak {consistency}", (8192, ITEMS), "i8", consistency=consistency)
+    common, own = random.Random(3), random.Random(node.rank)
+    expected = {page: [0] * node.size for page in PAGES}
+    for _ in range(rounds):
+        for rank in range(node.size):
+            for page in common.sample(PAGES, 8):
+                expected[page][rank] += 1
+                if rank == node.rank:
+                    array[page, rank] += 1
+        node.barrier()
+        for page in own.sample(PAGES, 8):
+            assert array[page, : node.size].tolist() == expected[page]
+        node.barrier()
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+def test_random_scattered_accesses_see_every_write(three, consistency):
+    three.all(_soak, consistency, 10)
+
+
+def test_random_programs_under_locks(three):
+    three.all(sequential_programs.random_walk, 1, 15)
+    three.all(release_programs.handed_over, 10)
