@@ -216,6 +216,9 @@ def __getattr__(name: str) -> Any:
     try:
         gc.disable()  # imports leave almost no garbage, but would trigger many collections
         value = globals()[name] = getattr(importlib.import_module(home), name)
+        if collects and name == "attach" and not gc.get_freeze_count():
+            gc.freeze()  # together, these move the new objects to the oldest generation without a scan
+            gc.unfreeze()
     finally:
         if collects:
             gc.enable()

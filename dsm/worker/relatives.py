@@ -11,13 +11,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import itertools
-import json
 import multiprocessing
 import os
 import re
 import sys
 from collections.abc import Iterator
 from typing import NamedTuple
+
+import msgspec
 
 from dsm import proc
 from dsm.errors import DSMError
@@ -47,14 +48,14 @@ class Place(NamedTuple):
 
 def publish(place: Place) -> int:
     """Make `place` visible to the descendants of this process until the returned descriptor is closed."""
-    return os.memfd_create(f"dsm-place{json.dumps(place)}", os.MFD_CLOEXEC)
+    return os.memfd_create(f"dsm-place{msgspec.json.encode(place).decode()}", os.MFD_CLOEXEC)
 
 
 def published(pid: int) -> Iterator[Place]:
     """If process `pid` is attached, yield the `Place` at which its descendants attach as guests."""
     for target in proc.descriptors(pid):
         if found := _PUBLISHED.match(target):
-            yield Place(*json.loads(found[1]))._replace(guest=True)
+            yield Place(*msgspec.json.decode(found[1]))._replace(guest=True)
 
 
 def own_lineage() -> list[proc.Origin]:
