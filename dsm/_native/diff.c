@@ -215,13 +215,7 @@ static bool runs_are_valid(const uint8_t *body, uint32_t length) {
 
 static bool mask_is_valid(const uint8_t *body, uint32_t length) {
   if (length <= MASK_BYTES) return false;
-  uint32_t bytes = 0;
-  for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    uint64_t word;
-    memcpy(&word, body + 8 * i, sizeof word);
-    bytes += word == UINT64_MAX ? 64 : dsm_bits(word);
-  }
-  return MASK_BYTES + bytes == length;
+  return MASK_BYTES + dsm_mask_bits(body) == length;
 }
 
 static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t length) {

@@ -18,11 +18,26 @@
 #include <immintrin.h>
 #endif
 
-static inline uint32_t dsm_bits(uint64_t word) {
+static inline uint64_t dsm_bits_by_byte(uint64_t word) {
   word -= word >> 1 & UINT64_C(0x5555555555555555);
   word = (word & UINT64_C(0x3333333333333333)) + (word >> 2 & UINT64_C(0x3333333333333333));
-  word = (word + (word >> 4)) & UINT64_C(0x0f0f0f0f0f0f0f0f);
-  return (uint32_t)(word * UINT64_C(0x0101010101010101) >> 56);
+  return (word + (word >> 4)) & UINT64_C(0x0f0f0f0f0f0f0f0f);
+}
+
+static inline uint32_t dsm_bits(uint64_t word) {
+  return (uint32_t)(dsm_bits_by_byte(word) * UINT64_C(0x0101010101010101) >> 56);
+}
+
+/* Count the bits of a block's mask, which may have any alignment.  Compilers vectorize this loop. */
+static inline uint32_t dsm_mask_bits(const uint8_t *mask) {
+  uint64_t sums = 0; /* four sums of 16 bits */
+  for (size_t i = 0; i < DSM_WORDS; i++) {
+    uint64_t word;
+    memcpy(&word, mask + 8 * i, sizeof word);
+    word = dsm_bits_by_byte(word);
+    sums += (word + (word >> 8)) & UINT64_C(0x00ff00ff00ff00ff);
+  }
+  return (uint32_t)(sums * UINT64_C(0x0001000100010001) >> 48);
 }
 
 /* Return the length of the run of ones that begins at the lowest bit. */

@@ -14,6 +14,7 @@ the same run.
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `jacobi`      a program with a halo exchange, against MPI (`halo`)
+`columns`     workers that write their own columns of one matrix, two nodes against one
 `replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
 `dashboard`   a job while the dashboard watches it
@@ -53,6 +54,7 @@ ROWS = {
     **dict.fromkeys(("strides", "random"), "access"),
     **dict.fromkeys(("save", "syscalls"), "files"),
     "jacobi": "jacobi",
+    "columns": "columns",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "replicas": "replicas",
     "watched": "watched",
@@ -67,8 +69,8 @@ ROWS = {
 #: Names for several rows.
 GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
-    "goals": ["fault", "busy", "lock", "barrier", "jacobi", "start"],
-    "release": ["jacobi", "sharing", "dirty", "fill"],
+    "goals": ["fault", "busy", "lock", "barrier", "jacobi", "columns", "start"],
+    "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
     "all": list(ROWS),

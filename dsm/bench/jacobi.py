@@ -50,7 +50,7 @@ def _jacobi(progress: Progress) -> Iterator[BenchRow]:
         return combine(name, "ms", values, floors, target=target, missing=missing)
 
     for model in models:
-        yield row(f"jacobi, {model}", "seconds", model, "mpi", 1.15 if model == "release" else None)
+        yield row(f"jacobi, {model}", "seconds", model, "mpi", 1.05 if model == "release" else None)
         yield row(f"jacobi, {model}: processor time", "processor", model, "mpi")
     if mpirun is not None:
         name = "jacobi, release, against MPI without huge pages"

@@ -68,7 +68,7 @@ class PageCounts:
         lows = self._lows[pages]
         lows += 1
         self._lows[pages] = lows
-        if not lows.all():
+        if 0 in lows.tobytes():
             for full in pages[lows == 0].tolist():
                 self._overflow(full)
 

@@ -96,10 +96,10 @@ class PageTable:
     def transition_pages(self, event: str, pages: npt.NDArray[np.int64]) -> None:
         """Apply an event to all of `pages`, or change none of them and raise an error."""
         old = self.states[pages]
-        new = _ARRAYS[event][old]
-        bad = np.flatnonzero(new == ILLEGAL)
-        if len(bad):
-            page, name = int(pages[bad[0]]), State(int(old[bad[0]])).name
+        new = _ARRAYS[event].take(old)
+        bad = new.tobytes().find(ILLEGAL)
+        if bad >= 0:
+            page, name = int(pages[bad]), State(int(old[bad])).name
             raise self.error(page, f"page {page} is {name}: no transition for {event!r}")
         self.states[pages] = new
         if self.taken is not None:

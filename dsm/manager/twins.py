@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import weakref
+from collections import deque
 
 import numpy as np
 
@@ -25,6 +27,8 @@ from dsm.manager.frames import Frames
 KEPT_BYTES = 64 * 1024 * 1024
 #: Payloads up to this size are copied out of a large buffer, so that the buffer can be used again.
 SMALL_BYTES = 256 * 1024
+#: Number of large buffers to keep.  New memory costs about as much as the diff that fills it.
+_SPARE_BUFFERS = 2
 #: `mmap` lacks this constant before Python 3.13.  Its value is the same on every architecture that the shim
 #: supports.
 _MAP_NORESERVE = 0x4000
@@ -46,8 +50,8 @@ class Twins:
         self._target: diffs.PatchTarget | None = None
         #: Upper bound for the memory of dropped twins; never more than `KEPT_BYTES`.
         self._kept = 0
-        #: A large buffer that the next payload can reuse.
-        self._spare: memoryview | None = None
+        #: Large buffers that no payload uses any more.
+        self._spares: deque[mmap.mmap] = deque(maxlen=_SPARE_BUFFERS)
 
     def make(self, page: int, count: int) -> None:
         """Copy frames to new twins.  Workers must not have write access to the pages yet.
@@ -104,10 +108,8 @@ class Twins:
         while not comparison.done:
             buffer = self._buffer(min(most, MAX_DIFF_BYTES))
             used = comparison.fill(buffer)
-            if used <= SMALL_BYTES < len(buffer):
-                self._spare = buffer
-                if used:
-                    payloads.append(memoryview(bytes(buffer[:used])))
+            if 0 < used <= SMALL_BYTES < len(buffer):
+                payloads.append(memoryview(bytes(buffer[:used])))
             elif used:
                 payloads.append(buffer[:used])
         if not keep:
@@ -180,7 +182,8 @@ class Twins:
 
     def close(self) -> None:
         """Free all memory."""
-        self._table = self._target = self._spare = None
+        self._table = self._target = None
+        self._spares.clear()
         if self._map is not None:
             self._map.close()
             self._map = None
@@ -189,13 +192,15 @@ class Twins:
         """Return a payload buffer, which stays in use until the message has been sent."""
         if size <= SMALL_BYTES:
             return np.empty(size, np.uint8).data
-        spare, self._spare = self._spare, None
-        if spare is None:
+        if self._spares:
+            memory = self._spares.pop()
+        else:
             # Huge pages reduce the time to fault in 4 MiB from 1.5 ms to 0.5 ms.
             memory = mmap.mmap(-1, MAX_DIFF_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             _advise(memory, mmap.MADV_HUGEPAGE)
-            spare = memoryview(memory)
-        return spare
+        owner = np.frombuffer(memory, np.uint8)  # lives as long as any view of the payload
+        weakref.finalize(owner, self._spares.append, memory)
+        return owner.data
 
     def _drop(self, table: diffs.TwinTable, runs: Runs) -> None:
         self._kept += table.end(runs) * self._frames.page_size

@@ -153,6 +153,8 @@ locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
 basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
 files._SAVE_BYTES, files._CALLS = 1 << 20, 10
 jacobi._SIZE, jacobi._SWEEPS = 64, 3
+from dsm.bench import columns
+columns._SHAPE, columns._PASSES = (40, 40), 2
 release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
 pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
 from dsm.bench import direct

@@ -36,6 +36,7 @@ PLACES = {
 #: Options of each example, with more workers than work, odd sizes, and pages that are larger than the data.
 OPTIONS = {
     "bounded_queue": {"--items": (1, 60), "--slots": (1, 5)},
+    "columns": {"--rows": (40,), "--columns": (1, 1601), "--passes": (1, 6), "--consistency": (False,)},
     "dashboard": {
         "--size": (3, 65),
         "--steps": (1, 40),
@@ -106,7 +107,7 @@ def arguments(options):
 
 
 def consistency(name, model):
-    return [] if name == "gene_pool" else ["--consistency", model]
+    return [] if name in ("columns", "gene_pool") else ["--consistency", model]
 
 
 def commands(name):

@@ -19,15 +19,17 @@ from dsm.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Rai
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.release.runs import Pages, below, pages_of, runs_of
+from dsm.coherence.release.runs import Pages, below, gaps_of, merged, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
-from dsm.coherence.states import State
+from dsm.coherence.states import HOLDING, State
 
 _INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
-_IN_FLIGHT = (int(State.READING), int(State.WRITING), int(State.AHEAD))
-_HERE = (int(State.SHARED), int(State.EXCLUSIVE), int(State.UPGRADING))
+#: For each state, whether it is one of these.  A lookup is much faster than `np.isin`.
+_IN_FLIGHT = np.array([state in (State.READING, State.WRITING, State.AHEAD) for state in State])
+_HERE = np.array([state in HOLDING for state in State])
+_AT_REST = np.array([state in (State.INVALID, State.SHARED) for state in State])
 #: States of a page that is being invalidated, or has been requested again since.
-_INVALIDATED = (int(State.INVALIDATING), _INVALID, *_IN_FLIGHT)
+_INVALIDATED = _IN_FLIGHT | np.array([state in (State.INVALIDATING, State.INVALID) for state in State])
 _NONE_LEVEL = int(Level.NONE)
 _AHEAD, _DROP = int(Kind.AHEAD), int(Kind.DROP)
 
@@ -85,21 +87,34 @@ class Acquirer:
         if not len(pages):
             return
         self._writer.end_streaks(pages)
+        pages = self._bridged(pages)
         states = table.states[pages]
+        here = pages[_HERE.take(states)]
+        self._revoke(here)
+        if len(here) == len(pages):
+            return
         unused = pages[(states == _INVALID) & self._requester.in_copyset[pages]]
-        self._revoke(pages[np.isin(states, _HERE)])
-        in_flight = pages[np.isin(states, _IN_FLIGHT)]
+        in_flight = pages[_IN_FLIGHT.take(states)]
         if len(in_flight):
             self._requester.void_pages(in_flight)
             self._requester.serve_pages(in_flight)
         if len(unused) and not region.placement.phase:
             self._leave_copysets(unused)
 
+    def _bridged(self, pages: Pages) -> Pages:
+        """Add the clean copies in short gaps, so that workers unmap and refetch a few long runs."""
+        region = self.region
+        gaps = gaps_of(pages, self._patterns.gap)
+        if not len(gaps):
+            return pages
+        # A copy whose home is dead could not be fetched again.
+        kept = np.isin(region.placement.directories(gaps), (region.node, *region.engine.dead))
+        return merged(pages, gaps[_AT_REST.take(region.table.states[gaps]) & ~kept & ~region.pinned(gaps)])
+
     def _revoke(self, pages: Pages) -> None:
         region = self.region
         table = region.table
-        pinned = region.pinned(pages)
-        if pinned.any():
+        if region.pins and (pinned := region.pinned(pages)).any():
             self._pinned = pages[pinned]
             pages = pages[~pinned]
         if not len(pages):
@@ -132,7 +147,7 @@ class Acquirer:
         if region.replica:
             self._keep_taken_over(pages)
         # Keep pages whose home has moved here in the meantime, because its data arrived with the home.
-        pages = pages[np.isin(region.table.states[pages], _INVALIDATED)]
+        pages = pages[_INVALIDATED.take(region.table.states[pages])]
         region.table.transition_pages("invalidated", pages)
         for page, count in runs_of(pages[region.table.states[pages] == _INVALID]).tolist():
             region.effects.append(Discard(region.number, page, count))
@@ -155,7 +170,7 @@ class Acquirer:
         """Invalidate the copies that could not be dropped because of a pin."""
         pages, self._pinned = self._pinned, None
         if pages is not None:
-            here = np.isin(self.region.table.states[pages], _HERE)
+            here = _HERE.take(self.region.table.states[pages])
             self._revoke(pages[here & ~self.region.placement.mine(pages)])  # the home may have moved here
 
     def _leave_copysets(self, pages: Pages) -> None:

@@ -16,7 +16,6 @@ A replicated region has no private pages, so nothing depends on its copysets (se
 
 from __future__ import annotations
 
-import itertools
 from functools import partial
 
 import numpy as np
@@ -45,6 +44,7 @@ from dsm.coherence.states import PENDING, State
 _INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _INVALIDATING = int(State.INVALIDATING)
 _PENDING = frozenset(int(state) for state in PENDING)
+_IS_PENDING = np.array([state in PENDING for state in State])
 _HOME, _FRESH = int(Flag.HOME), int(Flag.FRESH)
 _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
     int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
@@ -131,11 +131,11 @@ class Home:
                 page, count, partial(self.request, _part_of(message, page, count))
             ):
                 return
-        states = self.region.table.states
-        cuts = np.flatnonzero(np.diff(states[page : page + count])) + 1 if count > 1 else ()
-        edges = [0, *(int(cut) for cut in cuts), count]
-        for low, high in itertools.pairwise(edges):
-            self._serve_run(message, page + low, high - low)
+        states, end = bytes(self.region.table.state[page : page + count]), page + count
+        while states:
+            rest = states.lstrip(states[:1])
+            self._serve_run(message, end - len(states), len(states) - len(rest))
+            states = rest
 
     def _serve_run(self, message: Message, page: int, count: int) -> None:
         region = self.region
@@ -150,15 +150,13 @@ class Home:
                 self._serve_pinned(message, page, count)
                 return
         if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
-            must_lower = table.copysets[page : page + count] == 0
-            if message.flags & _HOME:
-                must_lower[:] = True
-            if must_lower.any():
-                if not must_lower.all():
-                    self._split_run(message, page, count, must_lower)
-                    return
+            copysets = table.copyset[page : page + count]
+            if message.flags & _HOME or not any(copysets):
                 self._lower(page, count)
                 self._enqueue(message, page, count)
+                return
+            if not all(copysets):
+                self._split_run(message, page, count, table.copysets[page : page + count] == 0)
                 return
         elif state in (_DOWNGRADING, _INVALIDATING):
             self._enqueue(message, page, count)
@@ -296,7 +294,7 @@ class Home:
         """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
         region = self.region
         table = region.table
-        pending = pages[np.isin(table.states[pages], sorted(_PENDING))]
+        pending = pages[_IS_PENDING.take(table.states[pages])]
         if len(pending):  # this node's own request for them is in flight, but they are no longer fresh
             self.requester.void_pages(pending)
         fresh = [(page, count) for page, count in runs_of(pages[table.states[pages] == _INVALID]).tolist()]

@@ -95,8 +95,8 @@ class Homes(Placement):
     def request_end(self, page: int) -> int:
         """Return the first page after `page` that cannot be part of the same request."""
         end = super().request_end(page)
-        differs = np.flatnonzero(self._homes[page:end] != self._homes[page])
-        return page + int(differs[0]) if len(differs) else end
+        homes = bytes(self.home[page:end])
+        return end - len(homes.lstrip(homes[:1]))
 
     def directories(self, pages: Pages) -> npt.NDArray[np.int64]:
         """Return the node to ask about each of `pages`."""
@@ -119,7 +119,8 @@ class Homes(Placement):
         first = int(homes[0]) if len(homes) else 0
         if (homes == first).all():
             return [(first, runs)] if len(homes) else []
-        return [(int(home), runs_of(pages[homes == home])) for home in np.unique(homes)]
+        nodes = np.flatnonzero(np.bincount(homes))  # the first `np.unique` would import numpy.ma
+        return [(home, runs_of(pages[homes == home])) for home in nodes.tolist()]
 
     def block(self, page: int) -> tuple[int, int]:
         """Return the block of pages (first, end) that is claimed together with `page`."""

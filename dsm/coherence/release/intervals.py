@@ -95,9 +95,11 @@ class Log:
         found: list[Interval] = []
         for node, last in enumerate(upto):
             first = at(have, node)
-            if last > first:
-                kept = self._kept.get(node, ())
-                found += [interval for interval in kept if first < interval.number <= last]
+            if last > first and (kept := self._kept.get(node)):
+                oldest = kept[0].number
+                found += [
+                    kept[n - oldest] for n in range(max(first + 1, oldest), min(last, kept[-1].number) + 1)
+                ]
         return found
 
     def is_complete(self, have: Time, upto: Time) -> bool:
@@ -171,7 +173,6 @@ def _decode_part(data: memoryview, position: int) -> tuple[int, int, Runs]:
     if count * _ROW_BYTES > len(data) - position:
         raise WireError(f"malformed write notices: region {region} has fewer than the declared {count} runs")
     rows = np.frombuffer(data, "<u4", 2 * count, position).reshape(count, 2).astype(np.int64)
-    ends = rows[:, 0] + rows[:, 1]
-    if not (rows[:, 1] > 0).all() or not (rows[1:, 0] > ends[:-1]).all():
+    if 0 in rows[:, 1].tolist() or (count > 1 and (rows[1:, 0] <= rows[:-1, 0] + rows[:-1, 1]).any()):
         raise WireError(f"malformed write notices: the runs of region {region} are not ascending")
     return region, position + count * _ROW_BYTES, rows

@@ -6,8 +6,12 @@
 * Writing: pages that changed in the last interval become writable together on the first write to one of them.
   If no worker writes to some of these pages, the next release finds them unchanged.  They then cause no write
   notice and leave the group.
+* Writing for the first time: ascending write faults form a stream, whose window doubles like that of
+  read-ahead.  All workers of a node share the streams, because they may take turns in faulting.  Other
+  write faults are left to `dsm.coherence.readahead`.
 
-So a program that repeats its accesses takes a single fault where the first pass took one fault per page.
+All predictions bridge short gaps.  A worker that writes some columns of a matrix skips pages in every row,
+and a few extra pages cost much less than a message and an `mprotect` for each row.
 """
 
 from __future__ import annotations
@@ -17,19 +21,49 @@ from collections.abc import Iterator
 import numpy as np
 
 from dsm.coherence.release.base import ReleaseBase
-from dsm.coherence.release.runs import Pages, run_around, runs_of
+from dsm.coherence.release.runs import Pages, gaps_of, merged, runs_of
 from dsm.coherence.states import State
-from dsm.limits import BULK_WINDOW_BYTES, READ_AHEAD_MAX_BYTES
+from dsm.limits import BULK_WINDOW_BYTES, READ_AHEAD_MAX_BYTES, READ_AHEAD_MIN_BYTES
 
-_INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
+_INVALID = int(State.INVALID)
 #: Size of the first pieces, in pages.
 _PIECE = 4
+#: The longest gap that is bridged.
+_GAP_BYTES = 32 * 1024
+#: Maximum number of write streams in a region.
+_STREAMS = 32
+#: Number of invalidations after which a write is forgotten.
+_WRITE_MEMORY = 4
+_COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
+#: Number of faults that start a stream with gaps.  Fewer would often be close together by chance.
+_GAPPED_FAULTS = 4
+
+
+class _WriteStream:
+    __slots__ = ("end", "faults", "start", "window")
+
+    def __init__(self, page: int) -> None:
+        #: The pages of the last window or, while `window` is 0, of the last fault.
+        self.start, self.end = page, page + 1
+        self.window = 0
+        self.faults = 1
 
 
 class AccessPatterns:
     """Keeps track of the pages of one region that this node uses repeatedly."""
 
-    __slots__ = ("_first", "_max_group", "_max_refetch", "region", "unused", "written")
+    __slots__ = (
+        "_first",
+        "_max_group",
+        "_max_refetch",
+        "_min_window",
+        "_since_opened",
+        "_streams",
+        "gap",
+        "region",
+        "unused",
+        "written",
+    )
 
     def __init__(self, region: ReleaseBase, page_size: int) -> None:
         self.region = region
@@ -37,10 +71,18 @@ class AccessPatterns:
         self.unused = np.zeros(region.table.pages, np.bool_)
         #: True for the first page of each piece in which the refetched pages are mapped.
         self._first = np.zeros(region.table.pages, np.bool_)
-        #: True for pages that changed in the last interval in which they were writable.
-        self.written = np.zeros(region.table.pages, np.bool_)
+        #: Nonzero for pages that changed when they were last writable.  Each invalidation
+        #: counts down, so that a node which has become a reader stops expecting writes.
+        self.written = np.zeros(region.table.pages, np.uint8)
+        #: The same for the time since each page became writable, which may span several comparisons.
+        self._since_opened = np.zeros(region.table.pages, np.uint8)
         self._max_refetch = max(1, BULK_WINDOW_BYTES // page_size)
         self._max_group = max(1, READ_AHEAD_MAX_BYTES // page_size)
+        self._min_window = max(1, READ_AHEAD_MIN_BYTES // page_size)
+        #: The longest gap that is bridged, in pages.
+        self.gap = _GAP_BYTES // page_size
+        #: The write streams of the open interval, most recently used first.
+        self._streams: list[_WriteStream] = []
 
     # -- reading -------------------------------------------------------------------------------------------
 
@@ -48,20 +90,23 @@ class AccessPatterns:
         """Record that a worker has used a page, and therefore the piece to which the page belongs."""
         if not self.unused[page]:
             return
-        low = max(0, page - self._max_group)
-        starts = np.flatnonzero(self._first[low : page + 1])
-        ends = np.flatnonzero(
-            self._first[page + 1 : page + self._max_group] | ~self.unused[page + 1 : page + self._max_group]
-        )
-        first = low + int(starts[-1]) if len(starts) else page
-        end = page + 1 + int(ends[0]) if len(ends) else page + self._max_group
-        self.unused[first:end] = False
+        low, end = max(0, page - self._max_group), page + self._max_group
+        start = self._first[low : page + 1].tobytes().rfind(1)
+        for flags, stop in ((self._first, 1), (self.unused, 0)):
+            if (found := flags[page + 1 : end].tobytes().find(stop)) >= 0:
+                end = page + 1 + found
+        self.unused[low + start if start >= 0 else page : end] = False
 
     def refetch(self, pages: Pages) -> Iterator[tuple[int, int]]:
         """Yield the runs (page, count) to refetch among the newly invalidated `pages` (ascending)."""
         region = self.region
-        again = pages[(region.table.states[pages] == _INVALID) & ~self.unused[pages]][: self._max_refetch]
+        again = pages[(region.table.states[pages] == _INVALID) & ~self.unused[pages]]
+        if len(gaps := gaps_of(again, self.gap)):
+            gaps = gaps[~region.placement.mine(gaps)]
+            again = merged(again, gaps[region.table.states[gaps] == _INVALID])
+        again = again[: self._max_refetch]
         self.unused[pages] = False
+        self.written[pages] = _COUNTED_DOWN.take(self.written[pages])
         if region.replica:
             again = again[~region.placement.mine(again) & (not region.placement.phase)]
         for page, count in runs_of(again).tolist():
@@ -73,7 +118,9 @@ class AccessPatterns:
     def _mark_pieces(self, page: int, end: int) -> None:
         self.unused[page:end] = True
         self._first[page:end] = False
-        piece, start = _PIECE, page
+        # A comparison with the twins will show whether written pages are still in use.
+        is_written = any(self.written.data[page : page + self.gap + 1])
+        piece, start = end - page if is_written else _PIECE, page
         while page < end:
             self._first[page] = True
             self.region.marks.add(page)
@@ -83,20 +130,57 @@ class AccessPatterns:
     # -- writing -------------------------------------------------------------------------------------------
 
     def write_group(self, page: int) -> tuple[int, int]:
-        """Return the range (first, count) of SHARED pages to make writable together with `page`."""
+        """Return the range (first, end) whose SHARED pages become writable together with `page`."""
         if not self.written[page]:
-            return page, 1
-        region = self.region
-        first, end = max(0, page - self._max_group), min(region.table.pages, page + self._max_group)
-        fit = self.written[first:end] & (region.table.states[first:end] == _SHARED)
-        low, high = run_around(fit, page - first)
-        return first + low, high - low
+            return page, page + 1
+        first = max(0, page - self._max_group)
+        long_gap = bytes(self.gap + 1)
+        before = self.written[first:page].tobytes().rpartition(long_gap)[2].lstrip(b"\0")
+        behind = self.written[page : page + self._max_group].tobytes().partition(long_gap)[0].rstrip(b"\0")
+        return page - len(before), page + len(behind)
+
+    def write_window(self, page: int, is_requested: bool) -> tuple[int, int] | None:
+        """Record a write fault, and return the range (first, end) to make writable next.
+
+        The range may be empty.  Returns None if the fault continues no stream.
+        """
+        streams = self._streams
+        for stream in streams:
+            # A page that was lost again after a stream had passed it starts a new stream.
+            low = stream.start - stream.window if is_requested else stream.end
+            if low <= page <= stream.end + self.gap:
+                break
+        else:
+            self._streams = [_WriteStream(page), *streams[: _STREAMS - 1]]
+            return None
+        streams.remove(stream)
+        streams.insert(0, stream)
+        if page < (stream.start if stream.window else stream.end):
+            return page, page
+        first = stream.end
+        stream.faults += 1
+        if page > first and not stream.window and stream.faults < _GAPPED_FAULTS:
+            stream.start, stream.end = page, page + 1
+            return page, page
+        stream.window = min(max(self._min_window, 2 * stream.window, 4 * (page - first)), self._max_group)
+        stream.start = max(first, page + 1)
+        stream.end = min(stream.start + stream.window, self.region.table.pages)
+        return first, stream.end
+
+    def end_streams(self) -> None:
+        """Forget the write streams, because a release revokes the access to their windows."""
+        self._streams.clear()
+
+    def opened(self, span: slice) -> None:
+        """Record that pages have become writable."""
+        self._since_opened[span] = 0
 
     def compared(self, pages: Pages, changed: Pages) -> None:
         """Record which of the writable `pages` differed from their twins."""
-        self.written[pages] = False
-        self.written[changed] = True
+        self._since_opened[changed] = _WRITE_MEMORY
+        self.written[pages] = self._since_opened[pages]
+        self.unused[changed] = False
 
     def assume_changed(self, pages: Pages) -> None:
         """Record pages that count as changed without a comparison."""
-        self.written[pages] = True
+        self.written[pages] = _WRITE_MEMORY

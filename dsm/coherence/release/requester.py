@@ -32,6 +32,7 @@ _INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
 _WRITE, _FRESH, _HOME = int(Flag.WRITE), int(Flag.FRESH), int(Flag.HOME)
 _GET, _AHEAD = int(Kind.GET), int(Kind.AHEAD)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
+_FETCHING = (int(State.READING), int(State.WRITING), int(State.AHEAD))
 _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 
 
@@ -88,6 +89,19 @@ class ReleaseRequester(Requester):
         self._patterns.used(page)
         super().touched(page, worker)
 
+    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
+        """Request the pages that are likely to follow a fault."""
+        patterns, table = self._patterns, self.region.table
+        if patterns.written[page]:
+            if table.state[page] in _FETCHING:
+                self.ask_ahead(page, patterns.write_group(page)[1] - page, False)
+        elif write and (window := patterns.write_window(page, is_requested)):
+            first, end = window
+            if first < end:
+                self.ask_ahead(first, end - first, True)
+        else:
+            super().look_ahead(page, worker, write, is_requested)
+
     def ask(self, page: int, count: int, write: bool) -> None:
         """Get access to pages that are all INVALID, or (for writing) all SHARED.
 
@@ -108,13 +122,9 @@ class ReleaseRequester(Requester):
             if state not in (_INVALID, _SHARED) or (state == _SHARED and not write):
                 page += 1
             elif state == _SHARED:
-                stop = page + 1
-                while stop < end and table.state[stop] == _SHARED:
-                    stop += 1
-                if count == 1 and self._writer.wants_home(page):
-                    self.pull(page, 1)
-                elif count == 1:
-                    self._open(*self._patterns.write_group(page))
+                stop = self._run_end(page, end)
+                if count == 1:
+                    self._open_group(page)
                 else:
                     self._open(page, stop - page)
                 page = stop
@@ -122,32 +132,27 @@ class ReleaseRequester(Requester):
                 page = self._open_fresh(page, end, write)
             else:
                 stop = min(end, region.placement.request_end(page))
-                missing = table.missing_runs(page, stop, False)[0][1]
+                missing = self._run_end(page, stop) - page
                 event = "ask-write" if write else "ask-read"
                 self.post(_GET, event, page, missing, _WRITE if write else 0)
                 page += missing
+
+    def _run_end(self, page: int, end: int) -> int:
+        """Return the first page before `end` whose state differs from that of `page`, or else `end`."""
+        states = bytes(self.region.table.state[page:end])
+        return end - len(states.lstrip(states[:1]))
 
     def _end_pause(self) -> None:
         self._work = 0
         self.serve_waiters(0, self.region.table.pages)
 
     def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
-        """Fetch pages that no thread needs yet, or make them writable.
-
-        A write stream skips pages whose home is this node, so they stay untracked, unless the region is
-        replicated.
-        """
+        """Fetch pages that no thread needs yet, or make them writable."""
         region = self.region
         if region.replica:
             if region.placement.phase:
                 return
             self._restore(start, start + count)
-        if write:
-            table = region.table
-            for page, pages in table.missing_runs(start, min(start + count, table.pages), True):
-                if region.replica or not region.placement.is_mine(page):
-                    self.ask(page, pages, True)
-            return
         super().ask_ahead(start, count, write, mark)
 
     def pull(self, page: int, count: int) -> None:
@@ -170,6 +175,19 @@ class ReleaseRequester(Requester):
         if region.replica and region.replica.restore(np.arange(first, last)):
             self.serve_waiters(first, last - first)
 
+    def _open_group(self, page: int) -> None:
+        """Make a SHARED page writable together with its write group, or ask for their homes."""
+        table = self.region.table
+        first, end = self._patterns.write_group(page)
+        wanted = self._writer.wanted_homes(page, first, end)
+        for low, count in wanted:
+            self.pull(low, count)
+        while first < end and not wanted:
+            stop = self._run_end(first, end)
+            if table.state[first] == _SHARED:
+                self._open(first, stop - first)
+            first = stop
+
     def _open(self, page: int, count: int) -> None:
         """Make SHARED pages writable."""
         region = self.region
@@ -186,16 +204,15 @@ class ReleaseRequester(Requester):
         region = self.region
         table = region.table
         if table.copyset[page]:  # other nodes have the page and need notices of further writes
-            region.effects.append(Fill(region.number, page, 1))
+            pages = np.arange(page, self._run_end(page, end))
+            _, count = run_around((table.copysets[pages] != 0) & region.placement.mine(pages), 0)
+            region.effects.append(Fill(region.number, page, count))
+            table.transition("claim" if write else "receive", page, count)
             if write:
-                table.transition("claim", page, 1)
-                self._writer.made_writable(page, 1)
-            else:
-                table.transition("receive", page, 1)
-            level = _WRITE_LEVEL if write else _READ_LEVEL
-            region.effects.append(Raise(region.number, page, 1, level, region.take_mark(page, 1)))
-            self.serve_waiters(page, 1)
-            return page + 1
+                self._writer.made_writable(page, count)
+            self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
+            self.serve_waiters(page, count)
+            return page + count
         first, last = region.placement.block(page)
         last = max(last, min(end, page + region.placement.chunk_pages))
         pages = np.arange(first, min(last, table.pages))

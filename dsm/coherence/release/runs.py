@@ -18,12 +18,16 @@ Pages = npt.NDArray[np.int64]
 
 NONE: Runs = np.empty((0, 2), np.int64)
 NONE.flags.writeable = False
+NO_PAGES: Pages = NONE[:, 0]
 
 
 def pages_of(runs: Runs) -> Pages:
     """Expand runs into ascending page numbers."""
     if len(runs) == 1:
-        return np.arange(runs[0, 0], runs[0, 0] + runs[0, 1], dtype=np.int64)
+        ((page, count),) = runs.tolist()
+        return np.arange(page, page + count, dtype=np.int64)
+    if not len(runs):
+        return NO_PAGES
     counts = runs[:, 1]
     # The n-th page overall is the start of its run plus its distance from the start.
     ends = np.cumsum(counts)
@@ -36,11 +40,30 @@ def runs_of(pages: Pages) -> Runs:
     """Convert ascending page numbers to runs."""
     if not len(pages):
         return NONE
-    if pages[-1] - pages[0] == len(pages) - 1:
-        return np.array([[pages[0], len(pages)]], np.int64)
-    starts = np.flatnonzero(np.diff(pages, prepend=pages[0] - 2) != 1)
-    counts = np.diff(starts, append=len(pages))
-    return np.stack((pages[starts], counts), axis=1)
+    first = pages.item(0)
+    span = pages.item(-1) - first + 1
+    if span == len(pages):
+        return np.array([[first, span]], np.int64)
+    (cuts,) = (pages[1:] - pages[:-1] > 1).nonzero()
+    runs = np.empty((len(cuts) + 1, 2), np.int64)
+    runs[0, 0], runs[1:, 0] = first, pages[cuts + 1]
+    runs[:-1, 1], runs[-1, 1] = pages[cuts] + 1, first + span
+    runs[:, 1] -= runs[:, 0]
+    return runs
+
+
+def gaps_of(pages: Pages, gap: int) -> Pages:
+    """Return the pages in the gaps between ascending `pages` that are at most `gap` pages long."""
+    if not len(pages) or pages.item(-1) - pages.item(0) < len(pages):
+        return NO_PAGES
+    lengths = pages[1:] - pages[:-1] - 1
+    short = (lengths > 0) & (lengths <= gap)
+    return pages_of(np.stack((pages[:-1][short] + 1, lengths[short]), axis=1))
+
+
+def merged(pages: Pages, others: Pages) -> Pages:
+    """Merge two disjoint sets of pages."""
+    return np.sort(np.concatenate((pages, others)), kind="stable")
 
 
 def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, int]]:
@@ -83,12 +106,12 @@ def union(parts: Iterable[Runs]) -> Runs:
 
 def count_of(runs: Runs) -> int:
     """Return the number of pages."""
-    return int(runs[:, 1].sum())
+    return runs.item(1) if len(runs) == 1 else int(runs[:, 1].sum())
 
 
 def below(runs: Runs, pages: int) -> Runs:
     """Return the part of `runs` before page number `pages`."""
-    if not len(runs) or runs[-1, 0] + runs[-1, 1] <= pages:
+    if not len(runs) or runs.item(-2) + runs.item(-1) <= pages:
         return runs
     kept = runs[runs[:, 0] < pages].copy()
     if len(kept):

@@ -14,7 +14,10 @@ Pages that a program has pinned for writing stay writable.  Their diff is comput
 becomes the new twin.
 
 In a replicated region, the home makes twins of all pages it writes, and sends the diffs to its backups.
-Pages that it writes repeatedly *linger*: they stay writable like pinned pages, which saves their faults.
+
+Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
+and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as the
+border rows of a grid.
 """
 
 from __future__ import annotations
@@ -27,16 +30,26 @@ from dsm.coherence.messages import DiffPart, Level, LowerRuns, Runs, SendDiff, T
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.flushes import Flush, Flushes
 from dsm.coherence.release.patterns import AccessPatterns
-from dsm.coherence.release.runs import NONE, Pages, pages_of, runs_of, union
+from dsm.coherence.release.runs import NO_PAGES, NONE, Pages, count_of, pages_of, runs_of, union
 from dsm.coherence.states import State
 from dsm.limits import SOLE_WRITER_RELEASES
 
-_EXCLUSIVE, _DOWNGRADING = int(State.EXCLUSIVE), int(State.DOWNGRADING)
+_SHARED, _EXCLUSIVE, _DOWNGRADING = int(State.SHARED), int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
+_DECREMENTED = np.array([0, *range(255)], np.uint8)
+_INCREMENTED = np.array([*range(1, 256), 255], np.uint8)
 #: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
 #: Maximum number of rounds for which an unchanged page lingers.
 _MAX_LINGER = 8
+#: The same without replicas.  It suffices for a program that writes two arrays in turn.
+_SHORT_LINGER = 2
+#: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
+_LINGER_SHARE = 32
+#: A page with several writers counts as *contested* until a single one has changed it this many times.
+_CONTEST_MEMORY = 8
+#: A home does not move if there are more runs of contested pages nearby.
+_MAX_CONTESTED_RUNS = 4
 
 
 class Writer:
@@ -56,6 +69,7 @@ class Writer:
         "_backlog",
         "_changed",
         "_closing",
+        "_contested",
         "_idle",
         "_opened",
         "_patterns",
@@ -81,20 +95,22 @@ class Writer:
         #: True for pages whose home is this node but that have a twin, because they became writable as part
         #: of a batch.  With replicas, true for all pages that have a twin.
         self._twinned = np.zeros(region.table.pages, np.bool_)
-        #: With replicas: how often each page has become writable, and the rounds since then or since its last
+        #: How often each page has become writable, and the rounds since then or since its last
         #: change.  The more often a page has become writable, the longer it lingers.
-        self._opened = np.zeros(region.table.pages if region.replica else 0, np.uint8)
+        self._opened = np.zeros(region.table.pages, np.uint8)
         self._idle = np.zeros(len(self._opened), np.uint8)
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
         #: With replicas, a round flushes pages in batches, because a node whose manager stays busy for too
         #: long is declared dead.  The backlog has the pages of the remaining batches.
         self.batch_pages = 2 * region.bulk_pages if region.replica else region.table.pages
-        self._backlog = pages_of(NONE)
+        self._backlog = NO_PAGES
         #: Diffs in flight, by number.
         self.flushes = Flushes(region, on_stored)
         #: Number of consecutive releases in which only this node has changed each page.
         self.streaks = np.zeros(region.table.pages, np.uint8)
+        #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
+        self._contested = np.zeros(region.table.pages, np.uint8)
 
     @property
     def is_busy(self) -> bool:
@@ -108,23 +124,38 @@ class Writer:
 
     # -- pages become writable -----------------------------------------------------------------------------
 
-    def wants_home(self, page: int) -> bool:
-        """Return whether this node, as a page's only writer, should become its home before writing."""
-        return (
-            self.streaks[page] >= SOLE_WRITER_RELEASES
-            and not self.flushes  # the home must not move while a diff is in flight to it
-            and not self.region.placement.is_mine(page)
-            and self.region.placement.directory(page) not in self.region.engine.dead
-        )
+    def wanted_homes(self, page: int, first: int, end: int) -> list[list[int]]:
+        """Return the runs of a write group whose home this node, as their only writer, should become.
+
+        They are SHARED and have the same home as `page`.  The list is empty unless it includes `page`.
+        """
+        if self.streaks[page] < SOLE_WRITER_RELEASES:
+            return []
+        region = self.region
+        home = region.placement.directory(page)
+        # The home must not move while a diff is in flight to it.
+        if self.flushes or region.placement.is_mine(page) or home in region.engine.dead:
+            return []
+        # Pages with several writers keep moving.  Alternating homes would split them into many messages.
+        reach = region.placement.chunk_pages
+        near = slice(max(0, page - reach), page + reach)
+        contested = (self._contested[near] > 0) & (self.streaks[near] < _CONTEST_MEMORY)
+        if len(runs_of(np.flatnonzero(contested))) > _MAX_CONTESTED_RUNS:
+            return []
+        pages = np.arange(first, end)
+        pages = pages[region.placement.directories(pages) == home]
+        alone = self.streaks[pages] >= SOLE_WRITER_RELEASES
+        runs: list[list[int]] = runs_of(pages[alone & (region.table.states[pages] == _SHARED)]).tolist()
+        return runs
 
     def made_writable(self, page: int, count: int) -> None:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
+        span = slice(page, page + count)
+        self._patterns.opened(span)
         if region.replica:  # ordering rule 32
-            span = slice(page, page + count)
             self._twinned[span] = True
-            self._opened[span] = np.minimum(self._opened[span], _MAX_LINGER) + 1
-            self._idle[span] = 0
+            self._count_opening(span, _MAX_LINGER)
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
@@ -135,6 +166,7 @@ class Writer:
                 return
             self.track(page, 1)
             return
+        self._count_opening(span, _SHORT_LINGER)
         pages = np.arange(page, page + count)
         mine = region.placement.mine(pages)
         tracked = ~mine | (region.table.copysets[pages] != 0)
@@ -143,6 +175,10 @@ class Writer:
         for low, number in runs_of(pages[tracked]).tolist():
             region.effects.append(Twin(region.number, low, number))
             self.track(low, number)
+
+    def _count_opening(self, span: slice, most: int) -> None:
+        self._opened[span] = np.minimum(self._opened[span], most) + 1
+        self._idle[span] = 0
 
     def track(self, page: int, count: int) -> None:
         """Include these writable pages in the next round."""
@@ -165,9 +201,38 @@ class Writer:
 
         Once `is_busy` is False again, the interval's writes have reached their homes.
         """
-        self._backlog = pages_of(self._take_written())
+        self._patterns.end_streams()
         self._closing, self._changed = self._changed, []
+        if not self._written:
+            return NONE
+        runs = self._take_written()
+        if not self.region.replica and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
+            runs = self._compare_lingering(runs)
+        self._backlog = pages_of(runs)
         return self.continue_round()
+
+    def _compare_lingering(self, runs: Runs) -> Runs:
+        """Compare the pages that linger with their twins, and return the other runs.
+
+        For so few pages, plain Python is several times faster than numpy.
+        """
+        table = self.region.table
+        twinned, idle, opened = self._twinned.data, self._idle.data, self._opened.data
+        lingering: list[int] = []
+        others: list[int] = []
+        for first, count in runs.tolist():
+            for page in range(first, first + count):
+                is_watched = twinned[page] and table.copyset[page] and table.state[page] == _EXCLUSIVE
+                if is_watched and idle[page] + 1 < opened[page]:
+                    idle[page] += 1
+                    lingering.append(page)
+                    self.track(page, 1)
+                else:
+                    others.append(page)
+        if not lingering:
+            return runs
+        self._send_diff(self.region.node, runs_of(np.array(lingering)) if others else runs, True, True)
+        return runs_of(np.array(others)) if others else NONE
 
     def continue_round(self) -> Runs:
         """Start the next batch if the last one is stored; return the pages that are losing write access."""
@@ -227,18 +292,20 @@ class Writer:
 
     def send_diffs(self, pages: Pages, *, in_round: bool, keep: bool = False) -> list[tuple[int, Pages]]:
         """Send the differences between pages and twins to the homes; return flushes as (number, pages)."""
+        if not len(pages):
+            return []
+        if not keep:
+            self._twinned[pages] = False
+        parts = self.region.placement.split(runs_of(pages))
+        return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
+
+    def _send_diff(self, home: int, runs: Runs, in_round: bool, keep: bool) -> tuple[int, Pages]:
         region = self.region
-        sent: list[tuple[int, Pages]] = []
-        if len(pages):
-            for home, runs in region.placement.split(runs_of(pages)):
-                number = region.engine.next_request()
-                flush = self.flushes[number] = Flush(home, pages_of(runs), in_round)
-                receiver = region.node if region.placement.phase else home  # a census delays the diff
-                region.effects.append(SendDiff(receiver, region.number, runs, number, keep))
-                sent.append((number, flush.pages))
-            if not keep:
-                self._twinned[pages] = False
-        return sent
+        number = region.engine.next_request()
+        flush = self.flushes[number] = Flush(home, pages_of(runs), in_round)
+        receiver = region.node if region.placement.phase else home  # a census delays the diff
+        region.effects.append(SendDiff(receiver, region.number, runs, number, keep))
+        return number, flush.pages
 
     def diffed(self, request: int, changed: Runs, parts: Sequence[DiffPart]) -> None:
         """Record which pages of a flush have changed.  Only these need write notices and acknowledgements."""
@@ -248,12 +315,10 @@ class Writer:
         pages = pages_of(changed)
         self._patterns.compared(flush.pages, pages)
         if len(changed):
-            streaks = self.streaks[pages]
-            self.streaks[pages] = np.minimum(streaks, 254) + 1
+            self.streaks[pages] = _INCREMENTED.take(self.streaks[pages])
             self.region.table.versions.each(pages)
             (self._closing if flush.in_round else self._changed).append(changed)
-            if self.region.replica:
-                self._idle[pages] = 0
+            self._idle[pages] = 0
         self.flushes.sent(request, pages, parts)
 
     def end_round(self) -> Runs:
@@ -275,4 +340,7 @@ class Writer:
 
     def end_streaks(self, pages: Pages) -> None:
         """Record that other nodes have changed these pages."""
-        self.streaks[pages] = 0
+        self._contested[pages] = _DECREMENTED.take(self._contested[pages])
+        ended = pages[self.streaks[pages].nonzero()]
+        self._contested[ended] = _CONTEST_MEMORY
+        self.streaks[ended] = 0

@@ -107,6 +107,17 @@ class ReleaseShape(Shape):
         return RegionInfo(number, options, ADDRESS_LOW + (number << 36), members)
 
 
+class SmallPages(ReleaseShape):
+    """Regions of many small pages, in which write groups and invalidations bridge gaps."""
+
+    @classmethod
+    def draw_region(cls, random: Random, number: int, nodes: int) -> RegionInfo:
+        """Draw a region."""
+        region = super().draw_region(random, number, nodes)
+        options = replace(region.options, nbytes=random.choice((4, 8, 20)) * 4096, page_size=4096)
+        return replace(region, options=options)
+
+
 class BackedShape(ReleaseShape):
     """Three to five nodes whose regions have one or two replicas."""
 
@@ -155,11 +166,10 @@ class EagerWriter(Writer):
 
     __slots__ = ()
 
-    def wants_home(self, page: int) -> bool:
-        """Whether to request the home of a page that is about to be written."""
-        if self.streaks[page]:
-            self.streaks[page] = 255
-        return super().wants_home(page)
+    def wanted_homes(self, page: int, first: int, end: int) -> list[list[int]]:
+        """Return the homes to request before a page is written."""
+        self.streaks[self.streaks > 0] = 255
+        return super().wanted_homes(page, first, end)
 
 
 _WANTED = {State.INVALID: 0, State.SHARED: 1, State.EXCLUSIVE: 3}

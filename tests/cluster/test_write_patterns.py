@@ -1,0 +1,54 @@
+"""Under `release`, regular write patterns take few faults and messages."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+ROWS = 600
+
+
+def counts(node):
+    numbers = node.statistics()
+    return np.array([numbers.faults_write, numbers.messages_out, numbers.pages_in])
+
+
+def write_columns(node, width, passes):
+    """Return the write faults, messages and fetched pages of each pass."""
+    matrix = node.array(f"matrix {width}", (ROWS, width), consistency="release", home=0)
+    own = matrix[:, width * node.rank // node.size : width * (node.rank + 1) // node.size]
+    seen = [counts(node)]
+    for step in range(passes):
+        own[:] = step + np.pi
+        node.barrier()
+        seen.append(counts(node))
+    node.barrier()
+    assert (matrix == passes - 1 + np.pi).all()
+    return np.diff(seen, axis=0)
+
+
+@pytest.mark.parametrize("width", [400, 2500])
+def test_writers_of_columns_need_no_fault_or_message_for_each_row(four, width):
+    faults, messages, _ = np.max(four.all(write_columns, width, 7), axis=(0, 1))
+    assert faults < ROWS / 3 and messages < ROWS / 3
+
+
+def test_columns_that_fill_whole_pages_stop_moving(four):
+    assert not np.array(four.all(write_columns, 2048, 12))[:, -1, 2].any()
+
+
+def exchange_borders(node, sweeps):
+    """Return the write faults of the second half of the sweeps."""
+    grids = [node.array(name, 2048, consistency="release", home=0) for name in ("even", "odd")]
+    faults = []
+    for sweep in range(sweeps):
+        if node.rank == 0:
+            grids[sweep % 2][:] = sweep
+        node.barrier()
+        assert (grids[sweep % 2] == sweep).all()
+        faults.append(node.statistics().faults_write)
+    return faults[-1] - faults[sweeps // 2]
+
+
+def test_a_home_writes_its_border_rows_without_faults(two):
+    assert two.all(exchange_borders, 24)[0] == 0
