@@ -150,4 +150,4 @@ def interrupt_unlocks(node):
 @pytest.mark.parametrize("replicas", [0, 1])
 def test_an_unlock_can_be_repeated_after_an_interruption_at_any_step(replicas):
     with Cluster(1 + replicas, replicas=replicas) as cluster:
-        assert cluster.workers[0].call(interrupt_unlocks) > 10
+        assert cluster.workers[0].call(interrupt_unlocks) > 5

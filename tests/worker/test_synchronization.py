@@ -523,5 +523,21 @@ def test_an_interrupted_release_can_be_repeated(node, monkeypatch, sent):
         with pytest.raises(KeyboardInterrupt):
             lock.release()
     lock.release()
+    monkeypatch.delattr(locks, "_c_acquire")  # an acquire in the cell could overtake the second release
     assert lock.acquire(timeout=5)
     lock.release()
+
+
+def test_an_interruption_undoes_the_call_that_c_has_begun(node, monkeypatch):
+    lock = orphaned(node, "begun")
+
+    def interrupted(*request, begun, **options):
+        monkeypatch.undo()
+        assert begun
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(calls, "ask", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        lock.acquire()
+    (outcome,) = run_in_threads(lambda: lock.acquire(timeout=5))
+    assert isinstance(outcome, dsm.OwnerDiedError)

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from enum import Enum
+from itertools import starmap
 from types import TracebackType
 from typing import Any, ClassVar, SupportsIndex, TypeVar
 
@@ -375,7 +376,7 @@ class Lock(RobustLock):
         patience = _PATIENCE_NS if seconds is None else int(min(_PATIENCE_NS, seconds * 1e9))
         outcome: list[int] = []
         try:
-            outcome += map(_c_acquire, (number,), (token,), (patience,))  # cannot be interrupted halfway
+            outcome += starmap(_c_acquire, ((number, token, patience),))  # cannot be interrupted halfway
             if outcome[0] == 0:
                 held.holds[number, token] = _NORMAL
                 return True
