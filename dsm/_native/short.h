@@ -66,7 +66,7 @@ struct dsm_short_record {
 };
 
 enum { DSM_AWAITS_PAGE, DSM_AWAITS_WORKERS, DSM_AWAITS_CONFIRM };
-enum { DSM_ERRANDS = 16 };
+enum { DSM_ERRANDS = 64 };
 
 struct dsm_errand {
   struct dsm_short_region *region;
@@ -93,7 +93,7 @@ struct dsm_short {
   uint64_t repeated; /* the key of the highest page that faulted, but not for the first time */
   uint32_t unseen_faults, errand_count, record_count;
   struct dsm_errand errands[DSM_ERRANDS]; /* oldest first */
-  struct dsm_short_record records[128];
+  struct dsm_short_record records[256];
   /* The caller performs and removes the effects after each event. */
   uint32_t effect_count;
   struct dsm_short_effect effects[4];

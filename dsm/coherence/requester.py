@@ -203,7 +203,10 @@ class Requester:
         if mark >= 0 and table.state[mark] == _INVALID:
             region.marks.add(mark)
         for page, pages in table.missing_runs(start, end, False):
-            self.post(_AHEAD, "ask-ahead", page, pages, 0)
+            if count == 1 and mark < 0:  # the other node's short path serves a GET, but not an AHEAD
+                self.ask(page, 1, False)
+            else:
+                self.post(_AHEAD, "ask-ahead", page, pages, 0)
 
     # -- from an answer to the waiting thread ------------------------------------------------------------
 

@@ -10,6 +10,7 @@ Streams compute with *positions*: page numbers, negated if the stream descends.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import TypeAlias
 
@@ -19,8 +20,14 @@ Proposal: TypeAlias = Sequence[tuple[int, int, int]]
 
 #: A repeated scan for reading may pass its known end once it has covered this many pages.
 _LONG_REPEAT = 16
-#: Maximum number of steps in a window of a `Stride`.  Each step costs a request.
-_MAX_STEPS = 32
+#: Maximum number of steps in a window of a `Stride`.  Each step costs a request, and two windows should fit
+#: into the other node's short path (DSM_ERRANDS).
+_MAX_STEPS = 24
+#: A `Stride` fetches the pages between fractional steps of less than this many pages.  Such rows share pages,
+#: so nodes cannot write to alternate rows without contention anyway.
+_SHORT_STEP = 4
+#: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
+_NEAR_EDGE = 0.4
 
 
 def _run(sign: int, start: int, end: int, mark: int = -1) -> tuple[int, int, int]:
@@ -108,7 +115,8 @@ class Scan:
 class Stride:
     """A stream with long steps, which need not be a whole number of pages.
 
-    The length of a step is the distance covered divided by the number of steps, so every fault refines it.
+    Faults reveal pages, not addresses.  So the stream assumes that it began in the middle of a page, and
+    corrects the length of its steps by as little as possible whenever it has predicted the wrong page.
 
     Parameters
     ----------
@@ -121,47 +129,32 @@ class Stride:
     def __init__(self, pages: Sequence[int], largest: int) -> None:
         self._sign = 1 if pages[-1] > pages[0] else -1
         self._largest = min(largest, _MAX_STEPS)
-        self._origin = pages[0] * self._sign
-        #: The last fault was this many steps and pages from the origin.
-        self._steps, self._distance = len(pages) - 1, abs(pages[-1] - pages[0])
+        self._origin = pages[0] * self._sign + 0.5
+        #: The estimated length of a step, in pages.
+        self._length = abs(pages[-1] - pages[0]) / (len(pages) - 1)
         #: The last window is the steps [start, end).  A fault in or just after it opens the next one.
-        self._start = self._end = self._steps
+        self._start = self._end = len(pages) - 1
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = pages[-1]
 
     def fault(self, page: int, is_requested: bool) -> Proposal | None:
         """Follow a fault in [low, high]; return None if it lies between the steps."""
-        at = page * self._sign
-        step = round((at - self._origin) * self._steps / self._distance)
-        first, last = self._positions(step)
-        if not first - 1 <= at <= last + 1:
+        sign = self._sign
+        at = page * sign
+        step = round((at + 0.5 - self._origin) / self._length)
+        error = at - self._position(step)
+        if abs(error) > 1:
             return None
-        self._steps, self._distance = step, at - self._origin
+        if error:
+            self._length = (at + 0.5 - _NEAR_EDGE * error - self._origin) / step
         if is_requested and step < self._start:
             return ()
         self._start = max(self._end, step + 1) if is_requested else step + 1
         self._end = self._start + min(step, self._largest)
-        furthest = self._positions(self._end)[1] + 1
-        self.low, self.high = sorted((page + self._sign, furthest * self._sign))
-        return self._window()
+        self.low, self.high = sorted((page + sign, (self._position(self._end) + 1) * sign))
+        if self._length < _SHORT_STEP and not self._length.is_integer():
+            return (_run(sign, at + 1, self._position(self._end)),)
+        return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
 
-    def _positions(self, step: int) -> tuple[int, int]:
-        """Return the first and last position that a step can hit."""
-        steps, distance = self._steps, self._distance
-        at, ahead = self._origin + distance, step - steps
-        if distance % steps == 0:
-            at += ahead * distance // steps
-            return at, at
-        # Faults reveal pages, not addresses, so the true distance is up to one page shorter or longer.
-        return at + ahead * (distance - 1) // steps, at - (-ahead * (distance + 1) // steps)
-
-    def _window(self) -> Proposal:
-        spans: list[list[int]] = []
-        for step in range(self._start, self._end):
-            first, last = self._positions(step)
-            # If the steps are inexact anyway, a small gap is not worth another request.
-            if spans and first - spans[-1][1] <= 2 * (last - first):
-                spans[-1][1] = last + 1
-            else:
-                spans.append([first, last + 1])
-        return [_run(self._sign, start, end) for start, end in spans]
+    def _position(self, step: int) -> int:
+        return math.floor(self._origin + step * self._length)

@@ -41,8 +41,8 @@ def shuffled(pages, seed=0):
 @pytest.mark.parametrize("step", [1, 1.17, 1.95, 2, 2.01, 3.125, 8, 16, 16.002, 19.53, 999.9])
 def test_a_column_walk_rarely_faults(step, sign, write):
     faults, fetched = Walker(write).walk(column(sign * step))
-    assert faults <= 60
-    assert len(fetched) <= 1300 * (step if step <= 8 else 3)
+    assert faults <= 100
+    assert len(fetched) <= 1300 * (step if step <= 8 else 1)
 
 
 @pytest.mark.parametrize("steps", [(1, 1), (3, -3), (1, 20, -7.5), (1,) * 8, (40,) * 8])
