@@ -286,6 +286,7 @@ def test_pools_may_start_their_processes_in_any_way(method, tmp_path):
 
 #: Code that breaks the result of an example or the one that it is compared with; `it` is the module.
 BROKEN = {
+    "columns": "np.outer = np.add.outer",
     "dashboard": "spread, n = it.spread, []; it.spread = lambda p: (n or p.fill(7), n.append(1), spread(p))",
     "gene_pool": "fitness = it.fitness; it.fitness = lambda *a: fitness(*a) + 1",
     "jacobi": "it.reference = lambda size, sweeps: np.ones((size, size))",

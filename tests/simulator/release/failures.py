@@ -26,11 +26,14 @@ class LivingTruth(SyncTruth):
     def __init__(self, nodes: int) -> None:
         super().__init__(nodes)
         self.dead: set[int] = set()
+        #: Even the death of a node without threads may break a barrier.
+        self._has_deaths = False
 
     def dies(self, threads: list[Thread]) -> None:
         """Note the death of threads, which frees their locks."""
         numbers = {thread.number for thread in threads}
         self.dead |= numbers
+        self._has_deaths = True
         for lock in [lock for lock, holder in self.holder.items() if holder in numbers]:
             del self.holder[lock]
 
@@ -41,7 +44,7 @@ class LivingTruth(SyncTruth):
 
     def ends(self, thread: int, call: SyncCall, began: int, now: int, result: int, parties: int) -> None:
         """Check a call that was answered with OK."""
-        if thread not in self.dead and not (self.dead and call.kind == Op.BARRIER_WAIT):
+        if thread not in self.dead and not (self._has_deaths and call.kind == Op.BARRIER_WAIT):
             super().ends(thread, call, began, now, result, parties)
 
     def at_home(self, ask: RemoteCall, replies: list[Reply]) -> None:
