@@ -52,3 +52,15 @@ def exchange_borders(node, sweeps):
 
 def test_a_home_writes_its_border_rows_without_faults(two):
     assert two.all(exchange_borders, 24)[0] == 0
+
+
+def initialize_half(node, increment):
+    """Return the homes of this worker's half of an array, after it has written to that half."""
+    half = node.array(f"halves {increment}", (2, 1 << 20), consistency="release")[node.rank]
+    half[:] = half + 1 if increment else 1
+    return set(node.home_of(half).tolist())
+
+
+@pytest.mark.parametrize("increment", [False, True])
+def test_the_first_node_to_initialize_its_part_claims_no_other_part(two, increment):
+    assert [worker.call(initialize_half, increment) for worker in two.workers] == [{0}, {1}]

@@ -32,6 +32,8 @@ _INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
 _WRITE, _FRESH, _HOME = int(Flag.WRITE), int(Flag.FRESH), int(Flag.HOME)
 _GET, _AHEAD = int(Kind.GET), int(Kind.AHEAD)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
+#: Upper bound for the faults in an untouched block, including those that wait for its arbiter.
+_FAULTS_PER_BLOCK = 4
 _FETCHING = (int(State.READING), int(State.WRITING), int(State.AHEAD))
 _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 
@@ -43,6 +45,7 @@ class ReleaseRequester(Requester):
         "_forwarded_by",
         "_patterns",
         "_pulled",
+        "_unpredicted",
         "_work",
         "_writer",
         "in_copyset",
@@ -62,6 +65,9 @@ class ReleaseRequester(Requester):
         self.pulls: set[int] = set()
         #: True for pages whose home this node has ever requested.
         self._pulled = np.zeros(region.table.pages, np.bool_)
+        #: Number of further faults to hide from read-ahead.  A worker that initializes its part of an array
+        #: faults once per block.  Following that stride would claim the blocks of the next node.
+        self._unpredicted = 0
         #: With replicas: the number of pages asked for since the last pause.
         self._work = 0
         self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
@@ -99,6 +105,8 @@ class ReleaseRequester(Requester):
             first, end = window
             if first < end:
                 self.ask_ahead(first, end - first, True)
+        elif self._unpredicted:
+            self._unpredicted -= 1
         else:
             super().look_ahead(page, worker, write, is_requested)
 
@@ -213,6 +221,7 @@ class ReleaseRequester(Requester):
             self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
             self.serve_waiters(page, count)
             return page + count
+        self._unpredicted = _FAULTS_PER_BLOCK
         first, last = region.placement.block(page)
         last = max(last, min(end, page + region.placement.chunk_pages))
         pages = np.arange(first, min(last, table.pages))
