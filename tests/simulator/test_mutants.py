@@ -16,10 +16,10 @@ SEEDS = 400
 #: Seeds to try first for bugs that are slow to find.  An outdated entry only costs time.
 KNOWN_SEEDS = {
     ("sequential", "voided-installed"): 18,
-    ("sequential", "late-bytes-stored"): 3,
-    ("sequential", "late-bytes-of-local-void"): 3,
+    ("sequential", "late-bytes-stored"): 31,
+    ("sequential", "late-bytes-of-local-void"): 112,
     ("sequential", "page-lock-overlooked"): 6,
-    ("sequential", "grant-after-revocation"): 6,
+    ("sequential", "grant-after-revocation"): 13,
     ("sequential", "handler-without-lock"): 5,
     ("sequential", "service-without-lock"): 6,
     ("sequential", "neighbours-without-lock"): 6,
