@@ -142,15 +142,14 @@ class Requester:
         if engine.looks_ahead:
             self.look_ahead(page, worker, write, state in _PENDING)
 
-    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> bool:
-        """Request the pages that are likely to follow a fault; return whether any were predicted.
+    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
+        """Request the pages that are likely to follow a fault.
 
         `is_requested` is True if the page was already in flight when the thread faulted.
         """
         runs = self.region.read_ahead.fault(page, worker, write, is_requested)
         if runs:
             self._ask_proposed(runs, write)
-        return bool(runs)
 
     def touched(self, page: int, worker: int) -> None:
         """Open the next read-ahead window, because a worker has used the first page of the last one."""
