@@ -10,7 +10,7 @@
 #include <stdlib.h>
 
 #define SLOT_BITS 16   /* of a waiter, as in pages.py */
-#define FAULT_BATCH 16 /* read-ahead sees the faults after this many */
+#define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
 #define DATA 6
 
 /* A command that a worker has yet to acknowledge. */

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import random
+import signal
+from pathlib import Path
 
 import pytest
 
+from dsm.errors import PageTimeoutError
 from dsm.testing import Cluster
 from helpers import release_programs, sequential_programs
 from helpers.sequential_programs import ITEMS
+from helpers.waiting import wait_until
 
 #: Pages that are too far apart and too irregular for read-ahead.
 PAGES = [16 * block for block in random.Random(1).sample(range(512), 40)]
@@ -66,6 +70,32 @@ def test_cold_faults_take_the_short_path_wherever_the_directory_is(three, consis
     three.workers[1].call(_visit, *array, 9)  # faults only if C has revoked this worker's write access
     three.all(_statistics)
     assert three.workers[0].call(_visit, *array, None) == [[page, 9] for page in PAGES]
+
+
+def test_a_page_leaves_only_after_every_worker_has_lost_access(four):
+    writer, _, *holders = four.workers
+    for holder in holders:
+        holder.call(_number_pages, "mapped twice", {})
+    os.kill(holders[1].pid, signal.SIGSTOP)
+    try:
+        wait_until(lambda: _is_stopped(holders[1].pid))
+        written = writer.start(_visit, "mapped twice", {}, 2)
+        with pytest.raises(PageTimeoutError):
+            written.result(0.2)
+        assert holders[0].call(_pages_out) == 0
+    finally:
+        os.kill(holders[1].pid, signal.SIGCONT)
+    expected = [[page, 2] for page in PAGES]
+    assert written.result() == expected
+    assert [holder.call(_visit, "mapped twice", {}, None) for holder in holders] == [expected] * 2
+
+
+def _pages_out(node):
+    return node.statistics().pages_out
+
+
+def _is_stopped(pid):
+    return all("\nState:\tT" in each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/status"))
 
 
 def _peterson(node, rounds):
