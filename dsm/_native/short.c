@@ -182,7 +182,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   uint64_t key = key_of(number, page);
   if (continues_pattern(path, worker, key) || path->delays_revocations) return false;
   struct dsm_short_region *region = available(path, number, page);
-  if (!region || (region->homes && write)) return false;
+  if (!region || (region->homes && (write || region->grouped[page]))) return false;
   bool upgrade = write && region->states[page] == SHARED;
   if (region->states[page] != INVALID && !upgrade) return false;
   uint32_t flags = upgrade ? WRITE | HAVE : write ? WRITE : 0, directory = directory_of(region, page);

@@ -20,8 +20,8 @@ struct dsm_short_region {
   bool closed;         /* the engine has reserved all pages */
   bool counts_wrapped; /* a page whose fault counters are 0 may have had faults */
   uint8_t *reserved;
-  /* The engine's own arrays.  `homes` and `twinned` are NULL under sequential consistency. */
-  uint8_t *states, *owners, *faults_read, *faults_write, *homes, *twinned;
+  /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under sequential consistency. */
+  uint8_t *states, *owners, *faults_read, *faults_write, *homes, *twinned, *grouped;
   uint64_t *copysets;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;

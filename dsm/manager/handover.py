@@ -53,6 +53,7 @@ class Reservations:
         }
         if isinstance(region, ReleaseRegion):
             arrays |= {"homes": region.placement.home, "twinned": region.writer.home_twins}
+            arrays["grouped"] = region.requester.grouped
         fields = {
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},
             "copysets": ffi.from_buffer("uint64_t[]", table.copyset),

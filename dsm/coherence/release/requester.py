@@ -339,6 +339,11 @@ class ReleaseRequester(Requester):
 
     # -- faults that the short path has served -------------------------------------------------------------
 
+    @property
+    def grouped(self) -> memoryview:
+        """One byte for each page, which is not 0 if a fault on it must fetch its write group at once."""
+        return self._patterns.written.data
+
     def note_installed(self, page: int, waiter: int, now: int) -> None:
         """Do the bookkeeping of `install`."""
         self.in_copyset[page] = True
