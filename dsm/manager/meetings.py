@@ -125,4 +125,7 @@ class Meeting:
         return self._threads(lib.dsm_meeting_close(shared, number, self._seated, self.plan.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:
-        return [SeatedThread(*divmod(it.waiter, SLOTS), it.token, it.since) for it in self._seated[0:count]]
+        return [
+            SeatedThread(it.waiter // SLOTS, it.waiter % SLOTS, it.token, it.since)
+            for it in self._seated[0:count]
+        ]

@@ -262,7 +262,7 @@ def reset_or_say(node, name, parties):
 
 def open_anew(node, name, parties):
     """Open the barrier like a worker that has not used it before."""
-    node._objects._known.clear()
+    node._objects.clear()
     return meet_or_say(node, name, parties)
 
 

@@ -160,9 +160,20 @@ def exchange(node, name, parties):
         assert cells[step % 2].tolist() == [step] * parties
 
 
-def test_a_lent_barrier_orders_a_new_release_region():
+def replicate(node):
+    node.array("replicated", 1, replicas=1)
+
+
+def test_a_lent_barrier_adapts_to_a_release_region_and_to_replicas():
     with Cluster(nodes=2, workers=2) as cluster:
-        Group(cluster, range(4), "steps").all(exchange)
+        group = Group(cluster, range(4), "steps")
+        group.all(exchange)
+        futures = group.seat(group.workers[:3])
+        group.workers[3].call(replicate)
+        futures.append(group.start(group.workers[3], meet))
+        assert sorted(future.result()[0] for future in futures) == [0, 1, 2, 3]
+        group.check_rounds()
+        assert not any(part.lent for part in group.status())
 
 
 def test_deaths_break_lent_barriers():

@@ -2,13 +2,16 @@
 
 from collections import Counter
 
+import msgspec
 import pytest
 
+from dsm.errors import Status, WireError
 from dsm.limits import BARRIER_FANOUT
 from dsm.sync.plan import make_plans
 from dsm.wire.calls import Parties, SyncKind
+from dsm.wire.header import Family, pack, unpack
 from helpers.barriermutants import mutant
-from helpers.barriers import run_barriers
+from helpers.barriers import BARRIER, BarrierCluster, run_barriers
 from simulator.world import Violation
 
 SEEDS = range(40)
@@ -34,3 +37,30 @@ def test_the_tree_of_a_thousand_nodes_is_narrow_and_shallow():
         return [node, *(each for child in plans[node].children for each in walk(child, depth + 1))]
 
     assert walk(500, 0) == list(plans) and plans[500].total == 1000
+
+
+@pytest.mark.parametrize(
+    ("to_home", "kind", "count", "round", "payload"),
+    [
+        pytest.param(True, SyncKind.ARRIVE, 1, 0, b"", id="truncated"),
+        pytest.param(True, SyncKind.ARRIVE, 2, 0, bytes(16), id="too many parties"),
+        pytest.param(True, SyncKind.ARRIVE, 1, 1, bytes(8), id="wrong round"),
+        pytest.param(False, SyncKind.ARRIVE, 1, 0, bytes(8), id="not a child"),
+        pytest.param(False, SyncKind.PROCEED, 1, 0, bytes(8), id="before arrival"),
+        pytest.param(True, SyncKind.PLAN_ENDED, 0, 0, b"", id="no recall"),
+        pytest.param(True, SyncKind.PLAN, 0, 0, b"", id="not the home"),
+        pytest.param(False, SyncKind.PLAN, 0, 0, b"plan", id="not a plan"),
+        pytest.param(False, SyncKind.PLAN, 0, 0, msgspec.msgpack.encode([False, 99]), id="quota too high"),
+    ],
+)
+def test_invalid_messages_are_rejected(to_home, kind, count, round, payload):
+    cluster = next(it for it in map(BarrierCluster, SEEDS) if len(it.nodes) >= len(it.parties))
+    nodes = cluster.nodes[: len(cluster.parties)]
+    cluster.parties = [node.threads[0] for node in nodes]
+    cluster.start(3)
+    cluster.finish(Status.OK)
+    child = next(node for node in nodes if node is not cluster.home)
+    sender, receiver = (child, cluster.home) if to_home else (cluster.home, child)
+    header = pack(Family.SYNC, kind, 0, sender.number, 0, len(payload), BARRIER, count, 0, 1, round)
+    with pytest.raises(WireError):
+        receiver.receive(sender.number, unpack(header), memoryview(payload))
