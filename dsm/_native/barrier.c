@@ -143,7 +143,8 @@ static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   return true;
 }
 
-static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload) {
+static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
+                       const uint8_t *payload) {
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
   if (!tree || header->page != tree->loan || header->length != header->count * sizeof(uint64_t)) return false;

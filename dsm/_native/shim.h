@@ -264,9 +264,19 @@ int dsm_meeting_arrive(struct dsm_meetings *all, uint16_t waiter, uint32_t objec
                        uint64_t now);
 /* The arrival index of a thread whose local round is complete; otherwise -EAGAIN. */
 int dsm_seat_index(struct dsm_meetings *all, uint16_t waiter);
-/* Call BARRIER_WAIT and wait briefly.  Returns -2 - index if all parties have met, -1 if the call has not begun, and
- * otherwise the call, which Python must finish (slots.c). */
-int64_t dsm_call_barrier(uint32_t object, uint64_t token, uint64_t kind);
+
+/* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
+struct dsm_party {
+  uint64_t token;
+  uint32_t object, kind, generation;
+  int unfinished; /* a call that Python has yet to take; otherwise -1 */
+};
+
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind);
+/* Arrive and wait briefly.  Returns the arrival index, -EAGAIN if the call has not begun, or -EINPROGRESS. */
+int dsm_party_meet(struct dsm_party *party);
+/* Return and forget the unfinished call. */
+int dsm_party_take(struct dsm_party *party);
 
 void dsm_meeting_open(struct dsm_meetings *all, uint32_t object, uint32_t quota, const uint8_t *kinds, int is_local);
 uint32_t dsm_meeting_list(struct dsm_meetings *all, uint32_t object, struct dsm_seated *out, uint32_t room);

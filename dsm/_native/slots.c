@@ -258,14 +258,29 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
-int64_t dsm_call_barrier(uint32_t object, uint64_t token, uint64_t kind) {
-  /* Python limits the number of waiting threads, and does not count this one yet. */
-  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return -1;
-  int call = dsm_call_begin(DSM_OP_BARRIER_WAIT, object, token, kind, 0);
-  if (call < 0) return -1;
+void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind) {
+  *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1};
+}
+
+int dsm_party_meet(struct dsm_party *party) {
+  if (!dsm_worker_runs() || party->generation != load_ordered(&dsm_worker.generation)) return -EAGAIN;
+  /* Python keeps track of absent ranks, and limits the number of waiting threads. */
+  if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN;
+  if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
+  int call = dsm_call_begin(DSM_OP_BARRIER_WAIT, party->object, party->token, party->kind, 0);
+  if (call < 0) return -EAGAIN;
   uint32_t status;
   uint64_t result;
-  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status || result > INT32_MAX) return call;
+  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status || result > INT32_MAX) {
+    party->unfinished = call;
+    return -EINPROGRESS;
+  }
   dsm_call_end((uint32_t)call);
-  return -2 - (int64_t)result;
+  return (int)result;
+}
+
+int dsm_party_take(struct dsm_party *party) {
+  int call = party->unfinished;
+  party->unfinished = -1;
+  return call;
 }

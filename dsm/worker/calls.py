@@ -56,7 +56,7 @@ class _Pins(threading.local):
     held = 0
 
 
-_pins = _Pins()
+pins = _Pins()
 
 #: The operation, object and operands of a call: op, object, a, b, c.
 Request = tuple[int, int, int, int, int]
@@ -169,12 +169,12 @@ def abandon(request: Request, begun: list[int], what: str, undo: Callable[[int],
 
 def may_acquire() -> bool:
     """Return whether the calling thread may wait for a lock; if not, `ask` explains why."""
-    return not (_pins.held or threads.this_thread.is_service)
+    return not (pins.held or threads.this_thread.is_service)
 
 
 def check_unpinned(what: str) -> None:
     """Raise `UsageError` if the calling thread holds a pin with ``consistency="release"``."""
-    if _pins.held:
+    if pins.held:
         raise UsageError(
             f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
             "while they are pinned. Leave the `with node.pin(...)` block first"
@@ -187,7 +187,7 @@ def count_release_pins(more: int) -> None:
     While a thread holds such a pin, it must not acquire anything.  The acquire would have to invalidate the
     pinned pages, so it would wait forever.
     """
-    _pins.held += more
+    pins.held += more
 
 
 def post(op: Op, number: int, a: int = 0, b: int = 0, *, what: str) -> None:

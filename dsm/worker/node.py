@@ -40,7 +40,7 @@ from dsm.worker.statistics import Statistics, statistics_of
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
-from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory
+from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
 from dsm.worker.threads import finishes_elsewhere
 
 
@@ -590,7 +590,7 @@ class Node(PageCalls, ObjectCalls):
             for all workers of a job stays broken until every rank has a running process.
         """
         seconds = None if timeout is None else arguments.check_timeout(timeout)
-        return Barrier.open(self._objects, self._attachment, name, parties).wait(seconds)
+        return wait_at_barrier(self._objects, self._attachment, name, parties, seconds)
 
     async def barrier_async(
         self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None

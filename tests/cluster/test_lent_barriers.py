@@ -6,13 +6,16 @@ import asyncio
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
 import dsm
+from dsm._native import lib
 from dsm.inspection import ask_status
 from dsm.limits import BARRIER_STREAK
 from dsm.testing import Cluster
+from dsm.worker.synchronization import objects
 from helpers.waiting import wait_until
 
 
@@ -108,7 +111,16 @@ def be_interrupted(node, name, parties):
         node.barrier(name, parties)
 
 
-@pytest.mark.parametrize("stop_waiting", [time_out, be_interrupted])
+def be_interrupted_after_c(node, name, parties):
+    def arrive_and_raise(party):
+        lib.dsm_party_meet(party)
+        raise KeyboardInterrupt
+
+    with mock.patch.object(objects, "_party_meet", arrive_and_raise), pytest.raises(KeyboardInterrupt):
+        node.barrier(name, parties)
+
+
+@pytest.mark.parametrize("stop_waiting", [time_out, be_interrupted, be_interrupted_after_c])
 def test_a_party_that_stops_waiting_breaks_one_round(group, stop_waiting):
     *early, impatient, late = group.workers
     futures = group.seat(early)

@@ -55,8 +55,8 @@ def _reopen(cluster: str, kind: str, name: str, *options: Any) -> Any:
 
 class _ThreadHandles(threading.local):
     def __init__(self) -> None:
-        #: The barriers that this thread has opened, by the arguments of `Node.barrier`.
-        self.barriers: dict[tuple[str | None, int | None], Any] = {}
+        #: For each barrier that this thread has passed: its argument `parties`, its handle and its C state.
+        self.barriers: dict[str | None, tuple[int | None, Any, Any]] = {}
 
 
 class ObjectTable:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import functools
 import multiprocessing
 import threading
@@ -10,7 +12,7 @@ from types import TracebackType
 from typing import Any, SupportsIndex
 
 from dsm import _native, arguments
-from dsm.errors import UsageError, WaitTimeoutError
+from dsm.errors import DSMError, UsageError, WaitTimeoutError
 from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
 from dsm.worker import calls
@@ -18,8 +20,8 @@ from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
 
-_call_barrier = _native.lib.dsm_call_barrier
-#: A timeout starts after `_call_barrier` has waited for up to 10 ms, so shorter timeouts than this skip it.
+_party_meet = _native.lib.dsm_party_meet
+#: A timeout starts after `_party_meet` has waited for up to 10 ms, so shorter timeouts than this skip it.
 _LONG_TIMEOUT_S = 1.0
 
 
@@ -313,7 +315,7 @@ def release_memory(fence: SyncObject) -> None:
 
 
 class Barrier(SyncHandle):
-    """One thread's handle to a barrier; `Node.barrier` and `Node.reset_barrier` use it.
+    """A barrier; `Node.barrier` and `Node.reset_barrier` use it.
 
     Parameters
     ----------
@@ -329,7 +331,6 @@ class Barrier(SyncHandle):
         super().__init__(cluster, info)
         self._parties = parties
         self._objects = objects
-        self._operands = (self._number,), (thread_token(),), (int(parties),)
 
     @classmethod
     def open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
@@ -337,17 +338,6 @@ class Barrier(SyncHandle):
 
         If `name` is None, open the job's barrier.  If `parties` is None, use the size of the job.
         """
-        known = objects.of_thread.barriers
-        is_plain = (name is None or type(name) is str) and (parties is None or type(parties) is int)
-        barrier: Barrier | None = known.get((name, parties)) if is_plain else None
-        if barrier is None or attachment.session.lost:
-            barrier = cls._open(objects, attachment, name, parties)
-            if is_plain and (parties or attachment.job_size):  # a lone worker may get company
-                known[name, parties] = barrier
-        return barrier
-
-    @classmethod
-    def _open(cls, objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any) -> Barrier:
         launched, size = attachment.attached.launched, attachment.job_size
         is_default = parties is None
         if parties is None:
@@ -372,21 +362,23 @@ class Barrier(SyncHandle):
 
     def wait(self, timeout: float | None) -> int:
         """Wait until all parties have arrived; return the index of this arrival."""
+        return self._wait(thread_token(), timeout)
+
+    def finish(self, party: Any, timeout: float | None) -> int:
+        """Like `wait`, for the unfinished call of a `struct dsm_party`."""
         begun: list[int] = []
         try:
-            if (timeout is None or timeout >= _LONG_TIMEOUT_S) and calls.may_acquire():
-                begun.extend(map(_call_barrier, *self._operands))  # one step that cannot be interrupted
-                if begun[0] < -1:
-                    if self._parties:
-                        self._objects.last_survivors = None
-                    return -2 - begun[0]
-                if begun[0] < 0:
-                    begun.clear()
-            return self._wait(thread_token(), timeout, begun=begun)
-        except BaseException:
+            begun.extend(map(_native.lib.dsm_party_take, (party,)))  # one step that cannot be interrupted
+            return self._wait(thread_token(), timeout, begun=begun if begun[0] >= 0 else None)
+        finally:
             if begun and begun[0] >= 0:
                 calls.abandon((Op.BARRIER_WAIT, self._number, 0, 0, 0), begun, self._what, lambda _: None)
-            raise
+
+    def new_party(self) -> Any:
+        """Return a `struct dsm_party` for the calling thread."""
+        party = _native.ffi.new("struct dsm_party *")
+        _native.lib.dsm_party_init(party, self._number, thread_token(), self._parties)
+        return party
 
     @staticmethod
     async def wait_async(opening: Callable[[], Barrier], timeout: float | None) -> int:
@@ -429,6 +421,43 @@ class Barrier(SyncHandle):
         calls.ask(
             Op.BARRIER_RESET, self._number, thread_token(), what=what, brief=True, meaning=self._explain
         )
+
+
+def wait_at_barrier(
+    objects: ObjectTable, attachment: Attachment, name: str | None, parties: Any, timeout: float | None
+) -> int:
+    """Open a barrier and wait at it.
+
+    A repeated call goes straight to C.  This code runs right after a context switch, when each step of
+    Python takes several times as long as usual.
+    """
+    try:
+        last_parties, barrier, party = objects.of_thread.barriers[name]
+    except (KeyError, TypeError):
+        pass
+    else:
+        if (
+            parties is last_parties
+            and (timeout is None or timeout >= _LONG_TIMEOUT_S)
+            and not calls.pins.held
+        ):
+            try:
+                index: int = _party_meet(party)
+                if index >= 0:
+                    return index
+                if index == -errno.EINPROGRESS:
+                    return Barrier.finish(barrier, party, timeout)
+            except BaseException:
+                if party.unfinished >= 0:
+                    with contextlib.suppress(DSMError):
+                        barrier.finish(party, 0)
+                raise
+    opened = Barrier.open(objects, attachment, name, parties)
+    party = opened.new_party()
+    index = opened.wait(timeout)
+    if type(parties) is int or (parties is None and attachment.job_size):  # other counts can change
+        objects.of_thread.barriers[name] = parties, opened, party
+    return index
 
 
 def _stands_for_rank(attachment: Attachment) -> bool:
