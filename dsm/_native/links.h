@@ -53,7 +53,5 @@ struct dsm_paths {
 uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);
 /* Offer the messages of a link to the hooks.  Returns what is left for Python, like dsm_link_cut. */
 uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link);
-/* Call the `tick` hooks.  Returns the earliest time that they ask for; UINT64_MAX for none. */
-uint64_t dsm_offer_time(struct dsm_paths *paths, uint64_t now);
 
 #endif

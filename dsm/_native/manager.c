@@ -8,6 +8,8 @@
  * A worker may post a question and then write to a socket.  The manager must not see the socket first.  So whenever a
  * socket is ready, the slots are collected again, as far as there is room.
  *
+ * The wait also serves the links to other nodes (links.c) and offers all work to the short paths first (paths.h).
+ *
  * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
  * shared.h explains.
  */
@@ -38,7 +40,7 @@ struct dsm_board {
   int epoll_fd; /* where the bell is registered */
   uint32_t doorbell_seen;
   bool unfinished;   /* the last collection ran out of room */
-  uint32_t unpolled; /* counts waits that returned without polling the sockets */
+  uint32_t unpolled; /* passes since the sockets were last polled */
   uint32_t first;    /* the worker with which the next collection begins */
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
@@ -244,7 +246,8 @@ static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_n
   struct epoll_event ready[MOST_READY];
   int count = 0;
   uint32_t found = collect(board, wait->events, wait->max_events);
-  if (!found || ++board->unpolled % POLL_EVERY == 0) { /* usually, no system call delays a fault */
+  if (!found || ++board->unpolled == POLL_EVERY) { /* usually, no system call delays a fault */
+    board->unpolled = 0;
     count = poll_ready(board, ready, wait->max_ready, found ? 0 : sleep_ns);
     if (count < 0 && !found) return count;
     for (int i = 0; i < count; i++) {
@@ -280,15 +283,14 @@ static int serve_until(struct dsm_board *board, struct dsm_wait *wait, uint64_t 
   for (int64_t sleep_ns = 0;;) {
     int found = serve(board, wait, sleep_ns);
     if (found < 0 || board->paths.to_python) return found;
-    uint64_t now = dsm_now(), due = dsm_offer_time(&board->paths, now);
-    if (board->paths.to_python || now >= end) return 0;
+    uint64_t now = dsm_now();
+    if (now >= end) return 0;
     if (!board->idle_since) board->idle_since = now;
-    if (end < due) due = end;
     flush(board, false);
     sleep_ns = 0;
-    if (dsm_poll_again(now - board->idle_since, spin_ns) || due <= now) continue;
+    if (dsm_poll_again(now - board->idle_since, spin_ns)) continue;
     flush(board, true);
-    sleep_ns = due == UINT64_MAX ? -1 : (int64_t)(due - now);
+    sleep_ns = end == UINT64_MAX ? -1 : (int64_t)(end - now);
   }
 }
 

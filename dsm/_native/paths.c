@@ -89,13 +89,3 @@ uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link) {
   if (news) paths->to_python = true;
   return news;
 }
-
-uint64_t dsm_offer_time(struct dsm_paths *paths, uint64_t now) {
-  uint64_t earliest = UINT64_MAX;
-  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
-    struct dsm_path *path = paths->added[i];
-    uint64_t due = path->tick ? path->tick(path, now) : 0;
-    if (due && due < earliest) earliest = due;
-  }
-  return earliest;
-}

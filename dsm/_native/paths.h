@@ -43,8 +43,6 @@ struct dsm_path {
   /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
-  /* Called before the wait yields or sleeps.  Returns the time by which it must be called again; 0 for none. */
-  uint64_t (*tick)(struct dsm_path *path, uint64_t now);
   /* Set when the path is added: */
   struct dsm_board *board; /* for dsm_complete */
   struct dsm_paths *paths;

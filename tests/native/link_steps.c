@@ -40,7 +40,8 @@ static bool take(struct dsm_path *path, bool is_message, uint64_t number) {
 
 static bool on_event(struct dsm_path *path, const struct dsm_event *event) { return take(path, false, event->a); }
 
-static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload) {
+static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
+                       const uint8_t *payload) {
   assert(sender == PEER && dsm_path_reaches(path, PEER) && !dsm_path_reaches(path, 0) && !dsm_path_reaches(path, 99));
   if (!take(path, true, header->request)) return false;
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
