@@ -36,7 +36,7 @@ SIGNAL_SAFE void dsm_pause(void) {
 /* A thread that yields to a computing thread loses the processor for a whole time slice.  An answer cannot wake it,
  * because it is not asleep.  So after a slow yield, the thread stops polling for a while.  Each new attempt may cost
  * another slice, so the break grows as long as the attempts fail. */
-#define SLOW_YIELD_NS 500000 /* less than a time slice, more than a manager needs for a request */
+#define SLOW_YIELD_NS 700000 /* the shortest default time slice; a manager needs less for a request */
 #define SHORTEST_BREAK_NS (SECOND / 64)
 #define LONGEST_BREAK_NS SECOND
 #define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
