@@ -135,9 +135,7 @@ def _record(cluster: Cluster, mapped: bool, log: mmap.mmap) -> dict[str, list[fl
         for pid, role in processes.items()
         for task in Path(f"/proc/{pid}/task").iterdir()
     }
-    # Drop the slowest hundredth, which other programs have interrupted.
-    accesses.sort(key=lambda access: access[0] - access[1])
-    return divide(sorted(map(Moment._make, records)), sorted(accesses[len(accesses) // 100 :]), roles)
+    return divide(sorted(map(Moment._make, records)), accesses, roles)
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"steps": _steps}

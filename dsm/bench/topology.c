@@ -50,7 +50,8 @@ static struct {
   enum operation operation;
   uint64_t poll_ns, count, page, bytes;
   struct node *nodes;
-  char *region; /* this process's map of its node's frames */
+  char *region;  /* a worker's map of its node's frames */
+  char *message; /* a manager's buffer */
 } run;
 
 static void require(bool success, const char *what) {
@@ -146,9 +147,10 @@ static void answer(struct node *node) {
 }
 
 static void send_message(struct node *node, bool with_page) {
-  uint64_t header[HEADER_BYTES / 8] = {node->offset};
-  struct iovec parts[2] = {{header, sizeof header}, {run.region + node->offset, run.page}};
-  require(sendmsg(node->link, &(struct msghdr){.msg_iov = parts, .msg_iovlen = 1 + with_page}, 0) > 0, "send");
+  memcpy(run.message, &node->offset, sizeof node->offset);
+  /* pread and pwrite cost less than the page fault that a map of the frames would cause. */
+  if (with_page) require(pread(node->frames, run.message + HEADER_BYTES, run.page, (off_t)node->offset) > 0, "pread");
+  require(send(node->link, run.message, HEADER_BYTES + (with_page ? run.page : 0), 0) > 0, "send");
 }
 
 /* Returns true when a message has arrived, and false when the worker has posted. */
@@ -168,12 +170,11 @@ static bool await_event(struct node *node, int epoll, uint32_t posts) {
 static void manager(struct node *node) {
   bool pages = run.operation <= MAPPED, fetches = pages && node == run.nodes, owns = pages && !fetches;
   size_t length = HEADER_BYTES + (fetches ? run.page : 0);
-  char *message = malloc(length);
+  char *message = run.message = calloc(1, HEADER_BYTES + run.page);
   int epoll = epoll_create1(0);
   require(message && epoll >= 0, "start a manager");
   epoll_ctl(epoll, EPOLL_CTL_ADD, node->link, &(struct epoll_event){EPOLLIN, {.fd = node->link}});
   epoll_ctl(epoll, EPOLL_CTL_ADD, node->bell, &(struct epoll_event){EPOLLIN | EPOLLET, {.fd = node->bell}});
-  map_frames(node, PROT_READ);
   for (uint32_t posts = 0, messages = 0;;) {
     if (await_event(node, epoll, posts)) {
       require(recv(node->link, message, length, MSG_WAITALL) == (ssize_t)length, "recv");
