@@ -92,7 +92,7 @@ def _busy(progress: Progress) -> Iterator[BenchRow]:
         row = partial(combine, target=3.0, placement=placement)
         yield row(name, "us", [*map(statistics.median, busy)], [*map(statistics.median, quiet)])
         mean = row(f"{name}: mean", "us", [*map(statistics.fmean, busy)], [*map(statistics.fmean, quiet)])
-        waits = ", ".join(f"{role} {us / len(busy) / _FAULTS:.0f}" for role, us in queued.items() if us)
+        waits = ", ".join(f"{role}: {us / len(busy) / _FAULTS:.0f}" for role, us in queued.items() if us)
         yield msgspec.structs.replace(mean, note=waits and f"us in the run queue: {waits}")
 
 
