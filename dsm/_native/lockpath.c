@@ -170,6 +170,7 @@ static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
 
 static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
+  (void)payload;
   struct dsm_locks *locks = (struct dsm_locks *)path;
   if (header->family != DSM_FAMILY_SYNC || header->flags || header->length || header->value) return false;
   struct dsm_lock_record *lock = find(locks, header->region);

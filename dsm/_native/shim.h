@@ -409,7 +409,7 @@ void dsm_call_end(uint32_t call);
 /* ---- locks (lock.c, lockpath.c) ---------------------------------------------------------------------- */
 
 /* Wait up to `patience_ns` at the lock's cell, then as long for the manager.  Returns 0 if the thread holds the lock, a
- * call that the thread must finish (as from dsm_call_begin), or a negative errno if it has to begin that call itself. */
+ * call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call itself. */
 int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns);
 /* 1 if the lock was released or the release was posted; 0 if nothing was done. */
 int dsm_lock_release(uint32_t number, uint64_t token);
