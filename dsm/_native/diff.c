@@ -164,6 +164,16 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
   return (int64_t)used;
 }
 
+/* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
+ * in between, even if later bytes differ. */
+static bool differs(const uint8_t *frame, uint8_t *twin, uint64_t bytes) {
+  _Alignas(64) uint8_t unused[64];
+  for (uint64_t at = 0; at < bytes; at += 64) {
+    if (dsm_take(frame + at, twin + at, unused, false)) return true;
+  }
+  return false;
+}
+
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift,
                     const uint64_t *runs, uint64_t count, int keep, uint64_t *changed) {
   uint64_t rows = 0, bytes = UINT64_C(1) << page_shift;
@@ -172,7 +182,7 @@ int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t pa
     if (first >= pages || length > pages - first) return -EINVAL;
     for (uint64_t page = first; page < first + length; page++) {
       void *frame = (void *)(frames + page * bytes), *twin = (void *)(twins + page * bytes);
-      if (memcmp(frame, twin, bytes) == 0) continue;
+      if (!differs(frame, twin, bytes)) continue;
       /* This second look at the frame loses no write, because the whole page is reported as changed. */
       if (keep) memcpy(twin, frame, bytes);
       note_page(page, changed, &rows);
