@@ -31,7 +31,7 @@ def _busy_seconds() -> float:
 
 
 def notice(loads: Mapping[str, float], processors: int) -> str:
-    """Return a warning about the rows around which `other_load` was high, or "" if there are none."""
+    """Return a warning that names the rows measured under other load; "" on a quiet machine."""
     noisy = [name for name, load in loads.items() if load > max(_QUIET_PROCESSORS, _QUIET_SHARE * processors)]
     if not noisy:
         return ""

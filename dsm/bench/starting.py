@@ -6,7 +6,6 @@ A worker's time runs from before its first import to after its first store, so i
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import tempfile
@@ -15,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dsm.bench.rows import BenchRow, Progress, combine, placements, rounds
+from dsm.bench.servers import on_processors
 from dsm.errors import DSMError
 from dsm.interpreter import module_command
 from dsm.manager_process import manager_environment
@@ -28,14 +28,10 @@ _TIMEOUT_S = 60
 
 def _run(command: list[str], environment: dict[str, str], cpus: set[int] | None) -> tuple[float, float]:
     """Return the milliseconds that a program reports, and those from its start to its exit."""
-    allowed = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cpus or allowed)
-    try:
+    with on_processors(cpus):
         start = time.perf_counter()
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_TIMEOUT_S)
         elapsed = time.perf_counter() - start
-    finally:
-        os.sched_setaffinity(0, allowed)
     if done.returncode:
         raise DSMError(f"the measured program failed with status {done.returncode}:\n{done.stderr}")
     return float(done.stdout.split()[-1]), elapsed * 1000

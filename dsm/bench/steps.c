@@ -55,15 +55,15 @@ static void record(enum activity activity, long bytes) {
 }
 
 /* These functions take only integers and pointers, so one signature forwards them all on x86-64 and aarch64. */
-#define WRAP(name, activity, copies)                                                                                   \
-  long wrap_##name(long, long, long, long, long, long, long) __asm__(#name);                                           \
-  long wrap_##name(long a, long b, long c, long d, long e, long f, long g) {                                           \
-    static long (*real)(long, ...);                                                                                    \
-    if (!real) real = dlsym(RTLD_NEXT, #name);                                                                         \
-    record(activity, 0);                                                                                               \
-    long result = real(a, b, c, d, e, f, g);                                                                           \
-    record(CODE, copies && result > 0 ? result : 0);                                                                   \
-    return result;                                                                                                     \
+#define WRAP(name, activity, copies)                                         \
+  long wrap_##name(long, long, long, long, long, long, long) __asm__(#name); \
+  long wrap_##name(long a, long b, long c, long d, long e, long f, long g) { \
+    static long (*real)(long, ...);                                          \
+    if (!real) real = dlsym(RTLD_NEXT, #name);                               \
+    record(activity, 0);                                                     \
+    long result = real(a, b, c, d, e, f, g);                                 \
+    record(CODE, copies && result > 0 ? result : 0);                         \
+    return result;                                                           \
   }
 
 WRAP(sched_yield, SWITCH, 0)

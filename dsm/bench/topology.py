@@ -5,7 +5,6 @@ The floors are those of the rows `fault`, `lock` and `barrier`, so the ratios ar
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from dsm.bench import floors
 from dsm.bench.compiler import compiled
 from dsm.bench.faults import MAPPED
 from dsm.bench.rows import BenchRow, Progress, combine, placements, rounds
+from dsm.bench.servers import on_processors
 from dsm.errors import DSMError
 from dsm.limits import SPIN_NS
 
@@ -43,16 +43,12 @@ def _topology(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _run(program: Path, operation: str, poll_ns: int, cpus: set[int] | None) -> float:
-    allowed = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cpus or allowed)
     try:
-        return float(
-            subprocess.check_output([program, operation, str(poll_ns), str(_OPERATIONS)], timeout=60)
-        )
+        with on_processors(cpus):
+            output = subprocess.check_output([program, operation, str(poll_ns), str(_OPERATIONS)], timeout=60)
+        return float(output)
     except (OSError, subprocess.SubprocessError) as error:
         raise DSMError(f"cannot measure {operation} with topology.c: {error}") from None
-    finally:
-        os.sched_setaffinity(0, allowed)
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"topology": _topology}
