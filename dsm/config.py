@@ -6,7 +6,7 @@
 ``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_REPLICAS``                     default number of backups of each page
-``DSM_FAST_PATH``                    0 leaves every fault and call to the manager's Python
+``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
@@ -200,7 +200,7 @@ def syscalls(environ: Mapping[str, str]) -> bool:
 
 
 def fast_path(environ: Mapping[str, str]) -> bool:
-    """Return whether C code may handle common faults and calls without the manager's Python.
+    """Return whether C code may handle common faults and calls without running Python in the manager.
 
     Raises
     ------

@@ -24,7 +24,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rows", type=int, default=4000, help="number of rows (4000)")
     parser.add_argument("--columns", type=int, default=400, help="number of columns (400)")
-    parser.add_argument("--passes", type=int, default=10, help="how often to write the matrix (10)")
+    parser.add_argument("--passes", type=int, default=10, help="how many times to write the matrix (10)")
     parser.add_argument("--check", action="store_true", help="compare the result with plain numpy")
     options = parser.parse_args()
     rows, columns, passes = options.rows, options.columns, options.passes

@@ -1,6 +1,6 @@
 /* One node's part in the tree of a lent barrier (dsm/manager/barriers.py).
  *
- * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message tells how
+ * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
  * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
  * indices back down.  Both list a node's own parties first, then those of each child.
  *

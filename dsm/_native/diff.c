@@ -174,8 +174,8 @@ static bool differs(const uint8_t *frame, uint8_t *twin, uint64_t bytes) {
   return false;
 }
 
-int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift,
-                    const uint64_t *runs, uint64_t count, int keep, uint64_t *changed) {
+int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
+                    uint64_t count, int keep, uint64_t *changed) {
   uint64_t rows = 0, bytes = UINT64_C(1) << page_shift;
   for (uint64_t i = 0; i < count; i++) {
     uint64_t first = runs[2 * i], length = runs[2 * i + 1];

@@ -1,9 +1,9 @@
-/* The sockets to other nodes: one queue of output for each, and a buffer in which its input is cut into messages.
+/* The sockets to other nodes: one queue of output for each, and a buffer in which its input is split into messages.
  *
  * Python and the short paths append to the same queue, so messages leave in the order in which they were sent (ordering
- * rule 31).  A part of the queue either holds a copy of a message or borrows memory, such as frames, that Python keeps
- * alive.  After a failure, the link drops all output and shuts down its input.  The socket is then readable, and the
- * wait reports the end of the link after the messages that the peer has already sent.
+ * rule 31).  A part of the queue either holds a copy of a message or refers to memory, such as frames, that Python
+ * keeps alive.  After a failure, the link drops all output and shuts down its input.  The socket is then readable, and
+ * the wait reports the end of the link after the messages that the peer has already sent.
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
  * front.  A long payload bypasses the buffer: Python names a sink, and the kernel writes the rest directly into it.
@@ -25,7 +25,7 @@ struct dsm_part {
   const uint8_t *data; /* the bytes that have yet to be sent */
   uint64_t bytes;
   uint64_t cost; /* its share of `unread` */
-  bool borrowed;
+  bool referenced;
   uint8_t own[];
 };
 
@@ -88,7 +88,7 @@ static void drop_first(struct dsm_link *link) {
   link->queue = part->next;
   if (!link->queue) link->tail = &link->queue;
   link->unread -= part->cost;
-  link->borrowed -= part->borrowed;
+  link->referenced -= part->referenced;
   free(part);
 }
 
@@ -147,14 +147,14 @@ void dsm_link_send(struct dsm_link *link, const char *header, const char *payloa
   link->messages_out++;
 }
 
-void dsm_link_lend(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
+void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
   dsm_link_send(link, header, NULL, 0, false);
   struct dsm_part *part = append(link, 0, false);
   if (!part) return;
   part->data = (const uint8_t *)payload;
   part->bytes = bytes;
-  part->borrowed = true;
-  link->borrowed++;
+  part->referenced = true;
+  link->referenced++;
   if (!counts) return;
   part->cost += bytes;
   link->unread += bytes;
@@ -168,7 +168,7 @@ void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t by
       fail(link, ENOMEM);
       return;
     }
-    /* The part still counts as borrowed, because Python releases payloads in order. */
+    /* The part still counts as referenced, because Python releases payloads in order. */
     part->data = memcpy(part->own, part->data, part->bytes);
     *at = part;
     if (!part->next) link->tail = &part->next;
@@ -214,7 +214,7 @@ uint32_t dsm_link_flush(struct dsm_link *link) {
   link->urgent = false;
   if (!link->blocked) write_queue(link);
   if (link->blocked && link->unread > link->links->max_unread) fail(link, EOVERFLOW);
-  return link->borrowed;
+  return link->referenced;
 }
 
 void dsm_links_flush(struct dsm_links *links, bool all) {
@@ -264,7 +264,7 @@ uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events) {
   return link->queue ? 0 : DSM_LINK_DRAINED;
 }
 
-/* The same rules as `check` in dsm/wire/header.py, which explains a refusal. */
+/* The same rules as `check` in dsm/wire/header.py, which produces the error message. */
 static bool is_valid(const struct dsm_links *links, const struct dsm_header *header) {
   return header->magic == DSM_WIRE_MAGIC && header->version == links->version && header->family < DSM_FAMILIES &&
          header->length < links->too_long[header->family][header->kind] &&

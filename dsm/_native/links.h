@@ -41,7 +41,7 @@ struct dsm_paths {
   struct dsm_links *links;
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
-  bool to_python; /* the wait must return, and must not call a hook before */
+  bool to_python; /* the wait must return, and must call no more hooks */
   uint32_t logged;
   struct dsm_log_run {
     uint32_t path, bytes;

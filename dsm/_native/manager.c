@@ -46,7 +46,7 @@ struct dsm_board {
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct member members[DSM_WORKERS];
   uint64_t idle_since;     /* when the wait ran out of work; 0: it has just had some */
-  uint64_t deferred_until; /* when deferred messages leave; 0: there are none */
+  uint64_t deferred_until; /* when to send the deferred messages; 0: nothing is deferred */
   struct dsm_links links;
   struct dsm_paths paths;
 };

@@ -35,16 +35,16 @@ SIGNAL_SAFE void dsm_pause(void) {
 
 /* A thread that yields to a computing thread loses the processor for a whole time slice.  An answer cannot wake it,
  * because it is not asleep.  So after a slow yield, the thread stops polling for a while.  Each new attempt may cost
- * another slice, so the break grows as long as the attempts fail. */
+ * another slice, so the backoff grows as long as the attempts fail. */
 #define SLOW_YIELD_NS 700000 /* the shortest default time slice; a manager needs less for a request */
-#define SHORTEST_BREAK_NS (SECOND / 64)
-#define LONGEST_BREAK_NS SECOND
+#define SHORTEST_BACKOFF_NS (SECOND / 64)
+#define LONGEST_BACKOFF_NS SECOND
 #define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
 
 THREAD_LOCAL struct {
-  uint64_t resume_at; /* when the last break ends */
-  uint64_t break_ns;  /* length of the last break */
-  uint64_t polled_ns; /* time in quick yields since then */
+  uint64_t resume_at;  /* when the last backoff ends */
+  uint64_t backoff_ns; /* length of the last backoff */
+  uint64_t polled_ns;  /* time in quick yields since then */
 } polling;
 
 SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
@@ -57,13 +57,13 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
     polling.polled_ns += after - before;
     return true;
   }
-  if (!polling.break_ns || polling.polled_ns >= SUCCESS_NS) {
-    polling.break_ns = SHORTEST_BREAK_NS;
-  } else if (polling.break_ns < LONGEST_BREAK_NS) {
-    polling.break_ns *= 8;
+  if (!polling.backoff_ns || polling.polled_ns >= SUCCESS_NS) {
+    polling.backoff_ns = SHORTEST_BACKOFF_NS;
+  } else if (polling.backoff_ns < LONGEST_BACKOFF_NS) {
+    polling.backoff_ns *= 8;
   }
   polling.polled_ns = 0;
-  polling.resume_at = after + polling.break_ns;
+  polling.resume_at = after + polling.backoff_ns;
   return true;
 }
 

@@ -266,7 +266,7 @@ int dsm_region_close(uint32_t number) {
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22
 #endif
-#define POPULATE_MIN_PAGES 16 /* fewer pages of the system are not worth the system calls */
+#define POPULATE_MIN_PAGES 16 /* shorter runs of OS pages are not worth the system calls */
 
 /* Fill the kernel's page table for writable frames, so that their first stores do not trap one by one.  Untouched
  * frames stay unallocated.  Reading is enough for a memory file, and maps many pages in each step.  A failure (a

@@ -74,12 +74,12 @@ struct dsm_link {
   /* Output. */
   struct dsm_part *queue, **tail;
   struct dsm_link *next_unflushed;
-  uint64_t unread;   /* memory that the queue uses */
-  uint32_t borrowed; /* payloads in the queue that Python must keep alive: the last ones that it lent */
-  _Bool listed;      /* in links->unflushed */
-  _Bool urgent;      /* not all new output is deferred */
-  _Bool blocked;     /* the socket is full */
-  int send_error;    /* EOVERFLOW: the queue was too long */
+  uint64_t unread;     /* memory that the queue uses */
+  uint32_t referenced; /* how many of the latest payloads of dsm_link_send_ref Python must keep alive */
+  _Bool listed;        /* in links->unflushed */
+  _Bool urgent;        /* not all new output is deferred */
+  _Bool blocked;       /* the socket is full */
+  int send_error;      /* EOVERFLOW: the queue was too long */
 };
 
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
@@ -97,10 +97,10 @@ void dsm_link_close(struct dsm_link *link);
 /* Queue a copy of a message.  The next wait sends it, or with `later`, waits a few microseconds for another one. */
 void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later);
 /* Queue a message without copying its payload.  With `counts`, the payload is added to `unread`. */
-void dsm_link_lend(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts);
+void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts);
 /* Replace the queued payloads that lie in this memory with copies. */
 void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes);
-/* Send as much as the socket takes.  Returns `borrowed`. */
+/* Send as much as the socket takes.  Returns `referenced`. */
 uint32_t dsm_link_flush(struct dsm_link *link);
 
 /* Cut the buffer into messages.  Returns DSM_LINK_ bits, which the caller must act on before the next wait. */
@@ -408,8 +408,9 @@ void dsm_call_end(uint32_t call);
 
 /* ---- locks (lock.c, lockpath.c) ---------------------------------------------------------------------- */
 
-/* Wait up to `patience_ns` at the lock's cell, then as long for the manager.  Returns 0 if the thread holds the lock, a
- * call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call itself. */
+/* Wait up to `patience_ns` at the lock's cell, then equally long for the manager.  Returns 0 if the thread holds the
+ * lock, a call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call
+ * itself. */
 int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns);
 /* 1 if the lock was released or the release was posted; 0 if nothing was done. */
 int dsm_lock_release(uint32_t number, uint64_t token);

@@ -4,13 +4,13 @@
  * They do no I/O: they change the engine's page table and list effects, which shortio.c performs and the simulator
  * compares with the engine's.  A function that returns false has left its event to the engine.
  *
- * An *errand* is the work for one page between two events: a fault or request starts it, and an answer or the workers'
- * acknowledgement ends it.  The page table changes only at the end.  So the engine can adopt an unfinished errand by
- * handling its first event again (ordering rule 49).
+ * An *operation* is the work for one page between two events: a fault or request starts it, and an answer or the
+ * workers' acknowledgement ends it.  The page table changes only at the end.  So the engine can adopt an unfinished
+ * operation by handling its first event again (ordering rule 49).
  */
+#include "short.h"
 #include "os.h"
 #include "shared.h"
-#include "short.h"
 
 /* As in dsm/coherence: messages.py, states.py, table.py and hold.py. */
 enum { GET = 1, FETCH = 3, INVALIDATE = 4, INVALIDATED = 5, DATA = 6, GRANT = 7, CONFIRM = 8 };
@@ -42,12 +42,12 @@ void dsm_short_reserve(struct dsm_short_region *region, uint64_t page, uint64_t 
   for (uint64_t i = 0; i < count; i++) bytes[i] = (uint8_t)(on ? bytes[i] | reason : bytes[i] & ~reason);
 }
 
-/* Return the region if an errand for this page may start.  The log keeps room for all errands to end. */
+/* Return the region if an operation for this page may start.  The log keeps room for all operations to end. */
 static struct dsm_short_region *available(struct dsm_short *path, uint64_t number, uint64_t page) {
   struct dsm_short_region *region = *place_of(path, number);
   if (!region || region->closed || page >= region->pages || region->reserved[page]) return NULL;
-  if (path->errand_count == LENGTH(path->errands)) return NULL;
-  return path->record_count + path->errand_count + 2 <= LENGTH(path->records) ? region : NULL;
+  if (path->operation_count == LENGTH(path->operations)) return NULL;
+  return path->record_count + path->operation_count + 2 <= LENGTH(path->records) ? region : NULL;
 }
 
 /* Placement.directory and Homes.directory. */
@@ -64,55 +64,59 @@ static bool is_peer(const struct dsm_short *path, uint64_t node) {
 
 static uint64_t key_of(uint64_t region, uint64_t page) { return region << REGION_SHIFT | page; }
 
-/* ---- errands, effects and records ---- */
+/* ---- operations, effects and records ---- */
 
-static struct dsm_errand *begin(struct dsm_short *path, struct dsm_short_region *region,
-                                const struct dsm_short_message *asked, uint32_t awaits) {
-  struct dsm_errand *errand = &path->errands[path->errand_count++];
-  *errand = (struct dsm_errand){.region = region, .asked = *asked, .awaits = awaits};
-  region->reserved[asked->page] = DSM_RESERVED_ERRAND;
-  return errand;
+static struct dsm_operation *begin(struct dsm_short *path, struct dsm_short_region *region,
+                                   const struct dsm_short_message *asked, uint32_t awaits) {
+  struct dsm_operation *operation = &path->operations[path->operation_count++];
+  *operation = (struct dsm_operation){.region = region, .asked = *asked, .awaits = awaits};
+  region->reserved[asked->page] = DSM_RESERVED_OPERATION;
+  return operation;
 }
 
 /* The page of a fault stays reserved, because the engine has yet to learn of its hold time. */
-static void end(struct dsm_short *path, struct dsm_errand *errand) {
-  if (errand->awaits != DSM_AWAITS_PAGE) errand->region->reserved[errand->asked.page] = 0;
-  memmove(errand, errand + 1, (size_t)(path->errands + --path->errand_count - errand) * sizeof *errand);
+static void end(struct dsm_short *path, struct dsm_operation *operation) {
+  if (operation->awaits != DSM_AWAITS_PAGE) operation->region->reserved[operation->asked.page] = 0;
+  memmove(operation, operation + 1,
+          (size_t)(path->operations + --path->operation_count - operation) * sizeof *operation);
 }
 
-static struct dsm_errand *answered_by(struct dsm_short *path, const struct dsm_short_message *answer, uint32_t awaits) {
-  for (struct dsm_errand *errand = path->errands; errand < path->errands + path->errand_count; errand++) {
-    const struct dsm_short_message *asked = &errand->asked;
+static struct dsm_operation *answered_by(struct dsm_short *path, const struct dsm_short_message *answer,
+                                         uint32_t awaits) {
+  for (struct dsm_operation *operation = path->operations; operation < path->operations + path->operation_count;
+       operation++) {
+    const struct dsm_short_message *asked = &operation->asked;
     if (asked->region != answer->region || asked->page != answer->page || answer->count != 1) continue;
-    return errand->awaits == awaits && asked->request == answer->request && asked->node == answer->node ? errand : NULL;
+    return operation->awaits == awaits && asked->request == answer->request && asked->node == answer->node ? operation
+                                                                                                           : NULL;
   }
   return NULL;
 }
 
-static struct dsm_short_effect *effect(struct dsm_short *path, const struct dsm_errand *errand, uint32_t kind,
+static struct dsm_short_effect *effect(struct dsm_short *path, const struct dsm_operation *operation, uint32_t kind,
                                        uint64_t argument) {
   struct dsm_short_effect *next = &path->effects[path->effect_count++];
-  *next = (struct dsm_short_effect){kind, argument, errand->region, errand->asked};
+  *next = (struct dsm_short_effect){kind, argument, operation->region, operation->asked};
   return next;
 }
 
-static struct dsm_short_message *tell(struct dsm_short *path, const struct dsm_errand *errand, uint32_t node,
+static struct dsm_short_message *tell(struct dsm_short *path, const struct dsm_operation *operation, uint32_t node,
                                       uint32_t kind, uint32_t flags) {
   uint32_t how = kind == DATA ? DSM_DO_SEND_PAGE : kind == CONFIRM ? DSM_DO_SEND_LATER : DSM_DO_SEND;
-  struct dsm_short_message *message = &effect(path, errand, how, node)->message;
+  struct dsm_short_message *message = &effect(path, operation, how, node)->message;
   message->kind = kind;
   message->flags = flags;
   return message;
 }
 
-static struct dsm_short_record *record(struct dsm_short *path, const struct dsm_errand *errand, uint32_t kind) {
+static struct dsm_short_record *record(struct dsm_short *path, const struct dsm_operation *operation, uint32_t kind) {
   struct dsm_short_record *next = &path->records[path->record_count++];
-  *next = (struct dsm_short_record){.kind = kind, .region = errand->asked.region, .page = errand->asked.page};
+  *next = (struct dsm_short_record){.kind = kind, .region = operation->asked.region, .page = operation->asked.page};
   return next;
 }
 
 void dsm_short_reset(struct dsm_short *path) {
-  while (path->errand_count) end(path, &path->errands[path->errand_count - 1]);
+  while (path->operation_count) end(path, &path->operations[path->operation_count - 1]);
   for (uint32_t i = 0; i < path->record_count; i++) {
     (*place_of(path, path->records[i].region))->reserved[path->records[i].page] = 0;
   }
@@ -124,11 +128,11 @@ void dsm_short_reset(struct dsm_short *path) {
 /* ---- the directory ---- */
 
 /* Directory._record. */
-static void enter_copy(const struct dsm_errand *errand, bool exclusive) {
-  struct dsm_short_region *region = errand->region;
-  uint64_t page = errand->asked.page;
-  if (exclusive) region->owners[page] = (uint8_t)(errand->asked.node + 1);
-  region->copysets[page] = (exclusive ? 0 : region->copysets[page]) | BIT(errand->asked.node);
+static void enter_copy(const struct dsm_operation *operation, bool exclusive) {
+  struct dsm_short_region *region = operation->region;
+  uint64_t page = operation->asked.page;
+  if (exclusive) region->owners[page] = (uint8_t)(operation->asked.node + 1);
+  region->copysets[page] = (exclusive ? 0 : region->copysets[page]) | BIT(operation->asked.node);
 }
 
 /* True if the page's owner can answer a GET, and no other copy must be invalidated first. */
@@ -142,7 +146,7 @@ static bool owner_suffices(const struct dsm_short *path, const struct dsm_short_
 /* ---- the requester ---- */
 
 /* Remember a fault.  True if it is next to a recent fault of its worker, or continues a stride.  Read-ahead must see
- * such a fault at once; it sees the others when the engine reads the log. */
+ * such a fault immediately; it sees the others when the engine reads the log. */
 static bool continues_pattern(struct dsm_short *path, uint64_t worker, uint64_t key) {
   uint64_t *recent = path->recent[worker];
   const size_t count = LENGTH(path->recent[0]);
@@ -157,24 +161,24 @@ static bool continues_pattern(struct dsm_short *path, uint64_t worker, uint64_t 
   return found;
 }
 
-static void install(struct dsm_short *path, struct dsm_errand *errand, uint32_t flags, uint64_t now) {
-  struct dsm_short_region *region = errand->region;
-  uint32_t directory = directory_of(region, errand->asked.page);
-  region->states[errand->asked.page] = flags & WRITE ? EXCLUSIVE : SHARED;
-  effect(path, errand, DSM_DO_RAISE, flags & WRITE ? DSM_WRITE : DSM_READ);
-  effect(path, errand, DSM_DO_WAKE, errand->fault->waiter);
+static void install(struct dsm_short *path, struct dsm_operation *operation, uint32_t flags, uint64_t now) {
+  struct dsm_short_region *region = operation->region;
+  uint32_t directory = directory_of(region, operation->asked.page);
+  region->states[operation->asked.page] = flags & WRITE ? EXCLUSIVE : SHARED;
+  effect(path, operation, DSM_DO_RAISE, flags & WRITE ? DSM_WRITE : DSM_READ);
+  effect(path, operation, DSM_DO_WAKE, operation->fault->waiter);
   if (directory == path->node) {
-    enter_copy(errand, flags & WRITE);
+    enter_copy(operation, flags & WRITE);
   } else if (flags & MUST_CONFIRM) {
-    tell(path, errand, directory, CONFIRM, 0);
+    tell(path, operation, directory, CONFIRM, 0);
   }
-  errand->fault->kind = DSM_DID_FAULT;
-  struct dsm_short_record *installed = record(path, errand, DSM_DID_INSTALL);
-  installed->waiter = errand->fault->waiter;
+  operation->fault->kind = DSM_DID_FAULT;
+  struct dsm_short_record *installed = record(path, operation, DSM_DID_INSTALL);
+  installed->waiter = operation->fault->waiter;
   installed->time = now;
   path->faults++;
   path->unseen_faults++;
-  end(path, errand);
+  end(path, operation);
 }
 
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
@@ -196,43 +200,43 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   path->last_request++;
   bool again = region->counts_wrapped || region->faults_read[page] || region->faults_write[page];
   if (again && key > path->repeated) path->repeated = key;
-  struct dsm_errand *errand = begin(path, region, &get, DSM_AWAITS_PAGE);
-  errand->fault = &path->records[path->record_count++];
-  *errand->fault = (struct dsm_short_record){DSM_DID_ASK, number, page, write, waiter, worker, ip, now, get.request};
+  struct dsm_operation *operation = begin(path, region, &get, DSM_AWAITS_PAGE);
+  operation->fault = &path->records[path->record_count++];
+  *operation->fault = (struct dsm_short_record){DSM_DID_ASK, number, page, write, waiter, worker, ip, now, get.request};
   if (directory != path->node) {
-    tell(path, errand, directory, GET, flags);
+    tell(path, operation, directory, GET, flags);
   } else if (region->owners[page]) {
-    tell(path, errand, region->owners[page] - 1u, FETCH, flags);
+    tell(path, operation, region->owners[page] - 1u, FETCH, flags);
   } else {
-    install(path, errand, WRITE, now);
+    install(path, operation, WRITE, now);
   }
   return true;
 }
 
-/* True for exactly the answers that a correct node gives to this errand's request. */
-static bool is_expected(const struct dsm_short *path, const struct dsm_errand *errand, uint32_t sender,
+/* True for exactly the answers that a correct node gives to this operation's request. */
+static bool is_expected(const struct dsm_short *path, const struct dsm_operation *operation, uint32_t sender,
                         const struct dsm_short_message *answer) {
-  const struct dsm_short_region *region = errand->region;
+  const struct dsm_short_region *region = operation->region;
   if (!is_peer(path, sender)) return false;
   if (region->homes) return answer->kind == DATA && answer->flags == 0 && answer->value == sender + 1;
   if (answer->value) return false;
   bool from_directory = sender == directory_of(region, answer->page);
-  if (errand->asked.flags & HAVE) return answer->kind == GRANT && from_directory && answer->flags == WRITE;
+  if (operation->asked.flags & HAVE) return answer->kind == GRANT && from_directory && answer->flags == WRITE;
   if (answer->kind == GRANT) return from_directory && answer->flags == (WRITE | FRESH) && !region->has_fill;
-  return answer->kind == DATA && answer->flags == (errand->asked.flags | (from_directory ? 0 : MUST_CONFIRM));
+  return answer->kind == DATA && answer->flags == (operation->asked.flags | (from_directory ? 0 : MUST_CONFIRM));
 }
 
 struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t sender,
                                            const struct dsm_short_message *message) {
-  struct dsm_errand *errand = answered_by(path, message, DSM_AWAITS_PAGE);
-  return errand && is_expected(path, errand, sender, message) ? errand->region : NULL;
+  struct dsm_operation *operation = answered_by(path, message, DSM_AWAITS_PAGE);
+  return operation && is_expected(path, operation, sender, message) ? operation->region : NULL;
 }
 
 static bool take_answer(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *answer, uint64_t now) {
-  struct dsm_errand *errand = answered_by(path, answer, DSM_AWAITS_PAGE);
-  if (!errand || !is_expected(path, errand, sender, answer)) return false;
-  if (errand->region->homes) errand->region->homes[answer->page] = (uint8_t)answer->value;
-  install(path, errand, answer->flags, now);
+  struct dsm_operation *operation = answered_by(path, answer, DSM_AWAITS_PAGE);
+  if (!operation || !is_expected(path, operation, sender, answer)) return false;
+  if (operation->region->homes) operation->region->homes[answer->page] = (uint8_t)answer->value;
+  install(path, operation, answer->flags, now);
   return true;
 }
 
@@ -243,19 +247,19 @@ static bool takes_all(const struct dsm_short_region *region, const struct dsm_sh
 }
 
 /* Holder._answer and Home._answer. */
-static void answer_request(struct dsm_short *path, struct dsm_errand *errand) {
-  const struct dsm_short_message *asked = &errand->asked;
-  struct dsm_short_region *region = errand->region;
+static void answer_request(struct dsm_short *path, struct dsm_operation *operation) {
+  const struct dsm_short_message *asked = &operation->asked;
+  struct dsm_short_region *region = operation->region;
   if (asked->kind == INVALIDATE) {
-    tell(path, errand, directory_of(region, asked->page), INVALIDATED, 0)->node = path->node;
+    tell(path, operation, directory_of(region, asked->page), INVALIDATED, 0)->node = path->node;
   } else if (asked->kind == FETCH) {
-    tell(path, errand, asked->node, DATA, asked->flags | MUST_CONFIRM);
+    tell(path, operation, asked->node, DATA, asked->flags | MUST_CONFIRM);
   } else {
-    tell(path, errand, asked->node, DATA, asked->flags)->value = region->homes ? path->node + 1 : 0;
-    enter_copy(errand, takes_all(region, asked));
+    tell(path, operation, asked->node, DATA, asked->flags)->value = region->homes ? path->node + 1 : 0;
+    enter_copy(operation, takes_all(region, asked));
   }
   path->requests++;
-  end(path, errand);
+  end(path, operation);
 }
 
 /* Answer a request for this node's copy, if necessary after the workers have lost access. */
@@ -267,23 +271,24 @@ static bool serve_copy(struct dsm_short *path, struct dsm_short_region *region, 
   if (revokes && path->delays_revocations) return false;
   /* An instruction that faults on a page again may be entitled to keep its lower pages (hold.py). */
   if (revokes && !region->homes && key_of(region->number, asked->page) < path->repeated) return false;
-  struct dsm_errand *errand = begin(path, region, asked, DSM_AWAITS_WORKERS);
+  struct dsm_operation *operation = begin(path, region, asked, DSM_AWAITS_WORKERS);
   if (revokes) {
-    errand->token = ++path->last_token;
-    effect(path, errand, DSM_DO_LOWER, all ? DSM_NONE : DSM_READ);
+    operation->token = ++path->last_token;
+    effect(path, operation, DSM_DO_LOWER, all ? DSM_NONE : DSM_READ);
   } else {
-    answer_request(path, errand);
+    answer_request(path, operation);
   }
   return true;
 }
 
 bool dsm_short_lowered(struct dsm_short *path, uint64_t token) {
-  for (struct dsm_errand *errand = path->errands; errand < path->errands + path->errand_count; errand++) {
-    if (errand->awaits != DSM_AWAITS_WORKERS || errand->token != token) continue;
-    bool all = takes_all(errand->region, &errand->asked);
-    errand->region->states[errand->asked.page] = all ? INVALID : SHARED;
-    if (all) record(path, errand, errand->asked.kind == INVALIDATE ? DSM_DID_INVALIDATE : DSM_DID_GIVE);
-    answer_request(path, errand);
+  for (struct dsm_operation *operation = path->operations; operation < path->operations + path->operation_count;
+       operation++) {
+    if (operation->awaits != DSM_AWAITS_WORKERS || operation->token != token) continue;
+    bool all = takes_all(operation->region, &operation->asked);
+    operation->region->states[operation->asked.page] = all ? INVALID : SHARED;
+    if (all) record(path, operation, operation->asked.kind == INVALIDATE ? DSM_DID_INVALIDATE : DSM_DID_GIVE);
+    answer_request(path, operation);
     return true;
   }
   return false;
@@ -299,24 +304,24 @@ static bool serve_get(struct dsm_short *path, struct dsm_short_region *region, c
   uint32_t owner = region->owners[get->page];
   if (owner && !owner_suffices(path, region, get)) return false;
   if (owner == path->node + 1) return serve_copy(path, region, get);
-  struct dsm_errand *errand = begin(path, region, get, DSM_AWAITS_CONFIRM);
+  struct dsm_operation *operation = begin(path, region, get, DSM_AWAITS_CONFIRM);
   if (owner) {
-    tell(path, errand, owner - 1, FETCH, get->flags);
+    tell(path, operation, owner - 1, FETCH, get->flags);
     return true;
   }
-  tell(path, errand, get->node, GRANT, WRITE | FRESH);
-  enter_copy(errand, true);
+  tell(path, operation, get->node, GRANT, WRITE | FRESH);
+  enter_copy(operation, true);
   path->requests++;
-  end(path, errand);
+  end(path, operation);
   return true;
 }
 
 static bool take_confirmation(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *confirm) {
-  struct dsm_errand *errand = answered_by(path, confirm, DSM_AWAITS_CONFIRM);
-  if (!errand || confirm->node != sender || confirm->flags) return false;
-  enter_copy(errand, errand->asked.flags & WRITE);
+  struct dsm_operation *operation = answered_by(path, confirm, DSM_AWAITS_CONFIRM);
+  if (!operation || confirm->node != sender || confirm->flags) return false;
+  enter_copy(operation, operation->asked.flags & WRITE);
   path->requests++;
-  end(path, errand);
+  end(path, operation);
   return true;
 }
 

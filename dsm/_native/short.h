@@ -1,5 +1,5 @@
 /* The short path for pages: the data that C shares with dsm/manager/handover.py, and the functions that Python calls.
- * build_shim.py passes these declarations to cffi.  short.c explains errands.
+ * build_shim.py passes these declarations to cffi.  short.c explains operations.
  */
 #ifndef DSM_SHORT_H
 #define DSM_SHORT_H
@@ -9,8 +9,8 @@
 
 struct dsm_tables;
 
-/* The bits of a page's byte in `reserved`.  An errand can start only if the byte is 0. */
-enum { DSM_RESERVED_BUSY = 1, DSM_RESERVED_PINNED = 2, DSM_RESERVED_HELD = 4, DSM_RESERVED_ERRAND = 8 };
+/* The bits of a page's byte in `reserved`.  An operation can start only if the byte is 0. */
+enum { DSM_RESERVED_BUSY = 1, DSM_RESERVED_PINNED = 2, DSM_RESERVED_HELD = 4, DSM_RESERVED_OPERATION = 8 };
 
 struct dsm_short_region {
   struct dsm_short_region *next; /* in the same bucket */
@@ -66,9 +66,9 @@ struct dsm_short_record {
 };
 
 enum { DSM_AWAITS_PAGE, DSM_AWAITS_WORKERS, DSM_AWAITS_CONFIRM };
-enum { DSM_ERRANDS = 64 };
+enum { DSM_OPERATIONS = 64 };
 
-struct dsm_errand {
+struct dsm_operation {
   struct dsm_short_region *region;
   struct dsm_short_message asked; /* the request that this node received, or the GET for its own fault */
   uint32_t awaits;
@@ -91,8 +91,8 @@ struct dsm_short {
   /* Since dsm_short_reset: */
   bool has_acted;
   uint64_t repeated; /* the key of the highest page that faulted, but not for the first time */
-  uint32_t unseen_faults, errand_count, record_count;
-  struct dsm_errand errands[DSM_ERRANDS]; /* oldest first */
+  uint32_t unseen_faults, operation_count, record_count;
+  struct dsm_operation operations[DSM_OPERATIONS]; /* oldest first */
   struct dsm_short_record records[256];
   /* The caller performs and removes the effects after each event. */
   uint32_t effect_count;
@@ -107,7 +107,7 @@ void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
 void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);
 /* Set or clear one bit in the bytes of a range of pages. */
 void dsm_short_reserve(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t reason, bool on);
-/* Forget all errands and records, because the engine has read them. */
+/* Forget all operations and records, because the engine has read them. */
 void dsm_short_reset(struct dsm_short *path);
 
 /* ---- events (short.c): false leaves the event to the engine ---- */

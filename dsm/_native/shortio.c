@@ -22,7 +22,7 @@ struct dsm_short_io {
   struct dsm_path hooks;
   struct dsm_short *path;
   uint32_t command_count;
-  struct command commands[DSM_ERRANDS * DSM_WORKERS]; /* those of one token are adjacent */
+  struct command commands[DSM_OPERATIONS * DSM_WORKERS]; /* those of one token are adjacent */
   uint8_t page[DSM_INLINE_BYTES];
 };
 

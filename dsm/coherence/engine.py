@@ -302,7 +302,7 @@ class Engine(EngineBase):
         self.looks_ahead = True
 
     def look_ahead(self, faults: list[tuple[int, int, int, bool]], now: int) -> None:
-        """Show read-ahead the faults (region, page, worker, write) that the short path has taken."""
+        """Report the short path's faults (region, page, worker, write) to read-ahead."""
         self.now = now
         for region, page, worker, write in faults:
             self.changed.add(region)

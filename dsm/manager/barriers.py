@@ -235,7 +235,7 @@ class LentBarriers:
             self.close(number)
 
     def stop(self) -> None:
-        """End all loans for good, because backups must see every round."""
+        """End all loans permanently, because backups must see every round."""
         self.meetings = None
         self.close_all()
 

@@ -1,4 +1,4 @@
-"""Delegates locks to code that runs without the manager's Python, and reclaims them.
+"""Delegates locks to C code in the workers or the manager, and reclaims them.
 
 * A lent lock goes into a *cell* of the node board, where workers acquire and release it (``cell.h``).
 * Any other lock goes into a *record* of the short path, which passes it between nodes (``lockpath.c``).
@@ -26,7 +26,7 @@ from dsm.types import SyncObject
 from dsm.wire.calls import Op
 
 _ACQUIRE = int(Op.LOCK_ACQUIRE)
-#: Locks whose numbers are equal modulo this compete for one place.
+#: Locks whose numbers are equal modulo this compete for one table entry.
 PLACES: int = lib.dsm_locks_capacity()
 _MAX_CELL_TOKEN = 0xFFFF_FFFF
 
@@ -69,7 +69,7 @@ class Delegation:
         self._with_conditions: set[int] = set()
         #: Eligible locks that Python has used since the last `delegate`.
         self._used: set[int] = set()
-        #: The lock that was last delegated to each place.
+        #: The lock that was last delegated to each table entry.
         self._places: dict[int, int] = {}
         #: Locks that have a cell: True if it is open, False if it is busy.
         self._cells: dict[int, bool] = {}
@@ -85,14 +85,14 @@ class Delegation:
         return self._path
 
     def stop(self) -> None:
-        """Reclaim all locks for good."""
+        """Reclaim all locks permanently."""
         self.reclaim_all()
         self.is_running = False
         self._eligible.clear()
         self._used.clear()
 
     def add_object(self, info: SyncObject) -> None:
-        """Learn of an object that was created or opened on this node."""
+        """Register an object that was created or opened on this node."""
         if info.kind == "condition":
             self._evict(info.value)
             self._with_conditions.add(info.value)

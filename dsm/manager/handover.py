@@ -171,7 +171,7 @@ class Handover:
         earlier = len(engine.effects)
         self.adopt_requests()
         faults = self.replay(_RECORD.iter_unpack(self._records[: native.record_count * _RECORD.size]))
-        # C has sent the messages of the adopted errands.  Repeating a `Lower` is harmless, and tells the
+        # C has sent the messages of the adopted operations.  Repeating a `Lower` is harmless, and tells the
         # driver which workers to wait for.
         engine.effects[earlier:] = [each for each in engine.effects[earlier:] if type(each) is not Send]
         self.continue_numbers()
@@ -184,10 +184,10 @@ class Handover:
         This comes before the log, because a later fault may hold a page that C is already revoking.
         """
         engine = self.engine
-        for errand in self.native.errands[0 : self.native.errand_count]:
-            if errand.awaits != lib.DSM_AWAITS_PAGE:
-                engine.last_token = errand.token - 1
-                engine.message(message_of(errand.asked), engine.now)
+        for operation in self.native.operations[0 : self.native.operation_count]:
+            if operation.awaits != lib.DSM_AWAITS_PAGE:
+                engine.last_token = operation.token - 1
+                engine.message(message_of(operation.asked), engine.now)
 
     def replay(self, records: Iterable[tuple[int, ...]]) -> list[tuple[int, int, int, bool]]:
         """Apply the log in order; return its faults as (region, page, worker, write)."""

@@ -44,7 +44,8 @@ _TCP_INFO_BYTES = 104
 _COHERENCE, _METADATA = int(Family.COHERENCE), int(Family.METADATA)
 _EMPTY = memoryview(b"")
 _NOT_JOINED = "a node that has not joined sent pages or calls"
-_send, _lend, _flush, _from_buffer = lib.dsm_link_send, lib.dsm_link_lend, lib.dsm_link_flush, ffi.from_buffer
+_send, _send_ref, _flush = lib.dsm_link_send, lib.dsm_link_send_ref, lib.dsm_link_flush
+_from_buffer = ffi.from_buffer
 
 
 class Traffic:
@@ -79,7 +80,7 @@ class Inbox:
         self.received: Callable[[Link, Fields], None]
         #: Called once as ``lost(link, reason)`` when a connection has closed.
         self.lost: Callable[[Link, str], None]
-        #: The `struct dsm_links` in which new links are entered.
+        #: The `struct dsm_links` with which new links register.
         self.links: Any
 
     def connect(self, board: Board) -> None:
@@ -119,7 +120,7 @@ class Link:
         buffer = ffi.new("uint8_t[]", _BUFFER_BYTES)
         self._view = memoryview(ffi.buffer(buffer))
         #: Payloads that the queue may still refer to, oldest first.
-        self._lent: deque[object] = deque()
+        self._referenced: deque[object] = deque()
         #: The header of the long payload that is arriving, and the memory that C writes it to.
         self._arriving: Fields
         self._sink = ffi.NULL
@@ -149,7 +150,7 @@ class Link:
     def sending(self) -> bool:
         """Whether data is queued for sending.  The queue may refer to frames, which must not change."""
         self._release()
-        return bool(self._lent or self._c.blocked)
+        return bool(self._referenced or self._c.blocked)
 
     @property
     def peer(self) -> str:
@@ -166,11 +167,11 @@ class Link:
         elif type(payload) is bytes and len(payload) <= _COPY_BYTES:
             _send(self._c, header, payload, len(payload), False)
         else:
-            if self._lent:
+            if self._referenced:
                 self._release()
             memory = _from_buffer(payload)
-            self._lent.append(memory)
-            _lend(self._c, header, memory, len(memory), type(getattr(payload, "obj", payload)) is bytes)
+            self._referenced.append(memory)
+            _send_ref(self._c, header, memory, len(memory), type(getattr(payload, "obj", payload)) is bytes)
 
     def send_later(self, header: bytes) -> None:
         """Send a non-urgent message along with the next message, or on its own after a few microseconds.
@@ -180,9 +181,9 @@ class Link:
         _send(self._c, header, b"", 0, True)
 
     def flush(self) -> None:
-        """Pass the queued messages to the kernel, as far as they fit.  The next wait reports a failure."""
+        """Send as much of the queue as the socket accepts.  The next wait reports a failure."""
         if not _flush(self._c):
-            self._lent.clear()
+            self._referenced.clear()
 
     @property
     def unread(self) -> int:
@@ -196,8 +197,8 @@ class Link:
 
     def _release(self) -> None:
         """Drop the references to payloads that have been sent."""
-        for _ in range(len(self._lent) - self._c.borrowed):
-            self._lent.popleft()
+        for _ in range(len(self._referenced) - self._c.referenced):
+            self._referenced.popleft()
 
     # -- in ----------------------------------------------------------------------------------------------
 
@@ -346,7 +347,7 @@ class Link:
             self.loop.unwatch(self.sock.fileno())
             lib.dsm_link_close(self._c)
             self.sock.close()
-            self._lent.clear()
+            self._referenced.clear()
             self._sink = ffi.NULL
 
 

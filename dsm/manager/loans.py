@@ -155,7 +155,7 @@ class FrameLoans:
     enabled
         False to neither make nor accept offers.
     on_lent
-        Called with the link and the `DATA` header for which a `LEND` stands.  It may call `copy`.
+        Called with the link and the `DATA` header that a `LEND` replaces.  It may call `copy`.
     """
 
     def __init__(
@@ -298,7 +298,7 @@ class FrameLoans:
 
 
 def _spare(fd: int) -> int:
-    """Return a new descriptor, or close it and raise `OSError` if regions and workers may need it."""
+    """Return `fd`, or close it and raise `OSError` if this node is short of descriptors."""
     if fd > resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8:
         os.close(fd)
         raise OSError("this node has no descriptors to spare")

@@ -21,7 +21,7 @@ which parties to expect.  While a rank has no process, every thread that is wait
 even after a reset.  The barrier is reset when the last missing rank has a process again.  For such barriers,
 this rule replaces the one about members that die between rounds.
 
-*Loans.* While a barrier is lent (`dsm.manager.barriers`), its state here is that between two rounds.  After a
+*Loans.* While a barrier is lent (`dsm.manager.barriers`), its state here shows no round in progress.  After a
 recall, the threads that were waiting on their nodes arrive here late, and report how long they have waited.
 
 *Replicas.* With replicas, a barrier whose parties are all ranks continues without the ranks of dead nodes.

@@ -65,7 +65,7 @@ static uint32_t deliver(struct dsm_link *link, const void *payload) {
   const char *sent = (char *)stream + starts[messages_seen];
   uint32_t length = starts[messages_seen + 1] - starts[messages_seen] - HEADER;
   assert(!payload || !memcmp(payload, sent + HEADER, length));
-  (below(2) ? dsm_link_send : dsm_link_lend)(link, sent, sent + HEADER, length, below(2));
+  (below(2) ? dsm_link_send : dsm_link_send_ref)(link, sent, sent + HEADER, length, below(2));
   if (!below(4)) dsm_link_flush(link);
   if (!below(4)) dsm_link_copy_queued(link, (char *)stream, sizeof stream);
   messages_seen++;
@@ -153,7 +153,7 @@ int main(int argc, char **argv) {
     assert(messages_seen == MESSAGES && link->messages_in == MESSAGES && link->messages_out == MESSAGES);
     assert(echoed <= starts[MESSAGES] && !memcmp(echo, stream, echoed));
     dsm_link_close(link);
-    assert(!link->unread && !link->borrowed && !dsm_path_reaches(&first, PEER));
+    assert(!link->unread && !link->referenced && !dsm_path_reaches(&first, PEER));
     free(link->buffer);
     free(link);
     close(ends[0]);

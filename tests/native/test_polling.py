@@ -63,7 +63,7 @@ def test_constant_load_costs_about_one_slice_a_second(polls):
     assert 10 <= sum(polls(after=MS, takes=SLICE) for _ in range(10_000)) <= 12
 
 
-def test_breaks_are_short_again_after_the_load_has_ended(polls):
+def test_the_backoff_is_short_again_after_the_load_has_ended(polls):
     assert all(polls(after=SECOND, takes=SLICE) for _ in range(5))
     assert polls(after=SECOND)
     assert all(polls(takes=50 * US) for _ in range(200))

@@ -157,7 +157,7 @@ class Comparison:
         if not self.native.has_acted:
             return
         reference, follower, now = self.reference, self.follower, self.world.now
-        self.tally["errands adopted"] += self.native.errand_count
+        self.tally["operations adopted"] += self.native.operation_count
         start = len(reference.effects)
         reference.look_ahead(self._faults, now)
         self.handover.take_back(now)
@@ -239,7 +239,7 @@ class ShortReleaseCluster(ShortCluster, ReleaseCluster):
 
 
 class CalmShape(Shape):
-    """Few threads on each node, so that C often finishes several errands before the engine runs again."""
+    """Few threads on each node, so that C often finishes several operations before the engine runs again."""
 
     @classmethod
     def draw(cls, random: Random) -> Shape:

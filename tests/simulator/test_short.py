@@ -20,4 +20,4 @@ def test_both_paths_agree_on_every_kind_of_event_that_c_takes(model, events):
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)
     assert {event for event in events if not tally[f"C took {event}"]} == set()
-    assert tally["errands adopted"]
+    assert tally["operations adopted"]

@@ -24,7 +24,7 @@ from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import HOLDING, State
 
 _INVALID, _EXCLUSIVE = int(State.INVALID), int(State.EXCLUSIVE)
-#: For each state, whether it is one of these.  A lookup is much faster than `np.isin`.
+#: Sets of states as lookup tables.  A lookup is much faster than `np.isin`.
 _IN_FLIGHT = np.array([state in (State.READING, State.WRITING, State.AHEAD) for state in State])
 _HERE = np.array([state in HOLDING for state in State])
 _AT_REST = np.array([state in (State.INVALID, State.SHARED) for state in State])

@@ -7,7 +7,7 @@
   If no worker writes to some of these pages, the next release finds them unchanged.  They then cause no write
   notice and leave the group.
 * Writing for the first time: ascending write faults form a stream, whose window doubles like that of
-  read-ahead.  All workers of a node share the streams, because they may take turns in faulting.  Other
+  read-ahead.  All workers of a node share the streams, because they may take turns faulting.  Other
   write faults are left to `dsm.coherence.readahead`.
 
 All predictions bridge short gaps.  A worker that writes some columns of a matrix skips pages in every row,
@@ -35,7 +35,7 @@ _STREAMS = 32
 #: Number of invalidations after which a write is forgotten.
 _WRITE_MEMORY = 4
 _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
-#: Number of faults that start a stream with gaps.  Fewer would often be close together by chance.
+#: Number of faults needed to start a stream with gaps.  Fewer would often be close together by chance.
 _GAPPED_FAULTS = 4
 
 

@@ -341,7 +341,7 @@ class ReleaseRequester(Requester):
 
     @property
     def grouped(self) -> memoryview:
-        """One byte for each page, which is not 0 if a fault on it must fetch its write group at once."""
+        """One byte for each page, nonzero if a fault on it must fetch its write group immediately."""
         return self._patterns.written.data
 
     def note_installed(self, page: int, waiter: int, now: int) -> None:

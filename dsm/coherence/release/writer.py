@@ -42,13 +42,13 @@ _INCREMENTED = np.array([*range(1, 256), 255], np.uint8)
 _MAX_RUNS = 4096
 #: Maximum number of rounds for which an unchanged page lingers.
 _MAX_LINGER = 8
-#: The same without replicas.  It suffices for a program that writes two arrays in turn.
+#: The limit without replicas.  It is enough for a program that writes two arrays in turn.
 _SHORT_LINGER = 2
 #: Without replicas, pages linger only if the round has at most this fraction of a bulk window.
 _LINGER_SHARE = 32
 #: A page with several writers counts as *contested* until a single one has changed it this many times.
 _CONTEST_MEMORY = 8
-#: A home does not move if there are more runs of contested pages nearby.
+#: A home does not move if more than this many runs of contested pages are nearby.
 _MAX_CONTESTED_RUNS = 4
 
 
@@ -214,7 +214,7 @@ class Writer:
     def _compare_lingering(self, runs: Runs) -> Runs:
         """Compare the pages that linger with their twins, and return the other runs.
 
-        For so few pages, plain Python is several times faster than numpy.
+        For a handful of pages, plain Python is several times faster than numpy.
         """
         table = self.region.table
         twinned, idle, opened = self._twinned.data, self._idle.data, self._opened.data

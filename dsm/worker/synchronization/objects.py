@@ -21,7 +21,7 @@ from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
 
 _party_meet = _native.lib.dsm_party_meet
-#: A timeout starts after `_party_meet` has waited for up to 10 ms, so shorter timeouts than this skip it.
+#: A timeout starts after `_party_meet` has waited for up to 10 ms, so timeouts below this skip that call.
 _LONG_TIMEOUT_S = 1.0
 
 
