@@ -138,7 +138,7 @@ class Board:
         "_events",
         "_ready",
         "_wait",
-        "on_logged",
+        "replay",
     )
 
     def __init__(self, node_fd: int, bell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
@@ -148,8 +148,8 @@ class Board:
         self._events = ffi.new("uint64_t[]", EVENT_WORDS * max_events)
         self._ready = ffi.new("uint32_t[]", 2 * max_ready)
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
-        #: Called with the length of the short paths' log, before `wait` returns.
-        self.on_logged: Callable[[int], None]
+        #: Called before `wait` returns, if a short path has recorded work.
+        self.replay: Callable[[], None]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
         self._c_wait = lib.dsm_board_wait
         self._c_complete = lib.dsm_complete
@@ -193,8 +193,8 @@ class Board:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
         count, pairs = wait.ready_count, self._ready
-        if wait.logged:
-            self.on_logged(wait.logged)
+        if wait.has_records:
+            self.replay()
         if count <= 1:
             return events, [(pairs[0], pairs[1])] if count else _NOTHING
         numbers = iter(_unpack(pairs, 2 * count))

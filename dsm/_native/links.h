@@ -34,19 +34,14 @@ uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
 bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header);
 
 #define DSM_PATHS 8
-#define DSM_REPLAY_BYTES 8192u /* Python replays the log when it is this long, which bounds the pause */
 
-/* The short paths of a node, and their log: runs of records, each after a struct dsm_log_run. */
+/* The short paths of a node. */
 struct dsm_paths {
   struct dsm_links *links;
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
-  uint32_t logged;
-  struct dsm_log_run {
-    uint32_t path, bytes;
-  } *last_run; /* valid if `logged` is not 0 */
-  _Alignas(8) uint8_t log[DSM_REPLAY_BYTES + DSM_LOG_BYTES + 16];
+  bool has_records;
 };
 
 /* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */

@@ -130,14 +130,8 @@ int dsm_board_add_path(struct dsm_board *board, void *state) {
   struct dsm_path *path = state;
   path->board = board;
   path->paths = &board->paths;
-  path->number = board->paths.count++;
-  board->paths.added[path->number] = path;
+  board->paths.added[board->paths.count++] = path;
   return 0;
-}
-
-uint8_t *dsm_board_log(struct dsm_board *board, uint32_t *capacity) {
-  *capacity = sizeof board->paths.log;
-  return board->paths.log;
 }
 
 /* ---- waiting ---- */
@@ -296,7 +290,8 @@ static int serve_until(struct dsm_board *board, struct dsm_wait *wait, uint64_t 
 
 int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns) {
   struct dsm_paths *paths = &board->paths;
-  wait->ready_count = wait->logged = paths->logged = 0;
+  wait->ready_count = 0;
+  wait->has_records = paths->has_records = false;
   paths->to_python = epoll_fd < 0;
   if (epoll_fd < 0) {
     uint32_t found = collect(board, wait->events, wait->max_events);
@@ -307,7 +302,7 @@ int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd,
   flush(board, false);
   result = serve_until(board, wait, (uint64_t)spin_ns, timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns);
   dsm_links_flush(&board->links, false); /* deferred messages may still leave together with Python's */
-  wait->logged = paths->logged;
+  wait->has_records = paths->has_records;
   return result == -EINTR ? 0 : result;
 }
 

@@ -1,4 +1,4 @@
-/* Offers work to the short paths and keeps their log.  paths.h states the rules. */
+/* Offers work to the short paths.  paths.h states the rules. */
 #include "links.h"
 #include "os.h"
 #include "shared.h"
@@ -21,20 +21,7 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
   dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
 }
 
-void dsm_path_log(struct dsm_path *path, const void *record, uint32_t bytes) {
-  struct dsm_paths *paths = path->paths;
-  if (!paths->logged || paths->last_run->path != path->number) {
-    uint32_t at = (paths->logged + 7) / 8 * 8;
-    paths->last_run = (void *)(paths->log + at);
-    *paths->last_run = (struct dsm_log_run){path->number, 0};
-    paths->logged = at + sizeof *paths->last_run;
-  }
-  if (bytes > sizeof paths->log - paths->logged) dsm_die("dsm: internal error: a short path has overrun its log\n");
-  memcpy(paths->log + paths->logged, record, bytes);
-  paths->logged += bytes;
-  paths->last_run->bytes += bytes;
-  if (paths->logged >= DSM_REPLAY_BYTES) paths->to_python = true;
-}
+void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
 
 void dsm_path_alert(struct dsm_path *path) { path->paths->to_python = true; }
 

@@ -5,8 +5,8 @@
  * returns to Python.  So a hook never overtakes an item that was left for Python, and never runs while Python does.
  * Python must be able to handle every item, because any item may come after one that was left.
  *
- * Hooks record what they did in one log.  Whenever the wait returns, Python replays the log before it does anything
- * else (paths.py).
+ * The path for pages records what it did.  When the wait returns, Python replays these records before it does anything
+ * else (shortpages.py).
  */
 #ifndef DSM_PATHS_H
 #define DSM_PATHS_H
@@ -28,8 +28,7 @@ _Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITT
 #define DSM_FAMILY_SYNC 2u
 #define DSM_FAMILY_METADATA 3u
 
-#define DSM_INLINE_BYTES 65536u               /* hooks are offered payloads up to this size */
-#define DSM_LOG_BYTES (4u * DSM_INLINE_BYTES) /* one call of a hook may log this much */
+#define DSM_INLINE_BYTES 65536u /* hooks are offered payloads up to this size */
 
 /* What a worker has posted.  Only `worker` and `slot` are known to be valid.  For DSM_OP_DONE, a is commands_done. */
 struct dsm_event {
@@ -46,7 +45,6 @@ struct dsm_path {
   /* Set when the path is added: */
   struct dsm_board *board; /* for dsm_complete */
   struct dsm_paths *paths;
-  uint32_t number;
 };
 
 /* True if this node has a link to `node`.  If not, leave the item to Python. */
@@ -57,9 +55,9 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
  * link. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later);
-/* Append bytes to the log.  Python gets consecutive records of one path joined, in a single call. */
-void dsm_path_log(struct dsm_path *path, const void *record, uint32_t bytes);
-/* Offer nothing more and return to Python, because it must act on the log now. */
+/* Make Python replay the records when the wait returns. */
+void dsm_path_recorded(struct dsm_path *path);
+/* Offer nothing more and return to Python, because it must act now. */
 void dsm_path_alert(struct dsm_path *path);
 
 #endif

@@ -30,17 +30,16 @@ struct dsm_wait {
   uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
   uint32_t max_events, max_ready;
   uint32_t ready_count;
-  uint32_t logged; /* the length of the short paths' log */
+  uint32_t has_records; /* a short path has recorded work that Python must replay */
 };
 
 /* Serve the links and the short paths until there is work for Python: posted slots, finished commands, descriptors of
- * `epoll_fd`, or a log to replay.  Polls for `spin_ns` after the last work, then sleeps.  Also returns after a signal
- * or `timeout_ns` (-1: without limit).  Returns the number of events.  If `epoll_fd` is -1, this only collects events,
- * and may be called while Python is still handling the results of a wait. */
+ * `epoll_fd`, or an alert of a path.  Polls for `spin_ns` after the last work, then sleeps.  Also returns after a
+ * signal or `timeout_ns` (-1: without limit).  Returns the number of events.  If `epoll_fd` is -1, this only collects
+ * events, and may be called while Python is still handling the results of a wait. */
 int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns);
-/* Add a struct dsm_path (paths.h).  Paths are numbered from 0. */
+/* Add a struct dsm_path (paths.h). */
 int dsm_board_add_path(struct dsm_board *board, void *path);
-uint8_t *dsm_board_log(struct dsm_board *board, uint32_t *capacity);
 /* The links that the wait serves.  Close them before freeing the board. */
 struct dsm_links *dsm_board_links(struct dsm_board *board);
 /* Answer the question in a slot and wake its thread. */

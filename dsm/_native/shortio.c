@@ -66,10 +66,10 @@ static void lower(struct dsm_short_io *io, const struct dsm_short_effect *effect
 
 static void perform(struct dsm_short_io *io) {
   struct dsm_short *path = io->path;
-  if (!path->has_acted) { /* one byte in the common log makes Python read the path's own records */
+  if (!path->has_acted) {
     path->has_acted = true;
     io->command_count = 0; /* the engine has adopted the earlier ones */
-    dsm_path_log(&io->hooks, "", 1);
+    dsm_path_recorded(&io->hooks);
   }
   for (uint32_t i = 0; i < path->effect_count; i++) {
     const struct dsm_short_effect *effect = &path->effects[i];

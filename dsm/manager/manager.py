@@ -200,10 +200,10 @@ class Manager:
             host_failure_grace(os.environ),
         )
         if self.paths.enabled:
-            self.paths.add(self.sync.delegation.start(self.node_fd), lambda records: None)
+            self.paths.add(self.sync.delegation.start(self.node_fd))
             self.loop.before_wait.append(self.sync.delegation.delegate)
         meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
-        self.paths.add(meetings.path, lambda records: None)
+        self.paths.add(meetings.path)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(self.sessions, self.board, self.members, self.pages)
         regions = RegionRequests(self.sessions, self._client, self.pages)

@@ -36,8 +36,8 @@ class ShortPages(Handover):
             hooks = lib.dsm_short_io_new(self.native)
             if not hooks:
                 raise MemoryError("cannot allocate the short path for pages")
-            paths.add(ffi.gc(hooks, lib.dsm_short_io_free), lambda marker: None)
-            paths.before_replay = self._after_wait  # the replay of other paths may use the engine
+            paths.add(ffi.gc(hooks, lib.dsm_short_io_free))
+            paths.board.replay = self._replay
             loop.before_wait.append(self._before_wait)
 
     def add_frames(self, frames: Frames) -> None:
@@ -51,7 +51,6 @@ class ShortPages(Handover):
         self.native.engine_lowers = self._access.is_revoking
         self.hand_over()
 
-    def _after_wait(self) -> None:
-        if self.native.has_acted:
-            self.take_back(time.monotonic_ns())
-            self._perform()
+    def _replay(self) -> None:
+        self.take_back(time.monotonic_ns())
+        self._perform()

@@ -1,8 +1,8 @@
 /* Random streams through the manager's wait, for test_link_steps.py.  This program plays Python, a worker and the peer.
  *
  * The peer sends numbered messages in random pieces, and the worker posts numbered calls.  Two short paths take some of
- * them.  Each message is echoed by the side that handles it.  Python must learn of all items in order, from the log or
- * directly, and the peer must get back exactly what it sent.  Some streams end with a damaged header.
+ * them.  Each message is echoed by the side that handles it.  All items must be handled in order, and
+ * the peer must get back exactly what it sent.  Some streams end with a damaged header.
  */
 #include "links.h"
 #include "os.h"
@@ -18,7 +18,7 @@
 enum { HEADER = 48, MESSAGES = 60, LONGEST = 200000, CAPACITY = HEADER + DSM_INLINE_BYTES, PEER = 1, EPOCH = 9 };
 
 static uint8_t stream[MESSAGES * (HEADER + LONGEST) + HEADER], echo[sizeof stream];
-static uint32_t starts[MESSAGES + 1], messages_seen, calls_seen, calls_posted, replayed;
+static uint32_t starts[MESSAGES + 1], messages_seen, calls_seen, calls_posted, taken;
 static char *sink;
 
 static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
@@ -33,7 +33,9 @@ static int memory_file(uint64_t bytes) {
 /* A record is whether the item was a message, and the low byte of its number. */
 static bool take(struct dsm_path *path, bool is_message, uint64_t number) {
   if (below(2)) return false;
-  dsm_path_log(path, (uint8_t[]){is_message, (uint8_t)number}, 2);
+  assert((uint8_t)number == (uint8_t)(is_message ? messages_seen++ : calls_seen++));
+  taken++;
+  dsm_path_recorded(path);
   if (!below(10)) dsm_path_alert(path);
   return true;
 }
@@ -47,16 +49,6 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
   dsm_path_send(path, sender, &reply, payload, below(2));
   return true;
-}
-
-static void replay(const uint8_t *log, uint32_t logged) {
-  for (uint32_t at = 0; at < logged; at = (at + 7) / 8 * 8) {
-    const struct dsm_log_run *run = (const void *)(log + at);
-    at += sizeof *run;
-    for (uint32_t end = at + run->bytes; at < end; at += 2, replayed++) {
-      assert(log[at + 1] == (uint8_t)(log[at] ? messages_seen++ : calls_seen++));
-    }
-  }
 }
 
 /* Check and echo the next message.  Returns its size. */
@@ -124,7 +116,7 @@ int main(int argc, char **argv) {
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
   dsm_links_set_epoch(links, EPOCH);
   uint64_t events[16];
-  uint32_t ready[2], log_bytes;
+  uint32_t ready[2];
   struct dsm_wait wait = {.events = events, .ready = ready, .max_events = 2, .max_ready = 1};
   int epoll = epoll_create1(0), ends[2];
   for (size_t i = 0; i < sizeof stream; i += 61) stream[i] = (uint8_t)below(256);
@@ -143,8 +135,9 @@ int main(int argc, char **argv) {
       ssize_t count = write(ends[1], stream + sent, piece < total - sent ? piece : total - sent);
       if (count > 0) sent += count;
       if (!below(4)) post(node, worker);
+      uint32_t before = taken;
       int found = dsm_board_wait(board, &wait, epoll, 0, 0);
-      replay(dsm_board_log(board, &log_bytes), wait.logged);
+      assert(wait.has_records == (taken != before));
       for (int i = 0; i < found; i++) assert(events[8 * i + 4] == calls_seen++);
       assert(calls_seen == calls_posted);
       refused = wait.ready_count && handle(link, ready[1]);
@@ -159,6 +152,6 @@ int main(int argc, char **argv) {
     close(ends[0]);
     close(ends[1]);
   }
-  assert(replayed);
+  assert(taken);
   dsm_board_free(board);
 }
