@@ -30,11 +30,13 @@ from dsm.sync.queue import NO_NODE, Party
 from dsm.sync.state import Description
 from dsm.types import SyncObject
 from dsm.vector_time import Time, join
-from dsm.wire.calls import Op, SyncKind, arrival_word
+from dsm.wire.calls import Op, SyncKind, arrival_of, arrival_word
 from dsm.wire.header import Fields
 
 #: Seconds for which a reset waits for nodes to resubmit their threads.
 _RESET_DELAY_S = 1.0
+#: The same for a cancellation.  It must be answered before its node withdraws the call.
+_CANCEL_DELAY_S = 0.1
 
 _ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
 _decode_plan = msgspec.msgpack.Decoder(BarrierPlan).decode
@@ -102,8 +104,9 @@ class LentBarriers:
         #: At the home: the plans of each lent barrier, and the nodes that have yet to confirm a recall.
         self._lent: dict[int, dict[int, BarrierPlan]] = {}
         self._unconfirmed: dict[int, set[int]] = {}
-        #: Resets that are waiting for these confirmations.
+        #: Resets and cancellations that are waiting for these confirmations.
         self._resets: dict[int, list[Callable[[], None]]] = {}
+        self._cancels: dict[int, list[Callable[[], None]]] = {}
         self.handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
             SyncKind.PLAN: self._receive_plan,
             SyncKind.ARRIVE: self._receive_round,
@@ -117,17 +120,34 @@ class LentBarriers:
 
     # -- the home ------------------------------------------------------------------------------------------
 
-    def admit(self, op: int, number: int, execute: Callable[[], None]) -> None:
+    def admit(self, op: int, number: int, b: int, execute: Callable[[], None]) -> None:
         """Recall a barrier if it is lent, then execute a call.  A reset must find all waiting threads."""
+        _, waited, _, _ = arrival_of(b)
+        if not waited:  # a new call may come from a thread whose cancellation is still waiting
+            self._run_cancels(number)
         self.recall(number)
         if op == Op.BARRIER_RESET and self._is_recalling(number):
             resets = self._resets.setdefault(number, [])
             resets.append(execute)
-            self._call_later(_RESET_DELAY_S, lambda: self._run_resets(number) if execute in resets else None)
+            self._call_later(_RESET_DELAY_S, lambda: self._run_delayed(number) if execute in resets else None)
         else:
             execute()
 
-    def _run_resets(self, number: int) -> None:
+    def admit_cancel(self, number: int, execute: Callable[[], None]) -> None:
+        """Cancel a call after a recall has brought in the waiting threads, which may complete its round."""
+        if not self._is_recalling(number):
+            execute()
+            return
+        cancels = self._cancels.setdefault(number, [])
+        cancels.append(execute)
+        self._call_later(_CANCEL_DELAY_S, lambda: self._run_cancels(number) if execute in cancels else None)
+
+    def _run_cancels(self, number: int) -> None:
+        while cancels := self._cancels.get(number):
+            cancels.pop(0)()
+
+    def _run_delayed(self, number: int) -> None:
+        self._run_cancels(number)
         while resets := self._resets.get(number):
             self.recall(number)
             resets.pop(0)()
@@ -178,7 +198,7 @@ class LentBarriers:
     def _confirm(self, number: int, node: int) -> None:
         self._unconfirmed[number].remove(node)
         if not self._is_recalling(number):
-            self._run_resets(number)
+            self._run_delayed(number)
 
     # -- opening and closing meetings ----------------------------------------------------------------------
 
@@ -229,8 +249,8 @@ class LentBarriers:
 
     def close_all(self) -> None:
         """End all loans in which this node takes part.  Call this before handling a departure."""
-        for number in list(self._resets):
-            self._run_resets(number)
+        for number in [*self._cancels, *self._resets]:
+            self._run_delayed(number)
         for number in [*self._lent, *self._open]:
             self.close(number)
 

@@ -328,9 +328,14 @@ class Sync:
             self.ordering.times.join(number, time_there)
         if op in _BARRIER_OPS:
             self.barriers.admit(
-                op, number, partial(self._serve_barrier, op, number, node, ticket, worker, a, b)
+                op, number, b, partial(self._serve_barrier, op, number, node, ticket, worker, a, b)
             )
-            return
+        elif op == _CANCEL:
+            self.barriers.admit_cancel(number, partial(self._execute, op, number, node, ticket, worker, a, b))
+        else:
+            self._execute(op, number, node, ticket, worker, a, b)
+
+    def _execute(self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int) -> None:
         self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
 
     def _serve_barrier(

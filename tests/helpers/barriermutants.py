@@ -53,7 +53,7 @@ def counted_twice(lent_index, state, node, round, position):
 
 
 @mutant(60, breaks=LentBarriers.admit)
-def reset_before_resubmissions(admit, barriers, op, number, execute):
+def reset_before_resubmissions(admit, barriers, op, number, b, execute):
     """A reset does not wait for the threads on other nodes."""
     barriers.recall(number)
     execute()

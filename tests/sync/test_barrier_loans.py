@@ -8,7 +8,7 @@ import pytest
 from dsm.errors import Status, WireError
 from dsm.limits import BARRIER_FANOUT
 from dsm.sync.plan import make_plans
-from dsm.wire.calls import Parties, SyncKind
+from dsm.wire.calls import Op, Parties, SyncKind
 from dsm.wire.header import Family, pack, unpack
 from helpers.barriermutants import mutant
 from helpers.barriers import BARRIER, BarrierCluster, run_barriers
@@ -64,3 +64,49 @@ def test_invalid_messages_are_rejected(to_home, kind, count, round, payload):
     header = pack(Family.SYNC, kind, 0, sender.number, 0, len(payload), BARRIER, count, 0, 1, round)
     with pytest.raises(WireError):
         receiver.receive(sender.number, unpack(header), memoryview(payload))
+
+
+@pytest.fixture
+def timed_out():
+    """A lent barrier of two.  One party waits on another node; a newcomer at the home arrives and cancels."""
+    cluster = next(
+        it
+        for it in map(BarrierCluster, range(1000))
+        if len(it.nodes) > 1 and len(it.parties) == 2 and not it.is_fenced
+    )
+    home = cluster.home
+    waiting = next(thread for thread in cluster.threads if thread.node is not home)
+    regular, *_, newcomer = home.threads.values()
+    cluster.parties = [waiting, regular]
+    cluster.start(4)
+    cluster.finish(Status.OK)
+    cluster.parties = [waiting, newcomer]
+    cluster.start(0)
+    for thread in cluster.parties:
+        thread.rounds = 1
+        cluster.advance()
+        cluster.stopped = waiting.node.number
+    home.sync.cancel(newcomer.waiter, BARRIER)
+    return cluster, newcomer
+
+
+def test_the_last_party_does_not_time_out_during_a_recall(timed_out):
+    cluster, _ = timed_out
+    cluster.stopped = None
+    cluster.finish(Status.OK)
+
+
+def test_a_stopped_node_does_not_keep_a_timeout_from_breaking_the_round(timed_out):
+    cluster, _ = timed_out
+    for timer in cluster.timers:
+        timer()
+    cluster.stopped = None
+    cluster.finish(Status.CANCELLED, Status.BROKEN)
+
+
+def test_a_cancelled_call_does_not_meet_a_later_call(timed_out):
+    cluster, newcomer = timed_out
+    later = cluster.home.threads[0]
+    later.is_waiting = True
+    cluster.home.sync.call(Op.BARRIER_WAIT, BARRIER, later.slot, 0, 0, later.waiter, later.worker)
+    assert (newcomer.answer[0], later.answer[0]) == (Status.CANCELLED, Status.BROKEN)
