@@ -193,6 +193,29 @@ class Engine(EngineBase):
         """Start the hold time of a page, because the woken thread has mapped it."""
         self.hold.applied(waiter, now)
 
+    # -- eviction ----------------------------------------------------------------------------------------
+
+    def evict(self, region: int, page: int, count: int, flush: bool, ticket: int, now: int) -> None:
+        """Drop the copies in a range that other nodes also have, except pinned, held and in-flight ones.
+
+        With `flush`, dirty `release` pages go to their homes first.  Ends with `Evicted`, unless the region
+        is destroyed in the meantime.
+        """
+        self.now = now
+        self.changed.add(region)
+        self.regions[region].evict(page, count, flush, ticket)
+        self._drain()
+
+    def sole_runs(self, region: int, page: int, count: int, now: int) -> list[tuple[int, int]]:
+        """Return the idle runs (page, count) that another node must `take_over` if `evict` has left them."""
+        self.now = now
+        return self.regions[region].sole_runs(page, count)
+
+    def take_over(self, region: int, page: int, count: int, waiter: int, now: int) -> None:
+        """Become the owner or home of pages for which another node has no room.  Ends with `Wake`."""
+        if not self.rehome(region, page, count, waiter, now):
+            self.prefetch(region, page, count, True, waiter, now)
+
     # -- other nodes -------------------------------------------------------------------------------------
 
     def message(self, message: Message, now: int) -> None:

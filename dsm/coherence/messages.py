@@ -211,6 +211,12 @@ class Discard(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class Evicted(msgspec.Struct, frozen=True, gc=False):
+    """The eviction `ticket` is complete.  The page table shows which frames can be freed."""
+
+    ticket: int
+
+
 class LowerRuns(msgspec.Struct, frozen=True, gc=False):
     """Perform a `Lower` for several runs of pages, followed by a single `Engine.lowered(token)`."""
 
@@ -330,6 +336,7 @@ Effect = (
     | SetExpiry
     | Wake
     | Discard
+    | Evicted
     | ReadFrames
     | WriteFrames
     | SendContents
