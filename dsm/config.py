@@ -4,6 +4,8 @@
 ``DSM_ADDRESS_LOW``, ``…_HIGH``      range of addresses for regions, in hexadecimal; set on the first node
 ``DSM_LEASE_BYTES``                  maximum total size of all mapped leases; set on the first node
 ``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
+``DSM_MEMORY``                       memory limit of each node; 0: no limit
+``DSM_SPILL``                        directory for pages that do not fit in memory
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_REPLICAS``                     default number of backups of each page
 ``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
@@ -38,6 +40,8 @@ from dsm.units import bytes_of
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
+#: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.
+MIN_MEMORY_BYTES = 16 << 20
 
 
 def address_range(environ: Mapping[str, str]) -> tuple[int, int]:
@@ -123,6 +127,46 @@ def table_bytes(environ: Mapping[str, str]) -> int:
     text = environ.get("DSM_TABLE_BYTES")
     memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return bytes_of(text, "DSM_TABLE_BYTES") if text else memory // 2
+
+
+def memory_limit(environ: Mapping[str, str]) -> int | None:
+    """Return the memory limit of a node in bytes; 0 means no limit, and None means the default.
+
+    Raises
+    ------
+    UsageError
+        DSM_MEMORY is not a size, or is too small.
+    """
+    text = environ.get("DSM_MEMORY")
+    if not text:
+        return None
+    size = bytes_of(text, "--memory or DSM_MEMORY", round_up=True)
+    if 0 < size < MIN_MEMORY_BYTES:
+        raise UsageError(
+            f"--memory or DSM_MEMORY is {text!r}, which is too little for a node; it must be at least "
+            f"{MIN_MEMORY_BYTES >> 20}M, or 0 for no limit"
+        )
+    return size
+
+
+def spill_directory(environ: Mapping[str, str]) -> str | None:
+    """Return the absolute path of the directory for pages that do not fit in memory; None if it is not set.
+
+    Raises
+    ------
+    UsageError
+        DSM_SPILL is not a writable directory.
+    """
+    text = environ.get("DSM_SPILL")
+    if not text:
+        return None
+    path = os.path.abspath(os.path.expanduser(text))
+    if not os.path.isdir(path) or not os.access(path, os.W_OK | os.X_OK):
+        raise UsageError(
+            f"--spill or DSM_SPILL is {text!r}, which is not a writable directory; create it, or name "
+            "another directory on a local disk"
+        )
+    return path
 
 
 def default_replicas(environ: Mapping[str, str]) -> int | None:

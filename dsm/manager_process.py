@@ -100,6 +100,8 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
     environment = {key: value for key, value in os.environ.items() if key not in _PLACE}
     if secret is not None:
         environment["DSM_SECRET"] = secret
+    if spill := environment.get("DSM_SPILL"):  # a private manager runs in another working directory
+        environment["DSM_SPILL"] = os.path.abspath(os.path.expanduser(spill))
     if PACKAGE_ROOT not in (sysconfig.get_path("purelib"), sysconfig.get_path("platlib")):
         known = environment.get("PYTHONPATH")
         environment["PYTHONPATH"] = f"{known}{os.pathsep}{PACKAGE_ROOT}" if known else PACKAGE_ROOT

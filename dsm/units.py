@@ -19,7 +19,7 @@ _WIRE_BITS = 64
 MAX_DURATION_MS = 10**12
 
 
-def bytes_of(size: int | str, what: str = "size") -> int:
+def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> int:
     """Convert a size to bytes.
 
     Parameters
@@ -29,6 +29,8 @@ def bytes_of(size: int | str, what: str = "size") -> int:
         also work).  Units are powers of 1024.
     what
         What to call the size in messages.
+    round_up
+        True to accept text such as ``"1.6G"``, which is not a whole number of bytes.
 
     Raises
     ------
@@ -47,6 +49,8 @@ def bytes_of(size: int | str, what: str = "size") -> int:
                 "or T, as in 64K"
             )
         value = float(match[1]) * _SIZES[unit] if "." in match[1] else int(match[1]) * _SIZES[unit]
+        if round_up:
+            value = math.ceil(value)
         if value != int(value) or value > _MAX_BYTES:
             raise UsageError(f"{what} is {size!r}, which is not a whole number of bytes up to {_MAX_BYTES}")
         return int(value)

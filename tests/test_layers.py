@@ -20,6 +20,7 @@ FLOORS = {
     "dsm.config": 0,
     "dsm.interpreter": 0,
     "dsm.proc": 0,
+    "dsm.capacity": 0,
     "dsm.units": 0,
     "dsm.vector_time": 0,
     "dsm.properties": 0,

@@ -18,6 +18,14 @@ def add_shared_options(parser: argparse.ArgumentParser) -> None:
         help=f"how many seconds a thread waits for a page (default: {limits.PAGE_TIMEOUT_S:g}; 0: no limit)",
     )
     parser.add_argument(
+        "--memory",
+        metavar="SIZE",
+        help="memory limit of each node, such as 8G (default: a share of the machine or cgroup; 0: no limit)",
+    )
+    parser.add_argument(
+        "--spill", metavar="DIR", help="keep pages that do not fit in memory in unlinked files in DIR"
+    )
+    parser.add_argument(
         "--replicas",
         type=int,
         metavar="R",
@@ -43,9 +51,11 @@ def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Name
         if not 0 <= options.replicas <= limits.MAX_REPLICAS:
             parser.error(f"--replicas is {options.replicas}: pass a number from 0 to {limits.MAX_REPLICAS}")
         os.environ["DSM_REPLICAS"] = str(options.replicas)
-    if options.metadata is not None:
-        os.environ["DSM_METADATA"] = options.metadata
+    texts = {"DSM_METADATA": options.metadata, "DSM_MEMORY": options.memory, "DSM_SPILL": options.spill}
+    os.environ.update({name: text for name, text in texts.items() if text is not None})
     try:
         config.metadata(os.environ)
+        config.memory_limit(os.environ)
+        config.spill_directory(os.environ)
     except UsageError as error:
         parser.error(str(error))

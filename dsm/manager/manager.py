@@ -16,10 +16,12 @@ from functools import partial
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
 from dsm._native.paths import ShortPaths
+from dsm.capacity import find_capacity
 from dsm.config import (
     failure_timeout,
     fast_path,
     host_failure_grace,
+    memory_limit,
     page_timeout,
 )
 from dsm.errors import Status
@@ -28,6 +30,7 @@ from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.administration import AdminRequests
+from dsm.manager.allowance import Allowance
 from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
@@ -100,6 +103,7 @@ class Manager:
         self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
         self._joining = Joining(self.loop, secret, self.members, inbox)
         self.sessions = Sessions(self.loop, self.board, name, limited, listener)
+        self.allowance = Allowance(memory_limit(os.environ), find_capacity())
         self._client = CoordinatorClient(self.members)
         self.office = CoordinatorOffice(self.loop, self.members, self._acceptor, self._client, ranks)
         self.depot: DepotDriver | None = None

@@ -222,6 +222,11 @@ class Cluster:
         ``"embedded"``, ``"etcd"`` or etcd's URL, as in ``dsm run --metadata``; default: DSM_METADATA.
     direct_copy : bool, optional
         False to send all pages through TCP; default: DSM_DIRECT_COPY.
+    memory : int or str, or a list of them, optional
+        Memory limit of each node, as in ``dsm run --memory``; default: DSM_MEMORY.  A list has one limit for
+        each node, and its last one also applies to nodes that are added later.
+    spill : path, optional
+        Directory for pages that do not fit in memory, as in ``dsm run --spill``; default: DSM_SPILL.
 
     Attributes
     ----------
@@ -245,6 +250,8 @@ class Cluster:
         replicas: int | None = None,
         metadata: str | None = None,
         direct_copy: bool | None = None,
+        memory: int | str | Sequence[int | str] | None = None,
+        spill: str | os.PathLike[str] | None = None,
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
@@ -256,6 +263,13 @@ class Cluster:
         self._settings = {} if replicas is None else {"DSM_REPLICAS": str(replicas)}
         if direct_copy is not None:
             self._settings["DSM_DIRECT_COPY"] = "on" if direct_copy else "off"
+        if spill is not None:
+            self._settings["DSM_SPILL"] = os.fspath(spill)
+        self._memory = list(memory) if isinstance(memory, list | tuple) else [memory] * nodes
+        if len(self._memory) != nodes:
+            raise UsageError(
+                f"memory has {len(self._memory)} limits for {nodes} nodes: pass one for each node"
+            )
         self._size = nodes * workers
         self._cpus = cpus
         self._network = network
@@ -283,9 +297,10 @@ class Cluster:
         if node:
             running = (each for each in self.managers if each.process.poll() is None)
             options += ["--join", next(running, self.managers[0]).listen]
-        self.managers.append(
-            ManagerProcess(self._secret, options, self._cpus, self._host(node), self._settings)
-        )
+        settings = dict(self._settings)
+        if (memory := self._memory[min(node, len(self._memory) - 1)]) is not None:
+            settings["DSM_MEMORY"] = str(memory)
+        self.managers.append(ManagerProcess(self._secret, options, self._cpus, self._host(node), settings))
         return self.managers[-1]
 
     def _host(self, node: int) -> list[str]:

@@ -1,0 +1,95 @@
+"""Finds out how much memory this process's machine or cgroup has, and how short of memory it is.
+
+Both versions of cgroups are supported.  The limit of any ancestor applies too, so the lowest one counts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from typing import NamedTuple
+
+#: Files that can limit a cgroup.  Above ``memory.high``, the kernel slows processes to a crawl.
+_LIMIT_FILES = ("memory.max", "memory.high", "memory.limit_in_bytes")
+#: Estimated private memory of a manager or worker that has imported numpy.
+PROCESS_BYTES = 32 << 20
+
+
+class Capacity(NamedTuple):
+    """The memory that this process shares with the other processes of its machine or cgroup."""
+
+    total: int
+    #: The directory of the cgroup that sets `total`; empty if the machine does.
+    cgroup: str = ""
+    #: The mount point of the proc file system.
+    proc: str = "/proc"
+
+    def share(self, nodes: int, workers: int) -> int:
+        """Return the default limit for each of `nodes` nodes that have `workers` workers each."""
+        part = self.total // nodes
+        # Forked workers share most of their memory, so the estimate must not use up the whole part.
+        return max(part * 9 // 10 - (1 + workers) * PROCESS_BYTES, part // 4)
+
+    def available(self) -> int:
+        """Return how many bytes are free, or hold cached files that the kernel can drop."""
+        machine = _numbers(f"{self.proc}/meminfo").get("MemAvailable", self.total >> 10) << 10
+        if not self.cgroup:
+            return machine
+        used = _read(f"{self.cgroup}/memory.current") or _read(f"{self.cgroup}/memory.usage_in_bytes")
+        stat = _numbers(f"{self.cgroup}/memory.stat")
+        cached = sum(stat.get(f"total_{key}", stat.get(key, 0)) for key in ("active_file", "inactive_file"))
+        return max(0, min(machine, self.total - int(used or 0) + cached))
+
+    def stalled_s(self) -> float | None:
+        """Return the total time for which processes have waited for memory (PSI); None if it is unknown."""
+        text = self.cgroup and _read(f"{self.cgroup}/memory.pressure")
+        match = re.match(r"some .*total=(\d+)", text or _read(f"{self.proc}/pressure/memory"))
+        return int(match[1]) / 1e6 if match else None
+
+    def cgroup_id(self) -> int:
+        """Return a number that identifies the cgroup on this machine, even across containers; 0 for none."""
+        with contextlib.suppress(OSError):
+            return os.stat(self.cgroup).st_ino
+        return 0
+
+
+def find_capacity(proc: str = "/proc") -> Capacity:
+    """Return the machine's memory, or that of the most restrictive cgroup if it has less."""
+    total, cgroup = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), ""
+    for directory in memory_cgroups(proc):
+        limits = [int(text) for name in _LIMIT_FILES if (text := _read(f"{directory}/{name}")).isdecimal()]
+        # Version 1 also reveals the limits of ancestors that are hidden from a container.
+        if inherited := _numbers(f"{directory}/memory.stat").get("hierarchical_memory_limit"):
+            limits.append(inherited)
+        if limits and min(limits) <= total:
+            total, cgroup = min(limits), directory
+    return Capacity(total, cgroup, proc)
+
+
+def memory_cgroups(proc: str = "/proc") -> Iterator[str]:
+    """Yield the directories of this process's memory cgroup and of its visible ancestors, nearest first."""
+    paths = {}
+    for line in _read(f"{proc}/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        paths.update(dict.fromkeys(controllers.split(","), path))
+    path = paths.get("memory") or paths.get("", "/")
+    kind = r"cgroup \S+ \S*\bmemory\b" if "memory" in paths else "cgroup2 "
+    mounts = re.findall(rf"^\S+ \S+ \S+ (\S+) (\S+) .* - {kind}", _read(f"{proc}/self/mountinfo"), re.M)
+    for mount in reversed(mounts):  # a later mount hides an earlier one
+        root, point = (re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), each) for each in mount)
+        parts = [part for part in os.path.relpath(path, root).split("/") if part != "."]
+        if ".." not in parts:
+            yield from (os.path.join(point, *parts[:depth]) for depth in range(len(parts), -1, -1))
+            return
+
+
+def _numbers(path: str) -> dict[str, int]:
+    return {name: int(value) for name, value in re.findall(r"^(\w+):? +(\d+)", _read(path), re.M)}
+
+
+def _read(path: str) -> str:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return os.fsdecode(file.read()).strip()
+    return ""
