@@ -34,6 +34,7 @@ FLOORS = {
     "dsm.memory": 1,
     "dsm.depot": 1,
     "dsm.sockets": 2,
+    "dsm.spill": 2,
     "dsm._native": 2,
     "dsm.backports": 2,
     "dsm.log": 2,

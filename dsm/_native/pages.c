@@ -107,11 +107,30 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
   return borders;
 }
 
+#define SCAN_BYTES (UINT64_C(128) << 10) /* the shortest run that counts as a part of a scan */
+
+/* Tell the kernel how pages in a spill file will be used, now that they have this level.  By default it reads only the
+ * page that is accessed, because reading more makes random updates thrash.  A failure does no harm. */
+SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
+  uint64_t offset = page << region->page_shift, bytes = count << region->page_shift;
+  uint8_t *start = (uint8_t *)(region->address + offset);
+  if (level == DSM_NONE) {
+    madvise(start, bytes, MADV_DONTNEED); /* inaccessible pages would still count as this process's memory */
+    madvise(start, bytes, MADV_RANDOM);
+  } else if (bytes >= SCAN_BYTES) {
+    if (page == 0 || level_of(region, page - 1) != DSM_NONE) madvise(start, bytes, MADV_SEQUENTIAL);
+  } else if (offset % SCAN_BYTES == 0 && offset && page + count < region->pages && level_of(region, page + count)) {
+    madvise(start - SCAN_BYTES, SCAN_BYTES, MADV_WILLNEED); /* a backward scan, which the kernel does not detect */
+  }
+}
+
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   int protection = level == DSM_WRITE ? PROT_READ | PROT_WRITE : level == DSM_READ ? PROT_READ : PROT_NONE;
   add_relaxed(&dsm_worker.board->mprotects, 1);
   void *start = (void *)(region->address + (page << region->page_shift));
-  return mprotect(start, count << region->page_shift, protection) == 0 ? 0 : -errno;
+  if (mprotect(start, count << region->page_shift, protection) != 0) return -errno;
+  if (region->on_disk) advise_disk(region, page, count, level);
+  return 0;
 }
 
 /* Map the page's frame over the poison.  mremap with an old size of 0 duplicates a shared map (mremap(2)). */

@@ -77,6 +77,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   struct stat frames;
   if (fstat(frames_fd, &frames) != 0) return -errno;
   if ((uint64_t)frames.st_size < bytes) return -EINVAL;
+  region->on_disk = fcntl(frames_fd, F_GET_SEALS) < 0; /* only memory files have seals */
   clear_file(applied_fd, region->pages);
   region->wanted = dsm_map_file(wanted_fd, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns), true);
   if (!region->wanted) return -errno;
@@ -86,6 +87,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);
   if (shadow == MAP_FAILED) return -errno;
   dsm_exclude(shadow, bytes);
+  if (region->on_disk) madvise(shadow, bytes, MADV_RANDOM);
   region->shadow = (uint64_t)shadow;
   return 0;
 }
@@ -100,6 +102,7 @@ static int map_frames(const struct dsm_region *region, int frames_fd) {
     return -EEXIST;
   }
   dsm_exclude(map, bytes);
+  if (region->on_disk) madvise(map, bytes, MADV_RANDOM); /* see advise_disk in pages.c */
   return 0;
 }
 
@@ -307,7 +310,7 @@ static int apply(struct dsm_region *region, uint64_t page, uint64_t end, int pin
       dsm_maps_free(attempt);
       continue;
     }
-    if (opens) populate(region, page, after);
+    if (opens && !region->on_disk) populate(region, page, after);
     for (; page < after; page++) {
       if (dsm_take_mark(region, page)) dsm_report_touched(region->number, page);
     }

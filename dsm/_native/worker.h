@@ -67,6 +67,7 @@ struct dsm_region {
   _Atomic uint64_t *expiries; /* NULL: copies do not expire */
   uint64_t expiry_guard_ns;   /* how long access may outlast its expiry; 0: copies do not expire */
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */
+  bool on_disk;               /* the frames are in a spill file */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */

@@ -2,12 +2,13 @@
 
 The frame of each page is at the page's offset in a memory file, which the workers also map.  The manager
 finishes writing a frame before it lets any worker access the page.
+
+With ``--spill``, the file is on a disk, and every access by the manager goes through a `DiskMap` first.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import mmap
 import os
 import re
@@ -20,6 +21,9 @@ from dsm import _native
 from dsm._native import diffs
 from dsm._native.diffs import Buffer
 from dsm.coherence.messages import Runs
+from dsm.errors import LimitError
+from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
+from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
 
 #: Memory of discarded frames is returned to the system in portions of this size.
@@ -27,25 +31,22 @@ RECLAIM_BYTES = 64 * 1024 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024
 
-_FALLOC_FL_KEEP_SIZE = 1
-_FALLOC_FL_PUNCH_HOLE = 2
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
-_libc.munlock.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 _INVALID_RUN = re.compile(rb"\x00+")
 
 
 class Frames:
     """The frames of one region, and the file that holds its wanted table."""
 
-    def __init__(self, region: RegionInfo) -> None:
+    def __init__(self, region: RegionInfo, disk: SpillDisk | None = None) -> None:
         self.region = region
         self.page_size = region.options.page_size
         #: True if workers may access pages while the manager writes or sends them, so that it must copy whole
         #: words.
         self.live = region.options.consistency == "bounded"
+        self._directory = disk.directory if disk else None
+        self.on_disk = disk is not None
         with contextlib.ExitStack() as undo:
-            self.frames_fd = os.memfd_create(f"dsm-frames-{region.region}", os.MFD_CLOEXEC)
+            self.frames_fd = create_file(f"dsm-frames-{region.region}", self._directory)
             undo.callback(os.close, self.frames_fd)
             os.ftruncate(self.frames_fd, region.size)
             self.wanted_fd = os.memfd_create(f"dsm-wanted-{region.region}", os.MFD_CLOEXEC)
@@ -57,6 +58,9 @@ class Frames:
         self._view = memoryview(self._map)
         #: Address of the frames in this process; valid until `close`.
         self.address = diffs.address_of(self._view)
+        self._disk_map = DiskMap(disk, self.frames_fd, 0, self.address, region.size) if disk else None
+        #: The descriptor with which C code may bypass the map; -1 on a disk, where slabs can overflow.
+        self.direct_fd = -1 if disk else self.frames_fd
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -68,24 +72,77 @@ class Frames:
         #: During `close`: the end of the part that has been freed, and whether a large part remains.
         self._freed = 0
         self.freeing = False
+        #: During `close`: the lengths to which a spill file has yet to be shortened, in ascending order.
+        self._cuts: list[int] = []
+
+    @property
+    def resident_bytes(self) -> int:
+        """The memory in use, without the kernel's cache of frames that were paged out."""
+        return self._disk_map.resident_bytes if self._disk_map else os.fstat(self.frames_fd).st_blocks * 512
+
+    @property
+    def overflow_bytes(self) -> int:
+        """The size of the frames that are in memory because the disk is full."""
+        return self._disk_map.overflow_bytes if self._disk_map else 0
+
+    def resident(self, page: int, count: int) -> int:
+        """Like `resident_bytes`, for some frames.  Omits memory that was allocated ahead and never used."""
+        low, high = self._bytes(page, count)
+        if self._disk_map:
+            return self._disk_map.resident(low, high)
+        flags = np.empty(-((low - high) // mmap.PAGESIZE), np.uint8)
+        if libc.mincore(self.address + low, high - low, flags.ctypes.data):
+            return high - low
+        return int(np.count_nonzero(flags & 1)) * mmap.PAGESIZE
+
+    def reserve(self, page: int, count: int) -> None:
+        """Reserve disk space for frames, before workers may map them.
+
+        Raises
+        ------
+        LimitError
+            The disk is full.
+        """
+        try:
+            if self._disk_map:
+                self._disk_map.open(*self._bytes(page, count))
+        except OSError as error:
+            raise LimitError(
+                f"cannot spill to {self._directory!r}: {error.strerror}. Free some space there, destroy "
+                "arrays, or use --spill with a larger disk."
+            ) from None
+
+    def page_out(self, page: int, count: int) -> None:
+        """Leave frames to the disk, after workers have unmapped them.  This does not wait for the disk."""
+        if self._disk_map:
+            self._disk_map.page_out(*self._bytes(page, count))
+
+    def free(self, page: int, count: int) -> None:
+        """Free obsolete frames.  On a disk, this frees only whole slabs that were paged out."""
+        (self._disk_map.free if self._disk_map else self._punch)(*self._bytes(page, count))
+
+    def _bytes(self, page: int, count: int) -> tuple[int, int]:
+        return page * self.page_size, min((page + count) * self.page_size, self.region.size)
 
     def view(self, page: int, count: int) -> memoryview:
         """Return a writable view of the frames of these pages."""
         size = self.page_size
+        if self._disk_map and count:
+            self._disk_map.prepare(*self._bytes(page, count))
         return self._view[page * size : (page + count) * size]
 
     def write(self, page: int, data: memoryview) -> None:
         """Write frames.  For unallocated frames, `pwrite` is 1 µs per page faster than a faulting store."""
-        at = page * self.page_size
-        while (written := os.pwrite(self.frames_fd, data, at)) < len(data):
-            data = data[written:]
-            at += written
+        if self._disk_map:
+            self._disk_map.write(page * self.page_size, data)
+        else:
+            write_all(self.frames_fd, data, page * self.page_size)
 
     def read_file(self, page: int, count: int, fd: int, offset: int) -> bool:
         """Fill frames from another memory file, starting at `offset`; return False if it is too short."""
         at, length = page * self.page_size, count * self.page_size
         # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
-        if self._is_hole(at) and hasattr(os, "copy_file_range"):
+        if not self.on_disk and self._is_hole(at) and hasattr(os, "copy_file_range"):
             with contextlib.suppress(OSError):
                 if os.copy_file_range(fd, self.frames_fd, length, offset, at) == length:
                     return True
@@ -104,6 +161,8 @@ class Frames:
     def store(self, page: int, data: memoryview) -> None:
         """Write frames that workers may be reading."""
         at = page * self.page_size
+        if self._disk_map:
+            self._disk_map.prepare(at, at + len(data))
         _native.store_words(self._view[at : at + len(data)], data)
 
     def fill(self, page: int, count: int) -> None:
@@ -112,6 +171,8 @@ class Frames:
         if not pattern:
             return
         size = self.page_size
+        if self._disk_map:
+            self._disk_map.prepare(*self._bytes(page, count))
         item = len(self.region.options.fill)
         for p in range(page, page + count):
             phase = p * size % item
@@ -129,9 +190,12 @@ class Frames:
 
     def apply(self, payload: Buffer, runs: Runs | None = None) -> None:
         """Apply a `DIFF` to the pages in `runs` (default: all).  Raises the same errors as `named`."""
+        if self._disk_map:
+            for run in (self.named(payload) if runs is None else runs).tolist():
+                self._disk_map.prepare(*self._bytes(*run))
         target = self._target
         if target is None:
-            target = diffs.PatchTarget(self.address, self.frames_fd, self.region.pages, self.page_size)
+            target = diffs.PatchTarget(self.address, self.direct_fd, self.region.pages, self.page_size)
             self._target = target
         target.patch(payload, runs)
 
@@ -150,6 +214,9 @@ class Frames:
         size = self.page_size
         for run in _INVALID_RUN.finditer(states.data):
             low, high = run.start() * size, run.end() * size
+            if self._disk_map:
+                self._disk_map.free(low, high)
+                continue
             while low < high:
                 stop = high
                 if not self.allocates_ahead:
@@ -162,8 +229,6 @@ class Frames:
                         break
                     stop = min(high, os.lseek(self.frames_fd, low, os.SEEK_HOLE))
                 self._punch(low, stop)
-                if self._target is not None:
-                    self._target.punched(low, stop)
                 low = stop
 
     def close(self) -> bool:
@@ -173,21 +238,31 @@ class Frames:
         is still sending from the frames.
         """
         if not self._map.closed:
-            if self._free_part(self._forget):
+            if not self.on_disk and self._free_part(self._forget):
                 return False
             try:
                 self._view.release()
                 self._map.close()
             except BufferError:
                 return False
+            if self._disk_map:
+                self._disk_map.close()
+                self._cuts = sorted(self._disk_map.reserved)[:: FREE_BYTES // SLAB_BYTES]
             os.ftruncate(self.frames_fd, self.region.size - 1)  # tells workers that the region is gone
             self._freed = 0
-        if self._free_part(self._punch):
+        if self._shorten() if self.on_disk else self._free_part(self._punch):
             return False
         os.ftruncate(self.frames_fd, 0)
         os.close(self.frames_fd)
         os.close(self.wanted_fd)
         return True
+
+    def _shorten(self) -> bool:
+        """Like `_free_part`, for a spill file.  Punching a hole could write the dirty pages first."""
+        self.freeing = len(self._cuts) > 1
+        if self.freeing:
+            os.ftruncate(self.frames_fd, self._cuts.pop())
+        return self.freeing
 
     def _free_part(self, free: Callable[[int, int], None]) -> bool:
         """Call ``free(low, high)`` for the next part; return False if the rest fits in one step."""
@@ -208,15 +283,10 @@ class Frames:
 
         Closing the mapping would unmap them all at once, which is slow.
         """
-        _libc.munlock(self.address + low, high - low)
+        libc.munlock(self.address + low, high - low)
         self._map.madvise(mmap.MADV_DONTNEED, low, high - low)
 
     def _punch(self, low: int, high: int) -> None:
         punch(self.frames_fd, low, high)
-
-
-def punch(fd: int, low: int, high: int) -> None:
-    """Free a range of bytes of a memory file."""
-    if _libc.fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high - low):
-        error = ctypes.get_errno()
-        raise OSError(error, f"cannot free frames: {os.strerror(error)}")
+        if self._target is not None:
+            self._target.punched(low, high)

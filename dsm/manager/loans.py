@@ -26,8 +26,9 @@ from dsm.coherence.messages import Kind, Message
 from dsm.errors import WireError
 from dsm.limits import LOAN_MIN_BYTES, MAX_DATA_BYTES
 from dsm.log import logger
-from dsm.manager.frames import Frames, punch
+from dsm.manager.frames import Frames
 from dsm.manager.link import Link
+from dsm.spill import punch, write_all
 from dsm.wire.header import Family, Fields, pack
 from dsm.wire.loans import ENTRIES, RECALLED, RETURNED, FrameOffer, LoanKind, copy_offset
 
@@ -77,10 +78,7 @@ class _FrameLender:
             lent = loan.message
             overlaps = lent.page < page + count and page < lent.page + lent.count
             if overlaps and lent.region == frames.region.region and not loan.is_recalled:
-                rest, at = frames.view(lent.page, lent.count), copy_offset(loan.entry)
-                while rest:
-                    written = os.pwrite(self.fd, rest, at)
-                    rest, at = rest[written:], at + written
+                write_all(self.fd, frames.view(lent.page, lent.count), copy_offset(loan.entry))
                 os.pwrite(self.fd, b"\1", RECALLED + loan.entry)
                 loan.is_recalled = True
         if self._open and not self._is_sweeping:
@@ -199,8 +197,8 @@ class FrameLoans:
         return True
 
     def _is_eligible(self, frames: Frames) -> bool:
-        """Exclude frames that must be copied word by word, and frames that a recovery may overwrite."""
-        return self._enabled and not frames.live and not frames.region.options.replicas
+        """Exclude frames that must be copied word by word, that a recovery may overwrite, or on a disk."""
+        return self._enabled and not (frames.live or frames.region.options.replicas or frames.on_disk)
 
     def _offer(self, link: Link, frames: Frames, epoch: int) -> None:
         try:

@@ -96,7 +96,7 @@ class ObservationRequests:
             self._status.node_status(count_pages=False),
             self._members.coordinator,
             *self._statistics.counters(),
-            resident={n: os.fstat(it.frames_fd).st_blocks * 512 for n, it in self._pages.frames.items()},
+            resident={n: it.resident_bytes for n, it in self._pages.frames.items()},
             heaps=self._heaps.pool_counts(),
             samples=[
                 wire.FaultSample(region, page, write, *_program_line(stack))

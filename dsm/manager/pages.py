@@ -42,12 +42,13 @@ from dsm.coherence.messages import (
     WhenSafe,
 )
 from dsm.companies.replicator import Replicator
-from dsm.config import direct_copy
+from dsm.config import direct_copy, spill_directory
 from dsm.errors import LimitError, Status, WireError
 from dsm.log import logger
 from dsm.manager import resources, validation
 from dsm.manager.access import WorkerAccess
 from dsm.manager.backuppages import BackupPages
+from dsm.manager.diskmap import SpillDisk
 from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.loans import FrameLoans
@@ -115,7 +116,12 @@ class PageDriver:
         self.access = WorkerAccess(board, self._lowered)
         self.short = ShortPages(self.engine, self.access, self.perform)
         self.frames: dict[int, Frames] = {}
-        self.backups = BackupPages(self.frames)
+        #: The directory of ``--spill``; None if frames and backups are in memory.
+        self.spill = spill_directory(os.environ)
+        self._disk = SpillDisk(self.spill) if self.spill else None
+        self.backups = BackupPages(self.frames, self._disk)
+        if self._disk:
+            self.savepoints.new_contents = self.backups.archive_contents
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
@@ -171,7 +177,7 @@ class PageDriver:
         if region.region not in self.frames:
             try:
                 resources.check_region(region, self.engine.node)
-                frames = Frames(region)
+                frames = Frames(region, self._disk)
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
@@ -182,7 +188,9 @@ class PageDriver:
                     frames.close()
                     raise
             except (OSError, MemoryError) as error:
-                reason = resources.region_shortage(region, self.engine.node, len(self.frames), error)
+                reason = resources.region_shortage(
+                    region, self.engine.node, len(self.frames), error, self.spill
+                )
                 raise LimitError(reason) from None
             self.frames[region.region] = frames
             self.perform()
@@ -507,6 +515,11 @@ class PageDriver:
     def invalidations(self) -> int:
         """How many pages this node has invalidated because another node was writing to them."""
         return self._past_invalidations + sum(r.invalidations for r in self.engine.regions.values())
+
+    @property
+    def backup_bytes(self) -> int:
+        """The memory that shelves and archives occupy."""
+        return self.backups.resident_bytes + (0 if self._disk else self.savepoints.archives.nbytes)
 
     def _free_memory(self) -> None:
         """Return memory to the system, unless a socket is still sending from frames (ordering rule 11)."""

@@ -47,13 +47,20 @@ def check_region(region: RegionInfo, node: int) -> None:
         )
 
 
-def region_shortage(region: RegionInfo, node: int, kept: int, error: OSError | MemoryError) -> str:
+def region_shortage(
+    region: RegionInfo, node: int, kept: int, error: OSError | MemoryError, spill: str | None
+) -> str:
     """Explain why this node, which has `kept` regions, cannot add another one."""
     what = f"node {node} cannot add a region of {region.size} bytes to the {kept} it already has"
     if isinstance(error, OSError) and error.errno in _NO_DESCRIPTORS:
         return (
             f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "
             f"{_descriptors()}. Destroy regions, or start the manager under a higher `ulimit -n`."
+        )
+    if spill and isinstance(error, OSError) and error.errno != errno.ENOMEM:
+        return (
+            f"{what}: cannot create its file in {spill!r}: {error.strerror}. Check that the directory of "
+            "--spill exists, has free space and allows files of this size."
         )
     tables = _table_bytes(region)
     return (

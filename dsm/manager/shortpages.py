@@ -45,7 +45,7 @@ class ShortPages(Handover):
         if frames.page_size < lib.dsm_short_page_limit() and (added := self.add_region(frames.region)):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
-            added.native.frames_fd = frames.frames_fd
+            added.native.frames_fd = frames.direct_fd
 
     def _before_wait(self) -> None:
         self.native.engine_lowers = self._access.is_revoking

@@ -224,7 +224,7 @@ class Twins:
         frames = self._frames
         frames.allocates_ahead = True
         self._table = diffs.TwinTable(
-            frames.address, frames.frames_fd, address, frames.region.pages, frames.page_size
+            frames.address, frames.direct_fd, address, frames.region.pages, frames.page_size
         )
         return self._table
 

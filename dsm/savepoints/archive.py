@@ -6,7 +6,7 @@ restore a page.  So a takeover copies nothing: the new leader serves pages from 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,8 +24,8 @@ from dsm.wire.companies import Topic
 class Archive:
     """The pages that one company keeps of one region."""
 
-    def __init__(self, pages: int) -> None:
-        self.contents: dict[int, bytes] = {}
+    def __init__(self, pages: int, contents: MutableMapping[int, bytes]) -> None:
+        self.contents = contents
         #: Nonzero exactly for the pages in `contents`.
         self.stamps: Stamps = np.zeros(pages, np.int64)
 
@@ -38,12 +38,14 @@ class ArchivedRegion:
     page_bytes: int
     #: Maximum number of pages in one change.
     step: int
+    #: Returns the storage for a company's new archive.
+    new_contents: Callable[[int], MutableMapping[int, bytes]] = field(default=lambda company: {})
     archives: dict[int, Archive] = field(default_factory=dict)
 
     def of(self, company: int) -> Archive:
         """Return a company's archive, which starts empty."""
         if company not in self.archives:
-            self.archives[company] = Archive(self.pages)
+            self.archives[company] = Archive(self.pages, self.new_contents(company))
         return self.archives[company]
 
 
@@ -113,7 +115,7 @@ class Archives:
                     stamps = archive.stamps[pages].tolist()
                     yield wire.encode(wire.StorePages(number, pages, contents, stamps))
 
-    def _steps(self, number: int, contents: dict[int, bytes]) -> Iterator[list[int]]:
+    def _steps(self, number: int, contents: Mapping[int, bytes]) -> Iterator[list[int]]:
         """Yield the pages of `contents` in parts, skipping those that are deleted in the meantime."""
         left = list(contents)
         while left and (region := self.regions.get(number)):
@@ -146,7 +148,8 @@ class Archives:
         """Delete a company's archives."""
         self.staged.pop(company, None)
         for region in self.regions.values():
-            region.archives.pop(company, None)
+            if archive := region.archives.pop(company, None):
+                archive.contents.clear()
 
     # -- every member ------------------------------------------------------------------------------------
 
@@ -171,7 +174,8 @@ class Archives:
         archive = self.regions[change.region].of(company)
         archive.stamps[change.pages] = 0
         for page in change.pages:
-            archive.contents.pop(page, None)
+            if page in archive.contents:  # `pop` would read it from the disk
+                del archive.contents[page]
 
 
 def _fits(change: wire.StagePages | wire.StorePages | wire.FreePages, region: ArchivedRegion) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -41,6 +42,8 @@ class SavepointService:
         self._run = run
         self.regions: dict[int, SavepointedRegion] = {}
         self.archives = Archives(replicator)
+        #: Returns the storage for a new archive of a region and a company.
+        self.new_contents: Callable[[int, int], MutableMapping[int, bytes]] = lambda region, company: {}
         self.savepointer = Savepointer(engine, self.archives, self._supersede)
         self.recovery = Recovery(engine, replicator, self.regions, self._send)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
@@ -60,7 +63,9 @@ class SavepointService:
         region.is_paused = bool(self.recovery.awaited)
         self.regions[info.region] = region
         step = region.placement.chunk_pages
-        self.archives.regions[info.region] = ArchivedRegion(info.pages, info.options.page_size, step)
+        self.archives.regions[info.region] = ArchivedRegion(
+            info.pages, info.options.page_size, step, partial(self.new_contents, info.region)
+        )
         self._engine.fence.savepoint = self.savepointer.save
         return region
 
