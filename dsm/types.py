@@ -1,5 +1,7 @@
 """Descriptions of regions, heaps and synchronization objects that all processes of a cluster share."""
 
+from typing import Annotated
+
 import msgspec
 
 #: Consistency models that a region can use.
@@ -40,6 +42,25 @@ class ArrayLayout(msgspec.Struct, frozen=True):
     order: str = "C"
 
 
+#: A position in a file or region.
+Offset = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class SourceFile(msgspec.Struct, frozen=True):
+    """A file that holds the initial contents of a region."""
+
+    path: bytes
+    #: The loading worker's descriptor in /proc, in case the file is replaced before a node has opened it.
+    alias: bytes
+    #: The only host that may read the file; empty if any host may.
+    host: str
+    inode: int
+    size: int
+    modified_ns: int
+    #: Position of the region's first byte in the file.
+    offset: Offset
+
+
 class RegionOptions(msgspec.Struct, frozen=True):
     """The options that a region was created with."""
 
@@ -61,6 +82,13 @@ class RegionOptions(msgspec.Struct, frozen=True):
     heap: str | None = None
     #: Number of backups of each page.  The coordinator replaces None with the cluster's default.
     replicas: int | None = None
+    #: If set, untouched pages come from this file instead of `fill`.
+    source: SourceFile | None = None
+
+    @property
+    def starts_as_zeros(self) -> bool:
+        """True if untouched pages need not be filled."""
+        return not self.fill and self.source is None
 
 
 class RegionInfo(msgspec.Struct, frozen=True):

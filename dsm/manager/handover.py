@@ -60,7 +60,7 @@ class Reservations:
             "number": info.region,
             "pages": info.pages,
             "page_size": info.options.page_size,
-            "has_fill": bool(info.options.fill),
+            "has_fill": not info.options.starts_as_zeros,
             "first_touch": home == "first-touch" and len(members) > 1,
             "run_pages": region.placement.run_pages,
             "members": members,
