@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from dsm import config, inspection, limits
+from dsm.capacity import find_capacity
 from dsm.cli import machine
 from dsm.cli.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
@@ -27,7 +28,16 @@ from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
 #: The trial ignores these variables, because other checks report invalid values.
-_SETTINGS = ("DSM_NODE", "DSM_PRIVATE", "DSM_LOG", "DSM_PAGE_TIMEOUT", "DSM_LEASE_BYTES", "DSM_METADATA")
+_SETTINGS = (
+    "DSM_NODE",
+    "DSM_PRIVATE",
+    "DSM_LOG",
+    "DSM_PAGE_TIMEOUT",
+    "DSM_LEASE_BYTES",
+    "DSM_METADATA",
+    "DSM_MEMORY",
+    "DSM_SPILL",
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -75,6 +85,8 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
         "files": machine.files,
         "addresses": machine.addresses,
         "memory": machine.memory,
+        "limit": memory_limit,
+        "spill": spill,
         "ports": lambda: ports(listen),
         "secret": secret,
         "log": log,
@@ -124,6 +136,37 @@ def page_timeout() -> Iterator[Finding]:
         return
     end = f"raises PageTimeoutError after {limit:g} s" if limit else "has no time limit"
     yield Finding(OK, f"a thread that waits for a page {end} (DSM_PAGE_TIMEOUT)")
+
+
+def memory_limit() -> Iterator[Finding]:
+    """Check DSM_MEMORY."""
+    try:
+        limit = config.memory_limit(os.environ)
+    except UsageError as error:
+        yield Finding(BAD, str(error), "unset DSM_MEMORY")
+        return
+    safe = find_capacity().share(1, 1)
+    if limit is None:
+        yield Finding(OK, f"a node may use {show_bytes(safe)}; several nodes here divide that (DSM_MEMORY)")
+    elif 0 < limit <= safe:
+        yield Finding(OK, f"each node may use {show_bytes(limit)} (DSM_MEMORY)")
+    else:
+        text = f"DSM_MEMORY lets a node use more than {show_bytes(safe)}, so the kernel may kill it"
+        yield Finding(NOTE, text, "unset DSM_MEMORY")
+
+
+def spill() -> Iterator[Finding]:
+    """Check DSM_SPILL."""
+    try:
+        directory = config.spill_directory(os.environ)
+    except UsageError as error:
+        yield Finding(BAD, str(error), "unset DSM_SPILL")
+        return
+    if directory is None:
+        yield Finding(OK, "DSM_SPILL is not set: arrays must fit in the memory of all nodes together")
+    else:
+        free = show_bytes(shutil.disk_usage(directory).free)
+        yield Finding(OK, f"pages that do not fit in memory go to a disk with {free} free (DSM_SPILL)")
 
 
 def lease_bytes() -> Iterator[Finding]:
@@ -179,7 +222,7 @@ def secret() -> Iterator[Finding]:
 
 
 def node() -> Iterator[Finding]:
-    """Check that the manager named by DSM_NODE answers."""
+    """Check that the manager named by DSM_NODE answers, and show its cluster's memory use."""
     name = os.environ.get("DSM_NODE")
     if not name:
         return
@@ -193,7 +236,12 @@ def node() -> Iterator[Finding]:
         fix = f"kill -CONT {answer.pid}" if answer.state == "T" else ""
         yield Finding(NOTE, f"the manager of DSM_NODE does not answer: {answer.reason}", fix)
     else:
-        yield Finding(OK, f"the manager of DSM_NODE answers ({len(answer.nodes)} nodes)")
+        uses = ", ".join(
+            f"node {it.node} uses {show_bytes(it.memory.used)}"
+            + (f" of {show_bytes(it.memory.limit)}" if it.memory.limit else "")
+            for it in answer.nodes
+        )
+        yield Finding(OK, f"the manager of DSM_NODE answers ({len(answer.nodes)} nodes): {uses}")
 
 
 def ports(listen: str | None) -> Iterator[Finding]:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dsm import config, limits, proc
+from dsm.capacity import find_capacity
 from dsm.units import show_bytes
 
 OK, NOTE, BAD = "ok", "note", "BAD"
@@ -234,10 +235,7 @@ def memory() -> Iterator[Finding]:
         name, _, rest = line.partition(":")
         values[name] = int(rest.split()[0]) * 1024
     free = values.get("MemAvailable", 0)
-    yield Finding(
-        OK if free >= _LITTLE_MEMORY else NOTE,
-        f"{show_bytes(free)} free; a node keeps a copy of every page that its workers use",
-    )
+    yield Finding(OK if free >= _LITTLE_MEMORY else NOTE, f"{show_bytes(free)} free")
     if read("/proc/sys/vm/overcommit_memory") == "2":
         left = max(0, values.get("CommitLimit", 0) - values.get("Committed_AS", 0))
         yield Finding(
@@ -245,12 +243,13 @@ def memory() -> Iterator[Finding]:
             f"vm.overcommit_memory is 2: programs can allocate {show_bytes(left)} more, even if more is free",
             "sudo sysctl -w vm.overcommit_memory=0",
         )
-    limit, used = cgroup_memory()
-    if limit:
+    capacity = find_capacity()
+    if capacity.cgroup:
         yield Finding(
             NOTE,
-            f"this control group may use {show_bytes(limit)} of memory and uses {show_bytes(used)}; the "
-            "pages of all its nodes count (for a container: `docker update --memory SIZE CONTAINER`)",
+            f"this control group may use {show_bytes(capacity.total)} of memory, of which "
+            f"{show_bytes(capacity.available())} is available; the pages of all its nodes count "
+            "(for a container: `docker update --memory SIZE CONTAINER`)",
             "sudo systemctl set-property UNIT MemoryMax=infinity",
         )
     huge = read("/sys/kernel/mm/transparent_hugepage/shmem_enabled")
@@ -260,25 +259,3 @@ def memory() -> Iterator[Finding]:
             "shared memory uses huge pages: a single page of 4 KiB takes 2 MiB of a node's memory",
             "echo never | sudo tee /sys/kernel/mm/transparent_hugepage/shmem_enabled",
         )
-
-
-def cgroup_memory(root: str = "/sys/fs/cgroup", of: str = "/proc/self/cgroup") -> tuple[int, int]:
-    """Return (limit, usage) of this process's most restrictive memory cgroup; (0, 0) if unlimited."""
-    smallest = (0, 0)
-    for line in read(of).splitlines():
-        number, controllers, path = line.split(":", 2)
-        if number == "0":
-            base, names = Path(root), ("memory.max", "memory.current")
-        elif "memory" in controllers.split(","):
-            base, names = Path(root, "memory"), ("memory.limit_in_bytes", "memory.usage_in_bytes")
-        else:
-            continue
-        group = base / path.lstrip("/")
-        for directory in (group, *group.parents):
-            if directory != base and base not in directory.parents:
-                break
-            limit, used = (read(str(directory / name)) for name in names)
-            # cgroup v1 reports "unlimited" as a number close to 2**63.
-            if limit.isdecimal() and int(limit) < 1 << 60 and (not smallest[0] or int(limit) < smallest[0]):
-                smallest = (int(limit), int(used) if used.isdecimal() else 0)
-    return smallest

@@ -19,9 +19,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dsm import config
+from dsm.capacity import find_capacity
 from dsm.cli.diagnosis import diagnose
 from dsm.cli.doctor import examine
-from dsm.cli.machine import cgroup_memory, read, userfaultfd
+from dsm.cli.machine import read, userfaultfd
 from dsm.cli.status import describe_silent
 from dsm.cli.text import plural, seconds
 from dsm.cli.version import versions
@@ -101,9 +102,9 @@ def _machine() -> Iterator[str]:
             ("MemTotal", "MemAvailable", "SwapTotal", "Shmem:", "CommitLimit", "Committed_AS")
         ):
             yield " ".join(line.split())
-    limit, used = cgroup_memory()
-    memory = f"{show_bytes(used)} of {show_bytes(limit)}" if limit else "without a memory limit"
-    yield f"control group {memory}"
+    capacity = find_capacity()
+    memory = f"{show_bytes(capacity.available())} available of {show_bytes(capacity.total)}"
+    yield f"control group {memory if capacity.cgroup else 'without a memory limit'}"
 
 
 def _limits() -> Iterator[str]:

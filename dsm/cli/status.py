@@ -112,6 +112,7 @@ def render(cluster: ClusterStatus) -> str:
     blocks = [
         f"cluster {cluster.cluster[:12]}, epoch {cluster.epoch}, {nodes}, {workers}",
         tables.nodes(),
+        tables.memory(),
         tables.companies(),
         tables.backups(),
         tables.workers(),
@@ -173,6 +174,17 @@ class _Tables:
         rows += [(node.node, _silent_row(node)) for node in self._cluster.silent]
         head = ("node", "address", "local socket", "pid", "state", "up", "cpu")
         return table(head, [row for _, row in sorted(rows)])
+
+    def memory(self) -> str:
+        rows = []
+        for node in self._cluster.nodes:
+            used, limit, target = msgspec.structs.astuple(node.memory)
+            # A target that is far above the use has no effect.
+            note = (
+                f"memory is short: evicts above {show_bytes(target)}" if target < min(limit, 2 * used) else ""
+            )
+            rows.append((str(node.node), show_bytes(used), show_bytes(limit) if limit else "none", note))
+        return table(("node", "memory in use", "limit", ""), rows)
 
     def companies(self) -> str:
         roster = self._cluster.roster

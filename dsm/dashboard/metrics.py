@@ -23,6 +23,7 @@ _LISTS = {
 #: The list, the field and the description of each gauge.  For a field that is a list, it shows the length.
 _GAUGES = (
     ("peers", "memory_bytes", "Memory that shared pages occupy"),
+    ("peers", "memory_limit_bytes", "The memory limit"),
     ("peers", "workers", "Attached workers"),
     ("companies", "leader", "The node that leads the company"),
     ("companies", "term", "Increases when the company changes"),

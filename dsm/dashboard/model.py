@@ -27,6 +27,7 @@ class PeerView(msgspec.Struct):
     rates: dict[str, float] = {}
     latency_ns_log2: list[int] = []
     workers: tuple[WorkerStatus, ...] = ()
+    memory_limit_bytes: int | None = None
 
 
 class CompanyView(msgspec.Struct):

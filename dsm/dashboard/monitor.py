@@ -171,7 +171,9 @@ class ClusterMonitor:
             before, part = known.get(node, PeerView(node, "silent")), parts.get(node)
             if node not in members:
                 has_left = before.state in ("draining", "left") or node in self.drained
-                gone = replace(before, is_leader=False, rates={}, workers=(), memory_bytes=0)
+                gone = replace(
+                    before, is_leader=False, rates={}, workers=(), memory_bytes=0, memory_limit_bytes=None
+                )
                 yield replace(gone, state="left" if has_left else "dead")
             elif part is None:
                 yield replace(before, state="silent", rates={})
@@ -190,6 +192,7 @@ class ClusterMonitor:
                     {name: count / (now - self._heard[node]) for name, count in grown.items()},
                     part.latency_ns_log2,
                     part.status.workers,
+                    part.status.memory.limit or None,
                 )
                 self._heard[node] = now
 

@@ -30,7 +30,7 @@ from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.administration import AdminRequests
-from dsm.manager.allowance import Allowance
+from dsm.manager.allowance import Allowance, MemoryWatch
 from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.heaps import HeapRequests
@@ -138,6 +138,7 @@ class Manager:
         self._create_parts()
         self._create_depot(join)
         self._connect_parts()
+        self._memory = MemoryWatch(self.allowance, self.members, self.sessions.workers, self.loop.call_later)
         self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
             self.office.found_cluster()
@@ -157,6 +158,7 @@ class Manager:
             lambda: self.office.coordinator,
             self.depot.objects if self.depot else None,
             self._ranks,
+            self.allowance.status,
         )
         ObservationRequests(
             self.sessions,
@@ -209,7 +211,9 @@ class Manager:
         meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
         self.paths.add(meetings.path)
         self.replicator.on_enabled.append(self.board.set_replicated)
-        self._statistics = StatisticsRequests(self.sessions, self.board, self.members, self.pages)
+        self._statistics = StatisticsRequests(
+            self.sessions, self.board, self.members, self.pages, self.allowance.status
+        )
         regions = RegionRequests(self.sessions, self._client, self.pages)
         PageTableRequests(self.sessions, self.members, call_later, self.pages)
         self._leases = LeaseRequests(self.sessions, self._client, regions, self.pages)
@@ -373,6 +377,7 @@ class Manager:
 
     def _attach(self, session: WorkerSession, number: int, body: control.Attach) -> None:
         self.sessions.admit(session)
+        self._memory.recount()
         # A program's main process is rank 0 of 1, even if its pool workers attached first.
         is_main = session.pid == self.owner and not self._ranks
         if is_main:
@@ -470,5 +475,6 @@ class Manager:
         self.pages.remove_worker(session.worker)
         self._pins.remove_worker(session.worker)
         self.sync.remove_worker(session.worker, session.rank, died=not session.left)
+        self._memory.recount()
         if not self.sessions.workers:
             self.pages.when_saved(self.on_empty)

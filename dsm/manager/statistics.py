@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import zip_longest
 
 from dsm._native import Board
@@ -10,6 +10,7 @@ from dsm.manager.membership import Membership
 from dsm.manager.pages import PageDriver
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.wire import control
+from dsm.wire.status import MemoryStatus
 
 #: Values by name, and a histogram of latencies.
 Counters = tuple[dict[str, int], list[int]]
@@ -26,13 +27,23 @@ class StatisticsRequests:
         Counts messages.
     pages
         Counts pages.
+    memory
+        Returns this node's memory use and limit.
     """
 
-    def __init__(self, sessions: Sessions, board: Board, members: Membership, pages: PageDriver) -> None:
+    def __init__(
+        self,
+        sessions: Sessions,
+        board: Board,
+        members: Membership,
+        pages: PageDriver,
+        memory: Callable[[], MemoryStatus],
+    ) -> None:
         self._sessions = sessions
         self._board = board
         self._members = members
         self._pages = pages
+        self._memory = memory
         #: Sum of the counters of workers that have exited.
         self._past: Counters = ({}, [])
         sessions.on(control.GetStatistics, self._answer)
@@ -42,7 +53,10 @@ class StatisticsRequests:
         self._past = _sum([self._past, self._board.statistics(worker)])
 
     def _answer(self, session: WorkerSession, number: int, _body: control.GetStatistics) -> None:
-        session.answer(number, control.NodeCounters(*self.counters()))
+        values, latency = self.counters()
+        memory = self._memory()
+        values |= {"memory_used": memory.used, "memory_limit": memory.limit}
+        session.answer(number, control.NodeCounters(values, latency))
 
     def counters(self) -> Counters:
         """Return this node's counters."""

@@ -41,6 +41,7 @@ from dsm.wire.status import (
     ClusterStatus,
     Fencing,
     LeaseStatus,
+    MemoryStatus,
     NodeStatus,
     ObjectStatus,
     PartyStatus,
@@ -113,6 +114,8 @@ class StatusRequests:
         The depot's objects; None if the depot cannot run on this node.
     ranks
         Number of ranks in the job; 0 without a launcher.
+    memory
+        Returns this node's memory use and limit.
     """
 
     def __init__(
@@ -127,6 +130,7 @@ class StatusRequests:
         coordinator: Callable[[], Coordinator | None],
         objects: ObjectService | None,
         ranks: int,
+        memory: Callable[[], MemoryStatus],
     ) -> None:
         self._sessions = sessions
         self._board = board
@@ -137,6 +141,7 @@ class StatusRequests:
         self._coordinator = coordinator
         self._objects = objects
         self._ranks = ranks
+        self._memory = memory
         self._started = time.monotonic()
         self._fanout: Fanout[NodeStatus] = Fanout(
             members,
@@ -191,6 +196,7 @@ class StatusRequests:
             leases=part.limited(part.leases()),
             fencing=part.fencing(),
             left_out=part.left_out,
+            memory=self._memory(),
             depot=self._objects.status() if self._objects else None,
         )
 

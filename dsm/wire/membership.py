@@ -85,6 +85,8 @@ class MetaKind(IntEnum):
     ACTION = 27
     #: Node to all others, with replicas: `TitleReport`.
     TITLES = 28
+    #: Member to each other member, once: `MemorySource`.
+    MEMORY_SOURCE = 29
     #: Coordinator to members: destroy the heap in the header's region field; acknowledged.
     HEAP_DROP = 30
     #: Node to node: a request about the receiver's pool of a heap.  `PoolRequest`, answered by HEAP with the
@@ -108,6 +110,14 @@ class Join(msgspec.Struct, frozen=True):
     address: str
     #: Equal for nodes that would fail together.
     host: str = ""
+
+
+class MemorySource(msgspec.Struct, frozen=True):
+    """Where a node's memory comes from.  By default, nodes with the same source divide it equally."""
+
+    host: str
+    #: The inode of the cgroup that limits the node, or 0.
+    cgroup: int
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -283,6 +293,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.ASK_ACTION: NodeAction,
     MetaKind.ACTION: Administered | Failed,
     MetaKind.TITLES: TitleReport,
+    MetaKind.MEMORY_SOURCE: MemorySource,
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,

@@ -238,6 +238,15 @@ class DepotStatus(msgspec.Struct, frozen=True):
     objects: list[DataObjectStatus]
 
 
+class MemoryStatus(msgspec.Struct, frozen=True):
+    """The memory of one node, in bytes.  Without a limit, `limit` and `target` are 0."""
+
+    used: int = 0
+    limit: int = 0
+    #: The use above which the node evicts pages; less than `limit` while memory is short.
+    target: int = 0
+
+
 class NodeStatus(msgspec.Struct, frozen=True):
     """The status of one node."""
 
@@ -280,6 +289,7 @@ class NodeStatus(msgspec.Struct, frozen=True):
     etcd_trouble: str = ""
     #: Memory of the shelves and savepoint archives on this node.
     backup_bytes: int = 0
+    memory: MemoryStatus = MemoryStatus()
 
 
 class SilentNode(msgspec.Struct, frozen=True):

@@ -44,6 +44,8 @@ class Statistics:
         without running Python.
     pages_direct
         The part of `pages_in` that was copied directly from the memory of a node on the same host.
+    memory_used, memory_limit
+        The bytes that count towards the node's memory limit right now, and that limit (0 for none).
     """
 
     faults_read: int = 0
@@ -66,6 +68,8 @@ class Statistics:
     short_faults: int = 0
     short_requests: int = 0
     pages_direct: int = 0
+    memory_used: int = 0
+    memory_limit: int = 0
 
     @property
     def faults(self) -> int:

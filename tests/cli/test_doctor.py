@@ -14,6 +14,7 @@ import sys
 import pytest
 
 from dsm import limits, proc
+from dsm.capacity import Capacity
 from dsm.cli import doctor, machine
 from dsm.cli.doctor import command_in
 from dsm.cli.machine import BAD, NOTE, OK
@@ -129,38 +130,12 @@ def test_limits_of_memory(monkeypatch):
         "/sys/kernel/mm/transparent_hugepage/shmem_enabled": "[always] within_size never",
     }
     monkeypatch.setattr(machine, "read", lambda path: files.get(path, ""))
-    monkeypatch.setattr(machine, "cgroup_memory", lambda: (512 << 20, 1 << 20))
+    monkeypatch.setattr(machine, "find_capacity", lambda: Capacity(512 << 20, "/job"))
     little, strict, group, huge = machine.memory()
     assert {found.verdict for found in (little, strict, group, huge)} == {NOTE}
     assert "1 MiB free" in little.text and "3 MiB more" in strict.text and "512 MiB" in group.text
     assert strict.fix == "sudo sysctl -w vm.overcommit_memory=0"
     assert huge.fix.startswith("echo never")
-
-
-def _group(directory, **values):
-    directory.mkdir(parents=True, exist_ok=True)
-    for name, value in values.items():
-        (directory / name.replace("_", ".", 1)).write_text(f"{value}\n")
-
-
-def test_the_smallest_limit_of_the_control_groups_counts(tmp_path):
-    of = tmp_path / "cgroup"
-    of.write_text("0::/a/b\n")
-    root = tmp_path / "fs"
-    _group(root / "a" / "b", memory_max="max", memory_current=5)
-    assert machine.cgroup_memory(str(root), str(of)) == (0, 0)
-    _group(root / "a", memory_max=3 << 20, memory_current=7)
-    _group(root, memory_max=9 << 20, memory_current=8)
-    _group(tmp_path, memory_max=1, memory_current=1)  # above the hierarchy: it does not count
-    assert machine.cgroup_memory(str(root), str(of)) == (3 << 20, 7)
-
-
-def test_control_groups_of_version_1(tmp_path):
-    of = tmp_path / "cgroup"
-    of.write_text("5:cpu,cpuacct:/x\n4:memory:/job\n")
-    _group(tmp_path / "memory", memory_limit_in_bytes=1 << 63)
-    _group(tmp_path / "memory" / "job", memory_limit_in_bytes=5 << 20, memory_usage_in_bytes=6)
-    assert machine.cgroup_memory(str(tmp_path), str(of)) == (5 << 20, 6)
 
 
 def test_memory_in_the_range_of_addresses_is_named(monkeypatch):

@@ -71,7 +71,7 @@ const PANELS = {
       "#Workers": (it) => it.workers.length,
       "#Faults/s": (it) => number(faults(it)),
       "": (it) => trend(history.map((past) => faults(past.peers.find((peer) => peer.node === it.node))), colour(it.node), top),
-      "#Memory": (it) => bytes(it.memory_bytes),
+      "#Memory": (it) => [bytes(it.memory_bytes), it.memory_limit_bytes ? element("div.muted", `of ${bytes(it.memory_limit_bytes)}`) : ""],
     });
   },
 
