@@ -56,15 +56,17 @@ class TwinTable:
         self._states = ffi.new("uint8_t[]", pages)
         self._arguments = (frames, frames_fd, twins, self._states, pages, self._shift)
 
-    def make(self, page: int, count: int) -> int:
+    def make(self, page: int, count: int, huge: bool = True) -> int:
         """Copy frames to their twins; return how many twins reused the memory of discarded ones.
+
+        With `huge`, long runs use huge pages, which are faster but take more memory.
 
         Raises
         ------
         FileExistsError
             One of the pages already has a twin.  Nothing was copied.
         """
-        reused: int = lib.dsm_twin_make(*self._arguments, page, count)
+        reused: int = lib.dsm_twin_make(*self._arguments, page, count, huge)
         return reused if reused >= 0 else check(reused, f"make twins of pages {page}+{count}")
 
     def has(self, runs: Runs) -> bool:

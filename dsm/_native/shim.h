@@ -138,9 +138,9 @@ int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t cou
  * are `count` rows (page, pages), ascending, with gaps.  `states` has one byte for each page, initially zero. */
 
 /* Copy `count` frames to their twins.  Returns how many of them reused the memory of an ended twin.  -EEXIST if a page
- * already has a twin; then nothing is copied. */
+ * already has a twin; then nothing is copied.  With `huge`, many twins may share huge pages. */
 int64_t dsm_twin_make(uint64_t frames, int frames_fd, uint64_t twins, uint8_t *states, uint64_t pages,
-                      uint32_t page_shift, uint64_t page, uint64_t count);
+                      uint32_t page_shift, uint64_t page, uint64_t count, int huge);
 /* -ENOENT if a page of the runs has no twin. */
 int dsm_twin_check(const uint8_t *states, uint64_t pages, const uint64_t *runs, uint64_t count);
 /* End the twins in the runs and return their number. */

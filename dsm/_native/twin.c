@@ -54,13 +54,13 @@ static bool make_of_hole(int frames_fd, uint64_t twins, uint64_t at, uint64_t by
 }
 
 int64_t dsm_twin_make(uint64_t frames, int frames_fd, uint64_t twins, uint8_t *states, uint64_t pages,
-                      uint32_t page_shift, uint64_t page, uint64_t count) {
+                      uint32_t page_shift, uint64_t page, uint64_t count, int huge) {
   if (page >= pages || count > pages - page) return -EINVAL;
   if (memchr(states + page, LIVE, count)) return -EEXIST;
   int64_t reused = 0;
   for (uint64_t p = page; p < page + count; p++) reused += states[p] == ENDED;
   uint64_t at = page << page_shift, bytes = count << page_shift;
-  if (bytes >= MANY_BYTES && !reused) expect_many(twins, states, pages, page_shift, page, count);
+  if (huge && bytes >= MANY_BYTES && !reused) expect_many(twins, states, pages, page_shift, page, count);
   if (!make_of_hole(frames_fd, twins, at, bytes)) {
     memcpy((void *)(twins + at), (const void *)(frames + at), bytes);
   }

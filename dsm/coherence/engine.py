@@ -144,8 +144,8 @@ class Engine(EngineBase):
         self.regions[region].unpin(page, count, write)
         self._drain()
 
-    def rehome(self, region: int, page: int, count: int, waiter: int, now: int) -> bool:
-        """Move the homes of pages to this node.
+    def rehome(self, region: int, page: int, count: int, waiter: int, now: int, write: bool = True) -> bool:
+        """Move the homes of pages to this node and, with `write`, make the pages writable.
 
         Ends with `Wake`.  Returns False if the region does not use `release` consistency.
         """
@@ -154,7 +154,7 @@ class Engine(EngineBase):
         if not isinstance(found, ReleaseRegion):
             return False
         self.changed.add(region)
-        found.requester.rehomings.begin(page, count, waiter)
+        found.requester.rehomings.begin(page, count, waiter, write)
         self._drain()
         return True
 
@@ -213,7 +213,7 @@ class Engine(EngineBase):
 
     def take_over(self, region: int, page: int, count: int, waiter: int, now: int) -> None:
         """Become the owner or home of pages for which another node has no room.  Ends with `Wake`."""
-        if not self.rehome(region, page, count, waiter, now):
+        if not self.rehome(region, page, count, waiter, now, write=False):
             self.prefetch(region, page, count, True, waiter, now)
 
     # -- other nodes -------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ Under release consistency, the manager compares pages with their twins to comput
 
 The twins of a region are in one private map of the region's size, each at the same offset as its page.  The
 map is created when the first twin is made.  A limited amount of memory from dropped twins is kept, so that
-later twins of the same pages can reuse it.
+later twins of the same pages can reuse it.  After the first `trim`, the region saves memory instead of time.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import weakref
 from collections import deque
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
@@ -25,6 +26,8 @@ from dsm.manager.frames import Frames
 
 #: Limit for the memory of dropped twins.
 KEPT_BYTES = 64 * 1024 * 1024
+#: The same limit after `Twins.trim`.
+_FRUGAL_KEPT_BYTES = 512 * 1024
 #: Payloads up to this size are copied out of a large buffer, so that the buffer can be used again.
 SMALL_BYTES = 256 * 1024
 #: Number of large buffers to keep.  New memory costs about as much as the diff that fills it.
@@ -52,6 +55,32 @@ class Twins:
         self._kept = 0
         #: Large buffers that no payload uses any more.
         self._spares: deque[mmap.mmap] = deque(maxlen=_SPARE_BUFFERS)
+        #: Bytes of live twins, and of the buffers that payloads are using, except for very small ones.
+        self._live = self._buffered = 0
+        #: True once the node has been short of memory.
+        self._is_frugal = False
+
+    @property
+    def resident_bytes(self) -> int:
+        """The memory of twins and diffs, including the memory that is kept for reuse."""
+        return self._live + self._kept + self._buffered + len(self._spares) * MAX_DIFF_BYTES
+
+    def trim(self, page: int, count: int) -> int:
+        """Free the memory that is only kept for reuse; return the bytes of the live twins in a range."""
+        table, size = self._table, self._frames.page_size
+        was_frugal, self._is_frugal = self._is_frugal, True
+        if table is None or self._map is None:
+            return 0
+        self._spares.clear()
+        if self._kept:
+            table.release()
+            self._kept = 0
+        if not was_frugal:  # huge pages also cover the neighbours of twins
+            _advise(self._map, mmap.MADV_NOHUGEPAGE)
+            for exist, low, high in table.split(0, self._frames.region.pages):
+                if not exist:
+                    self._map.madvise(mmap.MADV_DONTNEED, low * size, (high - low) * size)
+        return size * sum(high - low for exist, low, high in table.split(page, count) if exist)
 
     def make(self, page: int, count: int) -> None:
         """Copy frames to new twins.  Workers must not have write access to the pages yet.
@@ -65,11 +94,12 @@ class Twins:
         """
         table = self._table or self._open()
         try:
-            reused = table.make(page, count)
+            reused = table.make(page, count, huge=not self._is_frugal)
         except FileExistsError:
             raise InternalError(
                 f"cannot create twins for {self._which(page, count)}: one of them already has a twin"
             ) from None
+        self._live += count * self._frames.page_size
         self._kept -= reused * self._frames.page_size
 
     def diff(self, runs: Runs, keep: bool = False) -> tuple[list[memoryview], Runs]:
@@ -106,7 +136,7 @@ class Twins:
         )
         payloads = []
         while not comparison.done:
-            buffer = self._buffer(min(most, MAX_DIFF_BYTES))
+            buffer = self._buffer(min(most, SMALL_BYTES if self._is_frugal else MAX_DIFF_BYTES))
             used = comparison.fill(buffer)
             if 0 < used <= SMALL_BYTES < len(buffer):
                 payloads.append(memoryview(bytes(buffer[:used])))
@@ -190,21 +220,34 @@ class Twins:
 
     def _buffer(self, size: int) -> memoryview:
         """Return a payload buffer, which stays in use until the message has been sent."""
-        if size <= SMALL_BYTES:
+        if size < SMALL_BYTES:
             return np.empty(size, np.uint8).data
+        if size == SMALL_BYTES:
+            return self._counted(np.empty(size, np.uint8), None)
         if self._spares:
             memory = self._spares.pop()
         else:
             # Huge pages reduce the time to fault in 4 MiB from 1.5 ms to 0.5 ms.
             memory = mmap.mmap(-1, MAX_DIFF_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             _advise(memory, mmap.MADV_HUGEPAGE)
-        owner = np.frombuffer(memory, np.uint8)  # lives as long as any view of the payload
-        weakref.finalize(owner, self._spares.append, memory)
+        return self._counted(np.frombuffer(memory, np.uint8), memory)
+
+    def _counted(self, owner: npt.NDArray[np.uint8], spare: mmap.mmap | None) -> memoryview:
+        """Count a buffer for the lifetime of `owner`, which lives as long as any view of the payload."""
+        self._buffered += len(owner)
+        weakref.finalize(owner, self._returned, len(owner), spare)
         return owner.data
 
+    def _returned(self, size: int, spare: mmap.mmap | None) -> None:
+        self._buffered -= size
+        if spare is not None and not self._is_frugal:
+            self._spares.append(spare)
+
     def _drop(self, table: diffs.TwinTable, runs: Runs) -> None:
-        self._kept += table.end(runs) * self._frames.page_size
-        if self._kept > KEPT_BYTES:
+        ended = table.end(runs) * self._frames.page_size
+        self._live -= ended
+        self._kept += ended
+        if self._kept > (_FRUGAL_KEPT_BYTES if self._is_frugal else KEPT_BYTES):
             table.release()
             self._kept = 0
 

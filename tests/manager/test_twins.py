@@ -206,6 +206,21 @@ def test_the_memory_of_dropped_twins_is_limited(side, monkeypatch):
     assert _resident(writer.twins) <= 4 << 20
 
 
+def test_trimming_leaves_only_live_twins_and_diffs_in_flight(side):
+    writer = side(pages=4096)
+    twins = writer.twins
+    writer.bytes[:] = 1
+    twins.make(1000, 600)
+    writer.bytes[:] = 2
+    payloads, _ = twins.diff(rows((1000, 500)))
+    assert twins.trim(0, 1550) == 50 * PAGE
+    assert twins.resident_bytes == 100 * PAGE + MAX_DIFF_BYTES
+    del payloads
+    twins.make(3000, 100)
+    assert twins.resident_bytes == _resident(twins) == 200 * PAGE
+    assert twins.diff(rows((1500, 100), (3000, 100)))[1].tolist() == [[1500, 100]]
+
+
 def test_a_region_without_twins_has_no_map_for_them(side, monkeypatch):
     made = []
     real = module.mmap.mmap

@@ -2,5 +2,5 @@
 
 `region` combines the roles of a node: `requester`, `writer`, `home` and `acquirer`.  `fence` orders the
 node's releases and acquires.  `replica` and `holdings` keep the backups of a replicated region, and `census`
-and `takeover` recover it after a death.
+and `takeover` recover it after a death.  `eviction` frees memory.
 """

@@ -38,6 +38,8 @@ class Acquirer:
     """The copies of one region that this node is invalidating."""
 
     __slots__ = (
+        "_evicting",
+        "_noticed",
         "_patterns",
         "_pinned",
         "_requester",
@@ -61,6 +63,9 @@ class Acquirer:
         self.flushing: dict[int, Pages] = {}
         #: Pages to invalidate once they are no longer pinned.
         self._pinned: Pages | None = None
+        #: True for copies that are being evicted, and for those of them that a write notice has named since.
+        self._evicting = np.zeros(region.table.pages, np.bool_)
+        self._noticed = np.zeros(region.table.pages, np.bool_)
         #: Copies from before the death of a node, which the next acquire drops unless they are pinned.
         self.distrusted: Pages | None = None
 
@@ -93,6 +98,7 @@ class Acquirer:
         self._revoke(here)
         if len(here) == len(pages):
             return
+        self._noticed[pages[self._evicting[pages]]] = True
         unused = pages[(states == _INVALID) & self._requester.in_copyset[pages]]
         in_flight = pages[_IN_FLIGHT.take(states)]
         if len(in_flight):
@@ -100,6 +106,12 @@ class Acquirer:
             self._requester.serve_pages(in_flight)
         if len(unused) and not region.placement.phase:
             self._leave_copysets(unused)
+
+    def evict(self, pages: Pages) -> None:
+        """Drop copies that are not pinned, and do not fetch them again."""
+        self._evicting[pages] = True
+        self._noticed[pages] = False
+        self._lower(pages)
 
     def _bridged(self, pages: Pages) -> Pages:
         """Add the clean copies in short gaps, so that workers unmap and refetch a few long runs."""
@@ -113,17 +125,21 @@ class Acquirer:
 
     def _revoke(self, pages: Pages) -> None:
         region = self.region
-        table = region.table
         if region.pins and (pinned := region.pinned(pages)).any():
             self._pinned = pages[pinned]
             pages = pages[~pinned]
+        region.invalidations += len(pages)
+        self._lower(pages)
+
+    def _lower(self, pages: Pages) -> None:
+        region = self.region
+        table = region.table
         if not len(pages):
             return
         dirty = table.states[pages] == _EXCLUSIVE
         table.transition_pages("invalidate", pages)
         runs = runs_of(pages)
         self._requester.rewind_pins(runs)
-        region.invalidations += len(pages)
         token = region.engine.next_token(region)
         self.lowering[token] = pages[~dirty], pages[dirty]
         region.effects.append(LowerRuns(region.number, runs, _NONE_LEVEL, token))
@@ -137,28 +153,40 @@ class Acquirer:
             self._drop(clean)
 
     def flushed(self, request: int) -> None:
-        """Drop pages that were flushed for an acquire, now that their home has stored the diff."""
+        """Drop pages that were flushed early, now that their home has stored the diff."""
         pages = self.flushing.pop(request, None)
         if pages is not None:
             self._drop(pages)
 
     def _drop(self, pages: Pages) -> None:
         region = self.region
+        is_eviction = self._evicting[pages[0]]  # an acquire and an eviction never share a revocation
+        if is_eviction:
+            self._end_eviction(pages)
         if region.replica:
-            self._keep_taken_over(pages)
+            self._keep(pages[region.placement.mine(pages)])
         # Keep pages whose home has moved here in the meantime, because its data arrived with the home.
         pages = pages[_INVALIDATED.take(region.table.states[pages])]
         region.table.transition_pages("invalidated", pages)
         for page, count in runs_of(pages[region.table.states[pages] == _INVALID]).tolist():
             region.effects.append(Discard(region.number, page, count))
         self._requester.serve_pages(pages)
+        if is_eviction:
+            return
         for page, count in self._patterns.refetch(pages):
             self._requester.post(_AHEAD, "ask-ahead", page, count, 0)
 
-    def _keep_taken_over(self, pages: Pages) -> None:
-        """Make pages readable again that became master copies while they were being invalidated."""
+    def _end_eviction(self, pages: Pages) -> None:
+        self._evicting[pages] = False
+        self._patterns.forget(pages)
+        self._writer.streaks[pages] = 0  # a node that is short of memory must not attract homes
+        if not self.region.placement.phase:  # ordering rule 67
+            self._keep(pages[self.region.orphaned(pages) & ~self._noticed[pages]])
+
+    def _keep(self, pages: Pages) -> None:
+        """Make pages readable again that became master or last copies while they were being invalidated."""
         region = self.region
-        kept = pages[region.placement.mine(pages) & (region.table.states[pages] == State.INVALIDATING)]
+        kept = pages[region.table.states[pages] == State.INVALIDATING]
         for page, count in runs_of(kept).tolist():
             region.table.transition("invalidated", page, count)
             region.table.transition("receive", page, count)
@@ -170,6 +198,7 @@ class Acquirer:
         """Invalidate the copies that could not be dropped because of a pin."""
         pages, self._pinned = self._pinned, None
         if pages is not None:
+            self._noticed[pages[self._evicting[pages]]] = True
             here = _HERE.take(self.region.table.states[pages])
             self._revoke(pages[here & ~self.region.placement.mine(pages)])  # the home may have moved here
 

@@ -20,6 +20,12 @@ class ReleaseBase(RegionBase):
     #: None if the region has no replicas.
     replica: RegionReplica | None
 
+    def orphaned(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        """Return whether the home of each of `pages` is dead, so that this node could not fetch it again."""
+        if not self.engine.dead:
+            return np.zeros(len(pages), np.bool_)
+        return np.isin(self.placement.directories(pages), list(self.engine.dead))
+
     def pinned(self, pages: Pages, write: bool = False) -> npt.NDArray[np.bool_]:
         """Return whether each of `pages` is pinned or, with `write`, pinned for writing."""
         held = np.zeros(len(pages), np.bool_)

@@ -18,6 +18,7 @@ import numpy as np
 
 from dsm.coherence.base import EngineBase
 from dsm.coherence.messages import Acquired, Released
+from dsm.coherence.release.eviction import ReleaseEvictions
 from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.intervals import Interval, Log
 from dsm.coherence.release.region import ReleaseRegion
@@ -61,10 +62,19 @@ class Fence:
         self.savepoint: Callable[[Callable[[], None]], None] | None = None
         self._is_saving = False
         self._phase = Phase.RUNNING
+        self.evictions = ReleaseEvictions()
+        self._batch_bytes: int | None = None
+
+    def limit_diffs(self, nbytes: int) -> None:
+        """Flush at most `nbytes` of a region's pages at a time.  Call this before adding regions."""
+        self._batch_bytes = nbytes
 
     def add_region(self, info: RegionInfo) -> ReleaseRegion:
         """Create a region.  It takes part in a census that is in progress."""
-        region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance)
+        region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance, self.evictions)
+        if self._batch_bytes is not None:
+            most = max(1, self._batch_bytes // info.options.page_size)
+            region.writer.batch_pages = min(region.writer.batch_pages, most)
         if region.replica:
             region.placement.phase = self._phase
         return region
@@ -72,6 +82,7 @@ class Fence:
     def drop_region(self, number: int) -> None:
         """Forget a region, if it uses release consistency."""
         region = self.regions.pop(number, None)
+        self.evictions.drop_region(number)
         if region and region.replica:
             region.replica.is_dropped = True
 
@@ -112,9 +123,11 @@ class Fence:
         self._run()
 
     def advance(self) -> None:
-        """Continue if the round or acquire in progress is complete."""
+        """Continue if the round or acquire in progress is complete.  Then continue the evictions."""
         if self._current:
             self._run()
+        if self.evictions:
+            self.evictions.advance()
 
     def _run(self) -> None:
         if self._is_advancing:

@@ -70,6 +70,11 @@ class Flushes(dict[int, Flush]):
         elif flush.home in region.engine.dead and not region.placement.phase:
             self._retry(number)
 
+    def unstored(self) -> list[Pages]:
+        """Return the pages whose diffs are in flight, as arrays in any order."""
+        detours = [page for flush in self.values() for page in flush.detours]
+        return [np.array(detours, np.int64), *(flush.pages for flush in self.values())]
+
     def _back_up(self, number: int) -> None:
         """Send the home's own changes to its backups (ordering rule 32)."""
         replica = self._region.replica

@@ -70,7 +70,7 @@ class Home:
         self.writer = writer
         #: Page -> requests, or parts of them, that are waiting for it, in order of arrival.
         self.queue: dict[int, list[Message]] = {}
-        #: Token of a `Lower` -> pages (first, count) to which workers are losing write access for a request.
+        #: Token of a `Lower` -> pages (first, count) to which workers are losing write access.
         self.lowering: dict[int, tuple[int, int]] = {}
 
     def handlers(self) -> Handlers:
@@ -152,7 +152,7 @@ class Home:
         if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
             copysets = table.copyset[page : page + count]
             if message.flags & _HOME or not any(copysets):
-                self._lower(page, count)
+                self.lower(page, count)
                 self._enqueue(message, page, count)
                 return
             if not all(copysets):
@@ -176,7 +176,7 @@ class Home:
         self.writer.track(page, count)
         self._answer(message, page, count, fresh=False)
 
-    def _lower(self, page: int, count: int) -> None:
+    def lower(self, page: int, count: int) -> None:
         """Revoke write access to pages before their frames are read."""
         region = self.region
         region.table.transition("downgrade", page, count)

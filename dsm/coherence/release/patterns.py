@@ -84,6 +84,11 @@ class AccessPatterns:
         #: The write streams of the open interval, most recently used first.
         self._streams: list[_WriteStream] = []
 
+    def forget(self, pages: Pages) -> None:
+        """Stop expecting accesses to evicted pages."""
+        self.unused[pages] = False
+        self.written[pages] = 0
+
     # -- reading -------------------------------------------------------------------------------------------
 
     def used(self, page: int) -> None:

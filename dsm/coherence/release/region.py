@@ -19,11 +19,13 @@ from dsm.coherence.base import EngineBase
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.acquirer import Acquirer
 from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
 from dsm.coherence.release.home import Home
 from dsm.coherence.release.homes import Homes, Phase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
+from dsm.coherence.release.runs import runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.rows import UNKNOWN, Rows, members
 from dsm.coherence.states import READABLE, State
@@ -45,11 +47,19 @@ class ReleaseRegion(ReleaseBase):
         The region's description from the metadata store.
     advance_fence
         `Fence.advance`, which is called whenever the release or acquire in progress may be complete.
+    evictions
+        The evictions of the node, which `advance_fence` also continues.
     """
 
-    __slots__ = ("_advance_fence", "acquirer", "home", "requester", "writer")
+    __slots__ = ("_advance_fence", "_evictions", "_evictor", "acquirer", "home", "requester", "writer")
 
-    def __init__(self, engine: EngineBase, info: RegionInfo, advance_fence: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        engine: EngineBase,
+        info: RegionInfo,
+        advance_fence: Callable[[], None],
+        evictions: ReleaseEvictions,
+    ) -> None:
         super().__init__(engine, info, Homes(engine.node, info))
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
@@ -58,6 +68,8 @@ class ReleaseRegion(ReleaseBase):
         self.requester = ReleaseRequester(self, self.writer, patterns)
         self.home = Home(self, self.requester, self.writer)
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
+        self._evictor = ReleaseEvictor(self.home, self.acquirer)
+        self._evictions = evictions
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
         self.handlers[Kind.REFUSED] = self.writer.flushes.refused
@@ -90,6 +102,7 @@ class ReleaseRegion(ReleaseBase):
             pages = self.writer.lowered(token)
             self.home.resume(pages)
             self.requester.serve_pages(pages)
+            self.requester.rewind_pins(self.writer.continue_round())
         elif token in self.acquirer.lowering:
             self.acquirer.lowered(token)
         elif token in self.home.lowering:
@@ -127,6 +140,18 @@ class ReleaseRegion(ReleaseBase):
             self.requester.directory_lost(node)
             self.writer.flushes.repeat(node)
         self.home.node_lost(node)
+
+    # -- eviction ------------------------------------------------------------------------------------------
+
+    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+        """Drop the clean copies in a range and, with `flush`, the dirty copies and the home's twins."""
+        self._evictions.append(ReleaseEviction(self._evictor, page, count, flush, ticket))
+        self._evictions.advance()
+
+    def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
+        """Return the idle master copies in a range, as (page, count)."""
+        pages = self._evictor.idle(page, page + count)
+        return [(low, number) for low, number in runs_of(pages[self.placement.mine(pages)]).tolist()]
 
     # -- checks and reports --------------------------------------------------------------------------------
 

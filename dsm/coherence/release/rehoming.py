@@ -1,4 +1,4 @@
-"""Moves homes to this node at the request of a program.
+"""Moves homes to this node at the request of a program, or of a node that is short of memory.
 
 A single request fetches a page and makes this node its home.  The request is sent only while this node has no
 diff in flight, so that no diff can reach the old home after the move.  If a worker of this node is writing to
@@ -23,13 +23,15 @@ _MISSING = (int(State.INVALID), int(State.SHARED))
 class RehomeRequest:
     """A worker's request to move the homes of a range of pages to this node."""
 
-    __slots__ = ("age", "count", "page", "requests", "waiter")
+    __slots__ = ("age", "count", "page", "requests", "waiter", "write")
 
-    def __init__(self, page: int, count: int, waiter: int, age: int) -> None:
+    def __init__(self, page: int, count: int, waiter: int, age: int, write: bool) -> None:
         self.page = page
         self.count = count
         self.waiter = waiter
         self.age = age
+        #: False if the pages should arrive read-only, so that they need no twins.
+        self.write = write
         #: Numbers of the unanswered requests; None until they are sent.
         self.requests: set[int] | None = None
 
@@ -52,7 +54,7 @@ class RehomeRequests:
     __slots__ = ("_pull", "_pulls", "_writer", "active", "region")
 
     def __init__(
-        self, region: ReleaseBase, writer: Writer, pulls: set[int], pull: Callable[[int, int], None]
+        self, region: ReleaseBase, writer: Writer, pulls: set[int], pull: Callable[[int, int, bool], None]
     ) -> None:
         self.region = region
         self._writer = writer
@@ -60,12 +62,12 @@ class RehomeRequests:
         self._pull = pull
         self.active: list[RehomeRequest] = []
 
-    def begin(self, page: int, count: int, waiter: int) -> None:
+    def begin(self, page: int, count: int, waiter: int, write: bool = True) -> None:
         """Move the homes of a range of pages to this node.
 
         Ends with a `Wake` whose result is the number of pages in the range whose home is now this node.
         """
-        self.active.append(RehomeRequest(page, count, waiter, self.region.engine.ages))
+        self.active.append(RehomeRequest(page, count, waiter, self.region.engine.ages, write))
         self.advance()
 
     def advance(self) -> None:
@@ -94,7 +96,7 @@ class RehomeRequests:
                 while high < end and table.state[high] == state:
                     high += 1
                 if state in _MISSING:
-                    self._pull(low, high - low)
+                    self._pull(low, high - low, each.write)
                 low = high
         return self._pulls - before
 

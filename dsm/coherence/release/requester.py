@@ -163,11 +163,14 @@ class ReleaseRequester(Requester):
             self._restore(start, start + count)
         super().ask_ahead(start, count, write, mark)
 
-    def pull(self, page: int, count: int) -> None:
+    def pull(self, page: int, count: int, write: bool = True) -> None:
         """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""
         self._pulled[page : page + count] = True
         before = self.region.engine.last_request
-        self.post(_GET, "ask-write", page, count, _WRITE | _HOME)
+        if write or self.region.table.state[page] == _SHARED:  # a present page can only be upgraded
+            self.post(_GET, "ask-write", page, count, _WRITE | _HOME)
+        else:
+            self.post(_GET, "ask-read", page, count, _HOME)
         self.pulls.update(range(before + 1, self.region.engine.last_request + 1))
 
     def is_pulling(self, page: int, count: int) -> bool:

@@ -102,7 +102,7 @@ class Writer:
         #: Token of a `LowerRuns` -> pages to which workers are losing write access for a round.
         self.lowering: dict[int, Pages] = {}
         #: With replicas, a round flushes pages in batches, because a node whose manager stays busy for too
-        #: long is declared dead.  The backlog has the pages of the remaining batches.
+        #: long is declared dead.  A memory limit also requires batches.  The backlog has the remaining pages.
         self.batch_pages = 2 * region.bulk_pages if region.replica else region.table.pages
         self._backlog = NO_PAGES
         #: Diffs in flight, by number.
@@ -114,7 +114,7 @@ class Writer:
 
     @property
     def is_busy(self) -> bool:
-        """True while a round, or a diff for an acquire, is in progress."""
+        """True while a round, or an early flush, is in progress."""
         return bool(self.lowering or self.flushes)
 
     @property
@@ -208,8 +208,16 @@ class Writer:
         runs = self._take_written()
         if not self.region.replica and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
             runs = self._compare_lingering(runs)
-        self._backlog = pages_of(runs)
-        return self.continue_round()
+        pages = pages_of(runs)
+        if self.region.replica:
+            self._backlog = pages
+            return self.continue_round()
+        if len(pages) <= self.batch_pages:
+            return self._flush_batch(pages) if len(pages) else NONE
+        # The home's own pages need no diffs.  In the backlog, they could move away without a write notice.
+        mine = self.region.placement.mine(pages)
+        self._backlog = pages[~mine]
+        return union([self._flush_batch(pages[mine]), self.continue_round()])
 
     def _compare_lingering(self, runs: Runs) -> Runs:
         """Compare the pages that linger with their twins, and return the other runs.
@@ -237,7 +245,7 @@ class Writer:
     def continue_round(self) -> Runs:
         """Start the next batch if the last one is stored; return the pages that are losing write access."""
         runs = NONE
-        while len(self._backlog) and not (self.region.replica and self.is_busy):
+        while len(self._backlog) and not self.is_busy:
             pages, self._backlog = self._backlog[: self.batch_pages], self._backlog[self.batch_pages :]
             runs = self._flush_batch(pages)
         return runs
@@ -323,9 +331,9 @@ class Writer:
 
     def end_round(self) -> Runs:
         """Return the pages that changed during the interval that has just closed."""
-        closing, self._closing = self._closing, []
-        if self.region.replica:  # a move may have flushed pages before their batch began
-            closing, self._changed = closing + self._changed, []
+        # An eviction or a move may have flushed pages of this interval during the round (ordering rule 65).
+        closing = self._closing + self._changed
+        self._closing, self._changed = [], []
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------
