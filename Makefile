@@ -41,7 +41,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories dashboard fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories large dashboard fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -111,6 +111,9 @@ chaos: setup  ## kill, stop and disconnect parts of real jobs at random: CHAOS_E
 
 histories: setup  ## check pages and transactions while processes are killed: HISTORY_RUNS=3 HISTORY_SEED=7
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
+
+large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and of disk space)
+	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large $(PYTEST_ARGS)
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)

@@ -19,6 +19,7 @@ the same run.
 `watched`     a simulation that another node reads
 `dashboard`   a job while the dashboard watches it
 `memory`      blocks of a heap, and leases over the network, against Redis
+`limited`     scans above and below a memory limit, against no limit
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
@@ -62,6 +63,7 @@ ROWS = {
     "pages": "pages",
     "get": "objects",
     "direct": "direct",
+    "limit": "limited",
     "start": "starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
@@ -71,7 +73,7 @@ GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
     "goals": ["fault", "busy", "lock", "barrier", "jacobi", "columns", "start"],
     "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
-    "memory": ["blocks", "leases", "clients"],
+    "memory": ["blocks", "leases", "clients", "limit"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
     "all": list(ROWS),
 }

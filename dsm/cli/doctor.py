@@ -24,6 +24,7 @@ from dsm.cli import machine
 from dsm.cli.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
 from dsm.etcd import EtcdClient
+from dsm.spill import check_directory
 from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
@@ -158,7 +159,8 @@ def memory_limit() -> Iterator[Finding]:
 def spill() -> Iterator[Finding]:
     """Check DSM_SPILL."""
     try:
-        directory = config.spill_directory(os.environ)
+        if directory := config.spill_directory(os.environ):
+            check_directory(directory)
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_SPILL")
         return

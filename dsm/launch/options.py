@@ -7,6 +7,7 @@ import os
 
 from dsm import config, limits
 from dsm.errors import UsageError
+from dsm.spill import check_directory
 
 
 def add_shared_options(parser: argparse.ArgumentParser) -> None:
@@ -56,6 +57,7 @@ def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Name
     try:
         config.metadata(os.environ)
         config.memory_limit(os.environ)
-        config.spill_directory(os.environ)
+        if directory := config.spill_directory(os.environ):
+            check_directory(directory)
     except UsageError as error:
         parser.error(str(error))

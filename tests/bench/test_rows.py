@@ -159,6 +159,8 @@ release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.
 pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
 from dsm.bench import direct
 direct._BYTES = 4 << 20
+from dsm.bench import limited
+limited._BYTES = 4 << 20
 from dsm.bench import access
 access._ROW_COUNT = 16
 watched._SECONDS = 0.05
