@@ -22,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.coherence.base import EngineBase, RegionBase
+from dsm.coherence.eviction import CopyEvictor, true_runs
 from dsm.coherence.messages import Flag, Kind, Message, SendPages, SetExpiry
 from dsm.coherence.requester import Request, Requester
 from dsm.coherence.rows import Rows
@@ -34,7 +35,7 @@ from dsm.types import RegionInfo
 
 _WRITE, _SPECULATIVE = int(Flag.WRITE), int(Flag.SPECULATIVE)
 _GET, _AHEAD, _FETCH, _DATA = int(Kind.GET), int(Kind.AHEAD), int(Kind.FETCH), int(Kind.DATA)
-_INVALIDATIONS = (int(Kind.INVALIDATE), int(Kind.INVALIDATED))
+_INVALIDATIONS = frozenset(map(int, (Kind.INVALIDATE, Kind.INVALIDATED, Kind.EVICT, Kind.PROBE, Kind.KEEPER)))
 _SHARED, _UPGRADING, _EXCLUSIVE = int(State.SHARED), int(State.UPGRADING), int(State.EXCLUSIVE)
 _READS = frozenset({int(State.READING), int(State.AHEAD)})
 
@@ -44,7 +45,7 @@ class ExpiryTable(PageTable):
 
     An expired copy becomes INVALID at the next lookup, without a message, because the workers have already
     revoked the access.  A worker that unmaps its copy late may still read old bytes of an INVALID page, so
-    the page's frame is never returned to the system.
+    only an eviction returns the page's frame to the system.
 
     Parameters
     ----------
@@ -294,6 +295,27 @@ class BoundedHolder(Holder):
             self.region.engine.held_back.add(self.region.number)
 
 
+class BoundedEvictor(CopyEvictor):
+    """An evictor that sends no messages, because the directory does not track copies."""
+
+    __slots__ = ()
+
+    region: BoundedRegion
+
+    def _begin(self, page: int, count: int, ticket: int) -> None:
+        table, pages = self.region.table, slice(page, page + count)
+        copies = np.isin(table.states[pages], (State.INVALID, _SHARED)) & (table.expiries[pages] != 0)
+        if runs := true_runs(page, copies & self.idle(page, count)):
+            self._lower(ticket, runs, None)
+
+    def _may_own(self, states: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
+        return np.isin(states, _EXCLUSIVE)
+
+    def _discard(self, page: int, count: int) -> None:
+        self.region.table.expiries[page : page + count] = 0
+        super()._discard(page, count)
+
+
 class BoundedRegion(SequentialRegion):
     """One region under `bounded` consistency."""
 
@@ -302,6 +324,7 @@ class BoundedRegion(SequentialRegion):
     requester_class = BoundedRequester
     directory_class = BoundedDirectory
     holder_class = BoundedHolder
+    evictor_class = BoundedEvictor
     #: A pinned page must not become stale, so even a pin for reading takes the writer token.
     pins_for_writing = True
 

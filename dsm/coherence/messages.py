@@ -76,6 +76,13 @@ class Kind(IntEnum):
     TITLE = 21
     #: New H to old H: my backups have these pages under the title `value`.
     TAKEN = 22
+    #: C or O to D: I want to drop my copies of these pages.  Each page is answered by `KEEPER`.
+    EVICT = 23
+    #: D to C or O: do you have all of these pages?  Answered by `PRESENT` or `ABSENT`.
+    PROBE = 24
+    #: D to the sender of an `EVICT`: `node` keeps these pages.  If that is another node, drop your copies
+    #: (`ABSENT`) or refuse (`PRESENT`).
+    KEEPER = 25
 
 
 class Flag(IntFlag):
@@ -112,6 +119,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
     #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
+    #: `EVICT`, `PROBE` and `KEEPER`: a bit mask that selects pages of the range, or 0 for all.
     value: int = 0
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import numpy as np
 
 from dsm.coherence.base import EngineBase, RegionBase
+from dsm.coherence.eviction import CopyEvictor, CopyRemovals
 from dsm.coherence.messages import Flag, Message
 from dsm.coherence.placement import Placement
 from dsm.coherence.requester import Requester
@@ -25,19 +26,23 @@ _UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | F
 class SequentialRegion(RegionBase):
     """One region under `sequential` consistency."""
 
-    __slots__ = ("directory", "holder", "requester")
+    __slots__ = ("directory", "evictor", "holder", "removals", "requester")
 
     #: Classes of the roles.
     requester_class: type[Requester] = Requester
     directory_class: type[Directory] = Directory
     holder_class: type[Holder] = Holder
+    evictor_class: type[CopyEvictor] = CopyEvictor
 
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
         super().__init__(engine, info, Placement(info))
         self.requester = self.requester_class(self)
         self.directory = self.directory_class(self)
         self.holder = self.holder_class(self, self.requester, self.directory)
+        self.evictor = self.evictor_class(self, self.holder)
+        self.removals = CopyRemovals(self, self.directory)
         self.handlers = self.requester.handlers() | self.directory.handlers() | self.holder.handlers()
+        self.handlers |= self.evictor.handlers() | self.removals.handlers()
         if info.members == (engine.node,) and not info.options.fill:
             self._claim_all()
 
@@ -56,7 +61,18 @@ class SequentialRegion(RegionBase):
 
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` of this region."""
-        self.holder.lowered(token)
+        if token in self.evictor.lowering:
+            self.evictor.lowered(token)
+        else:
+            self.holder.lowered(token)
+
+    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+        """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
+        self.evictor.evict(page, count, ticket)
+
+    def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
+        """Return the runs (page, count) in a range that another node could take over."""
+        return self.evictor.sole_runs(page, count)
 
     def resume(self) -> None:
         """Retry the operations that were waiting for a pin, a hold time or a timeout."""
@@ -95,6 +111,8 @@ class SequentialRegion(RegionBase):
         self.requester.directory_lost(node)
         self.holder.directory_lost(node)
         self.directory.node_lost(node, self.holder.withdraw)
+        self.removals.node_lost(node)
+        self.evictor.abandon_requests()
 
     def rows(self, page: int, count: int) -> Rows:
         """Return what this node knows about these pages, for the page table that users see."""

@@ -26,7 +26,14 @@ from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, S
 from dsm.coherence.requester import Requester
 from dsm.coherence.states import HOLDING, READABLE, State
 from dsm.coherence.table import LOST
-from dsm.coherence.transactions import NO_SOURCE, CopySearch, DirectoryTransaction, Revocation
+from dsm.coherence.transactions import (
+    NO_SOURCE,
+    CopyRemoval,
+    CopySearch,
+    DirectoryTransaction,
+    DirectoryWork,
+    Revocation,
+)
 from dsm.errors import InternalError
 from dsm.limits import UNAPPLIED_MAX_NS
 
@@ -57,8 +64,8 @@ class Directory:
 
     def __init__(self, region: RegionBase) -> None:
         self.region = region
-        #: Page -> the transaction or search that it is part of.
-        self.busy: dict[int, DirectoryTransaction | CopySearch] = {}
+        #: Page -> the transaction, search or removal that it is part of.
+        self.busy: dict[int, DirectoryWork] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a directory."""
@@ -67,8 +74,6 @@ class Directory:
             Kind.AHEAD: self.ahead,
             Kind.INVALIDATED: self.invalidated,
             Kind.CONFIRM: self.confirm,
-            Kind.PRESENT: self.located,
-            Kind.ABSENT: self.located,
         }
 
     # -- requests ----------------------------------------------------------------------------------------
@@ -87,14 +92,14 @@ class Directory:
             else:
                 _enqueue(transaction, message, page, 1)
             return
-        for run, pages in self._runs(page, count):
+        for run, pages in self.uniform_runs(page, count):
             transaction = busy.get(run)
             if transaction is None:
                 self._start(message, run, pages)
             else:
                 _enqueue(transaction, message, run, pages)
 
-    def _runs(self, page: int, count: int) -> list[tuple[int, int]]:
+    def uniform_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Split a range wherever the owner, copyset or transaction changes."""
         runs = self.region.table.directory_runs(page, count)
         busy = self.busy
@@ -116,7 +121,7 @@ class Directory:
         table = region.table
         node = message.node
         bit = 1 << node
-        for page, count in self._runs(message.page, message.count):
+        for page, count in self.uniform_runs(message.page, message.count):
             owner = table.owner[page]
             has_it = owner == node + 1 or (owner and table.copyset[page] & bit)
             if page in self.busy or has_it or owner >= LOST:
@@ -269,6 +274,17 @@ class Directory:
             for queued in ended.queue:
                 self.serve(*queued)
 
+    def end_removal(self, removal: CopyRemoval) -> None:
+        """End an eviction in the same way as a transaction."""
+        owner = self.region.table.owner[removal.page] - 1
+        for page, count in removal.runs:
+            for p in range(page, page + count):
+                del self.busy[p]
+            if owner in self.region.engine.dead:
+                self._search(page, count, owner)
+        for queued in removal.queue or ():
+            self.serve(*queued)
+
     def _find(self, page: int, count: int, event: str) -> DirectoryTransaction:
         transaction = self.busy.get(page)
         if (
@@ -304,6 +320,8 @@ class Directory:
             if each.queue is not None:
                 each.queue = [queued for queued in each.queue if queued[0].node != node]
         for each in active:
+            if isinstance(each, CopyRemoval):
+                continue  # see `CopyRemovals.node_lost`
             if isinstance(each, CopySearch):
                 each.node_lost(node)
                 self._conclude(each)
@@ -403,7 +421,7 @@ class Directory:
         region.send(message.node, Message(_LOST, region.number, page, count, message.request, dead))
 
 
-def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, page: int, count: int) -> None:
+def _enqueue(transaction: DirectoryWork, message: Message, page: int, count: int) -> None:
     if transaction.queue is None:
         transaction.queue = []
     transaction.queue.append((message, page, count))

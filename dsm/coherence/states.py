@@ -71,6 +71,9 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
         S.WRITING: S.WRITING,
         S.AHEAD: S.AHEAD,
     },
+    # Eviction.  Under `bounded`, a slow worker may still have an expired, INVALID copy mapped.
+    "evict": {S.SHARED: S.INVALIDATING, S.INVALID: S.INVALIDATING},
+    "retain": {S.INVALIDATING: S.SHARED},
     # `release` only: transitions that need no message
     # A copy becomes writable and gets a twin, or the home writes to its own page.
     "upgrade": {S.SHARED: S.EXCLUSIVE},
@@ -84,6 +87,8 @@ TRANSITIONS: Final[dict[str, dict[State, State]]] = {
 #: Events that only one consistency model has.
 RELEASE_ONLY: Final = frozenset({"upgrade", "claim", "receive"})
 BOUNDED_ONLY: Final = frozenset({"expire"})
+#: Events that occur only when memory is short.
+EVICTION_ONLY: Final = frozenset({"evict", "retain"})
 
 
 def _table(event: dict[State, State]) -> bytes:

@@ -1,6 +1,6 @@
-"""The serving side's work in progress: transactions, searches for copies, and revocations.
+"""The serving side's work in progress: transactions, searches for copies, removals and revocations.
 
-`serving` contains the rules for starting and ending them.
+`serving` and `eviction` contain the rules for starting and ending them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ _PRESENT = int(Kind.PRESENT)
 NO_SOURCE = -1
 #: A request that is waiting for its turn, as (message, page, count).
 Queued: TypeAlias = tuple[Message, int, int]
+#: Runs of pages as (page, count), in ascending order.
+RunList: TypeAlias = list[tuple[int, int]]
 
 
 class DirectoryTransaction:
@@ -89,6 +91,34 @@ class CopySearch:
     def blocked_by(self) -> int:
         """Return a node that has not answered yet; -1 if all have."""
         return next(iter(self.unanswered), -1)
+
+
+class CopyRemoval:
+    """Directory: one node's eviction of pages that have the same owner and copyset."""
+
+    __slots__ = ("count", "keeper", "message", "page", "queue", "runs", "unanswered")
+
+    def __init__(self, message: Message, runs: RunList, witnesses: list[int]) -> None:
+        #: The PROBE.  Its `node` is the evicting node.
+        self.message = message
+        self.page = message.page
+        self.count = message.count
+        #: The busy pages within that range.
+        self.runs = runs
+        #: The next owner, or the evicting node if it must keep its copies.
+        self.keeper = witnesses[0]
+        #: The nodes that have yet to answer: first the witnesses, then the evicting node.
+        self.unanswered = witnesses.copy()
+        #: Requests that are waiting for these pages; None if there are none.
+        self.queue: list[Queued] | None = None
+
+    def blocked_by(self) -> int:
+        """Return a node that has not answered yet."""
+        return self.unanswered[0]
+
+
+#: The reason why a page is busy in its directory.
+DirectoryWork: TypeAlias = DirectoryTransaction | CopySearch | CopyRemoval
 
 
 class Revocation:

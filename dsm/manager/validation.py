@@ -16,7 +16,7 @@ from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.sequential import SequentialRegion
-from dsm.coherence.transactions import CopySearch
+from dsm.coherence.transactions import CopyRemoval, CopySearch
 from dsm.errors import UsageError, WireError
 from dsm.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_WORKERS_PER_NODE
 from dsm.manager.metadata.options import MAX_RANK, check_options
@@ -32,6 +32,8 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
     int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED)
 )
 _HOME, _REFUSED = int(Flag.HOME), int(Kind.REFUSED)
+_EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
+_ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
 #: Answers from holders and requesters to a directory node.
@@ -78,7 +80,9 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
     placement = region.placement
     if count > 1 and placement.request_end(page) < page + count:
         return f"pages {page}+{count} span more than one directory node or block"
-    if kind in _REQUESTS or kind in _TO_DIRECTORY:
+    if kind in _ABOUT_EVICTION and (wrong := _eviction(region, message)):
+        return wrong
+    if kind in _REQUESTS or kind in _TO_DIRECTORY or kind == _EVICT:
         if node != sender:
             return f"node {sender} sent it on behalf of node {node}"
         if placement.directory(page) != region.node:
@@ -89,10 +93,28 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
             return f"it answers a request from node {node}"
         if wrong := _answer_to_request(region, message):
             return wrong
-    elif node == region.node and not (isinstance(region, SavepointedRegion) and message.flags & Flag.FRESH):
+    elif node == region.node and kind != _KEEPER and not _restores(region, message):
         return "it revokes pages from this node on behalf of this node"
     if kind != _DATA and placement.directory(page) != sender:
         return f"node {sender} is not the directory node of page {page}"
+    return None
+
+
+def _restores(region: SequentialRegion, message: Message) -> bool:
+    return isinstance(region, SavepointedRegion) and bool(message.flags & Flag.FRESH)
+
+
+def _eviction(region: SequentialRegion, message: Message) -> str | None:
+    """Check the mask of an EVICT, PROBE or KEEPER, and that a KEEPER answers a request."""
+    page, count, mask = message.page, message.count, message.value
+    if mask and not (mask & 1 and mask.bit_length() == count):
+        return f"mask {mask:#x} does not match pages {page}+{count}"
+    if message.node >= MAX_NODES:
+        return f"it names node {message.node}"
+    if message.kind == _KEEPER:
+        request = region.evictor.requests.get(message.request)
+        if request is None or not request.awaits(message):
+            return f"this node did not ask to evict pages {page}+{count}"
     return None
 
 
@@ -114,6 +136,8 @@ def _answer_to_directory(region: SequentialRegion, message: Message) -> str | No
         expected = inside and kind not in (_CONFIRM, _INVALIDATED) and busy.unanswered.get(node, 0) >= count
     elif busy is None or (busy.page, busy.count) != (page, count):
         expected = False
+    elif isinstance(busy, CopyRemoval):
+        expected = kind not in (_CONFIRM, _INVALIDATED) and node in busy.unanswered
     elif kind == _INVALIDATED:
         expected = bool(busy.awaiting >> node & 1)
     else:

@@ -8,7 +8,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from dsm.coherence.bounded import BoundedDirectory, BoundedHolder, BoundedRegion, BoundedRequester
+from dsm.coherence.bounded import (
+    BoundedDirectory,
+    BoundedEvictor,
+    BoundedHolder,
+    BoundedRegion,
+    BoundedRequester,
+)
 from dsm.coherence.messages import Flag, Message, ReadFrames, SendContents, SetExpiry
 from dsm.savepoints.region import SavepointedRegion
 from dsm.savepoints.roles import SavepointedDirectory, SavepointedHolder, SavepointedRequester
@@ -63,5 +69,6 @@ class SavepointedBoundedRegion(SavepointedRegion, BoundedRegion):
     requester_class = SavepointedBoundedRequester
     directory_class = SavepointedBoundedDirectory
     holder_class = SavepointedBoundedHolder
+    evictor_class = BoundedEvictor
 
     requester: SavepointedBoundedRequester

@@ -80,7 +80,7 @@ class Recovery:
         here = self._engine.node
         if here not in self.awaited or self._unsafe:
             return
-        if any(region.holder.lowering for region in self._regions.values()):
+        if any(region.holder.lowering or region.evictor.lowering for region in self._regions.values()):
             return
         # This node comes last, because its own report may end the recovery and cause new requests.
         nodes = sorted(self.nodes, key=lambda node: node == here)

@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from dsm.coherence.base import EngineBase
+from dsm.coherence.eviction import CopyEvictor
 from dsm.coherence.messages import Message
 from dsm.coherence.placement import Placement
 from dsm.coherence.release.runs import Pages
@@ -19,6 +20,7 @@ from dsm.savepoints.archive import Archives
 from dsm.savepoints.roles import (
     SavepointedBase,
     SavepointedDirectory,
+    SavepointedEvictor,
     SavepointedHolder,
     SavepointedRequester,
 )
@@ -54,6 +56,7 @@ class SavepointedRegion(SavepointedBase):
     requester_class: type[Requester] = SavepointedRequester
     directory_class: type[Directory] = SavepointedDirectory
     holder_class: type[Holder] = SavepointedHolder
+    evictor_class: type[CopyEvictor] = SavepointedEvictor
 
     requester: SavepointedRequester
     directory: SavepointedDirectory
@@ -111,6 +114,7 @@ class SavepointedRegion(SavepointedBase):
         self._early.clear()
         self.reports.clear()
         self.requester.abandon_requests()
+        self.evictor.abandon_requests()
         self.directory.busy.clear()
         self.holder.pending = [each for each in self.holder.pending if each.started]
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dsm.coherence.base import RegionBase
 from dsm.coherence.bulk import BulkRequest, BulkRequests
+from dsm.coherence.eviction import CopyEvictor
 from dsm.coherence.messages import Flag, Kind, Level, Message, SendContents, WriteFrames
 from dsm.coherence.requester import FaultWait, Requester
 from dsm.coherence.sequential import SequentialRegion
@@ -143,7 +144,7 @@ class SavepointedDirectory(Directory):
 
     def ahead(self, message: Message) -> None:
         """Serve a read-ahead.  Archived pages move to the requester, so they need a transaction."""
-        for page, count in self._runs(message.page, message.count):
+        for page, count in self.uniform_runs(message.page, message.count):
             busy = self.busy.get(page)
             if isinstance(busy, DirectoryTransaction):
                 asked = busy.message
@@ -216,3 +217,12 @@ class SavepointedHolder(Holder):
         if not self.region.is_paused:
             self.stamp = self.region.savepointer.clock
             super()._answer(revocation)
+
+
+class SavepointedEvictor(CopyEvictor):
+    """An evictor that keeps its copies while the directory is being rebuilt."""
+
+    region: SavepointedBase
+
+    def _has_directory(self, page: int) -> bool:
+        return not self.region.is_paused and super()._has_directory(page)

@@ -16,6 +16,7 @@ from dsm.coherence.table import LOST
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
 from dsm.wire.companies import Roster
+from simulator.eviction import RandomEvictions
 from simulator.failures import Faults, Losses, SimulatedMembership
 from simulator.network import SimulatedNetwork
 from simulator.node import SimulatedNode
@@ -68,6 +69,7 @@ class Parts:
     style: type[Style] = Style
     shape: type[Shape] = Shape
     faults: type[Faults] = Faults
+    evictions: type[RandomEvictions] = RandomEvictions
 
 
 def draw_region(random: Random, number: int, nodes: int) -> RegionInfo:
@@ -119,6 +121,7 @@ class SimulatedCluster:
         self.membership = SimulatedMembership(self.world, self.network, self.losses)
         self.faults = self.parts.faults(seed)
         self.faults.prepare(self)
+        self.copy_evictions = self.parts.evictions(seed)
         self.nodes: list[SimulatedNode] = []
         self.threads: list[Thread] = []
         self.truths: dict[int, Truth] = {}
@@ -205,6 +208,7 @@ class SimulatedCluster:
             if random.random() < 0.1:
                 self._kill(random)
             self.faults.plan(self)
+            self.copy_evictions.plan(self)
             self.world.run(max_events)
             self.check_rest()
             self.losses.rests()
@@ -265,6 +269,7 @@ class SimulatedCluster:
                     f"node {node.number} has not finished: effects {list(node.effects)}, "
                     f"inbox {list(node.inbox)}, Lower {node.lowering}, slots {list(node.slots)}"
                 )
+            self.copy_evictions.check_rest(node)
             for number, left in self.unfinished(node):
                 raise Violation(f"node {node.number} region {number} has not finished: {left}")
         for region in self.shape.regions:

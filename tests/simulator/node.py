@@ -160,7 +160,8 @@ class SimulatedNode:
         }
         #: Effects that take time: what happens first, and what happens after a while.
         self.halves: dict[type, tuple[Callable[[Any], None], Callable[[Any], None]]] = {
-            Lower: (self.begin_lower, self.finish_lower)
+            Lower: (self.begin_lower, self.finish_lower),
+            LowerRuns: (self._begin_runs, self._finish_runs),
         }
 
     def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
@@ -387,6 +388,14 @@ class SimulatedNode:
     def finish_lower(self, effect: Lower) -> None:
         """Read the applied tables, and wait for the workers that still have access."""
         self.await_workers(effect.token, self.command_workers(effect, effect.page, effect.count))
+
+    def _begin_runs(self, effect: LowerRuns) -> None:
+        for page, count in effect.runs.tolist():
+            self.begin_lower(Lower(effect.region, page, count, effect.level, effect.token))
+
+    def _finish_runs(self, effect: LowerRuns) -> None:
+        commanded = [self.command_workers(effect, page, count) for page, count in effect.runs.tolist()]
+        self.await_workers(effect.token, set().union(*commanded))
 
     def command_workers(self, effect: Lower | LowerRuns, page: int, count: int) -> set[tuple[int, int]]:
         """Command each worker that has more access, or has locked a page; return their (worker, command)."""

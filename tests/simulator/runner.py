@@ -13,7 +13,7 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from dsm.coherence.states import BOUNDED_ONLY, RELEASE_ONLY, TRANSITIONS, State
+from dsm.coherence.states import BOUNDED_ONLY, EVICTION_ONLY, RELEASE_ONLY, TRANSITIONS, State
 from dsm.errors import InternalError
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
@@ -198,7 +198,7 @@ def rows_not_taken(coverage: Coverage, model: str = "sequential") -> list[str]:
     return [
         f"{event} {State(before).name}"
         for event, row in TRANSITIONS.items()
-        if event not in MODELS[model].other_rows
+        if event not in MODELS[model].other_rows | EVICTION_ONLY
         for before in row
         if (event, int(before)) not in coverage
     ]

@@ -17,8 +17,6 @@ from typing import Any, NamedTuple
 from msgspec import structs
 
 from dsm.coherence.messages import (
-    Lower,
-    LowerRuns,
     Message,
     Raise,
     ReadFrames,
@@ -181,7 +179,6 @@ class SavepointingNode(SimulatedNode):
         self.releasing = 0
         self._ever_pinned: set[tuple[int, int]] = set()
         self.receivers[bytes] = self.service.receive
-        self.halves[LowerRuns] = (self._begin_runs, self._finish_runs)
         self.halves[ReadFrames] = (lambda effect: None, self._read)
         self.actions |= {
             WriteFrames: self._write,
@@ -216,14 +213,6 @@ class SavepointingNode(SimulatedNode):
     def _released(self, effect: Released) -> None:
         self.releasing -= 1
         self.losses.must_keep(self.number, effect.ticket)
-
-    def _begin_runs(self, effect: LowerRuns) -> None:
-        for page, count in effect.runs.tolist():
-            self.begin_lower(Lower(effect.region, page, count, effect.level, effect.token))
-
-    def _finish_runs(self, effect: LowerRuns) -> None:
-        commanded = [self.command_workers(effect, page, count) for page, count in effect.runs.tolist()]
-        self.await_workers(effect.token, set().union(*commanded))
 
     def _read(self, effect: ReadFrames) -> None:
         frames = self.live(effect.region, effect).frames

@@ -36,7 +36,7 @@ from simulator.world import Violation
 _EVENTS = (
     "add_region", "age", "applied", "cancel", "diff_arrived", "diffed", "drop_region", "fault", "lowered",
     "message", "node_lost", "pin", "prefetch", "received", "rehome", "tick", "touched", "unpin",
-    "worker_gone",
+    "worker_gone", "evict",
 )  # fmt: skip
 #: Attributes that are not protocol state.  `_until` is compared without its expired entries.
 _IGNORED = frozenset({"_recent", "_until", "changed", "effects", "handlers", "taken"})
