@@ -291,14 +291,14 @@ class CopyRemovals:
 
     def _advance(self, removal: CopyRemoval, node: int) -> None:
         """Continue after a node has answered or died."""
-        removal.unanswered.remove(node)
-        if removal.unanswered:
+        removal.awaiting &= ~(1 << node)
+        if removal.awaiting:
             return
         evicting = removal.message.node
         if node != evicting and evicting not in self.region.engine.dead:
             self.region.send(evicting, replace(removal.message, kind=_KEEPER, node=removal.keeper))
             if removal.keeper != evicting:
-                removal.unanswered.append(evicting)
+                removal.awaiting = 1 << evicting
                 for page, count in removal.runs:
                     self.region.table.owners[page : page + count] = removal.keeper + 1
                 return
@@ -310,5 +310,5 @@ class CopyRemovals:
             if isinstance(removal, CopyRemoval):
                 if removal.keeper == node:
                     removal.keeper = removal.message.node
-                if node in removal.unanswered:
+                if removal.awaiting >> node & 1:
                     self._advance(removal, node)

@@ -26,14 +26,7 @@ from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, S
 from dsm.coherence.requester import Requester
 from dsm.coherence.states import HOLDING, READABLE, State
 from dsm.coherence.table import LOST
-from dsm.coherence.transactions import (
-    NO_SOURCE,
-    CopyRemoval,
-    CopySearch,
-    DirectoryTransaction,
-    DirectoryWork,
-    Revocation,
-)
+from dsm.coherence.transactions import NO_SOURCE, CopyRemoval, CopySearch, DirectoryTransaction, Revocation
 from dsm.errors import InternalError
 from dsm.limits import UNAPPLIED_MAX_NS
 
@@ -64,8 +57,8 @@ class Directory:
 
     def __init__(self, region: RegionBase) -> None:
         self.region = region
-        #: Page -> the transaction, search or removal that it is part of.
-        self.busy: dict[int, DirectoryWork] = {}
+        #: Page -> the transaction or search that it is part of.
+        self.busy: dict[int, DirectoryTransaction | CopySearch] = {}
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a directory."""
@@ -421,7 +414,7 @@ class Directory:
         region.send(message.node, Message(_LOST, region.number, page, count, message.request, dead))
 
 
-def _enqueue(transaction: DirectoryWork, message: Message, page: int, count: int) -> None:
+def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, page: int, count: int) -> None:
     if transaction.queue is None:
         transaction.queue = []
     transaction.queue.append((message, page, count))

@@ -93,32 +93,21 @@ class CopySearch:
         return next(iter(self.unanswered), -1)
 
 
-class CopyRemoval:
-    """Directory: one node's eviction of pages that have the same owner and copyset."""
+class CopyRemoval(DirectoryTransaction):
+    """Directory: one node's eviction of pages that have the same owner and copyset.
 
-    __slots__ = ("count", "keeper", "message", "page", "queue", "runs", "unanswered")
+    It awaits the answers to `probe` first, and then the answer of the evicting node, which is `probe.node`.
+    """
 
-    def __init__(self, message: Message, runs: RunList, witnesses: list[int]) -> None:
-        #: The PROBE.  Its `node` is the evicting node.
-        self.message = message
-        self.page = message.page
-        self.count = message.count
-        #: The busy pages within that range.
+    __slots__ = ("keeper", "runs")
+
+    def __init__(self, probe: Message, runs: RunList, witnesses: list[int]) -> None:
+        super().__init__(probe, probe.page, probe.count)
+        self.awaiting = sum(1 << node for node in witnesses)
+        #: The busy pages within the range.
         self.runs = runs
         #: The next owner, or the evicting node if it must keep its copies.
         self.keeper = witnesses[0]
-        #: The nodes that have yet to answer: first the witnesses, then the evicting node.
-        self.unanswered = witnesses.copy()
-        #: Requests that are waiting for these pages; None if there are none.
-        self.queue: list[Queued] | None = None
-
-    def blocked_by(self) -> int:
-        """Return a node that has not answered yet."""
-        return self.unanswered[0]
-
-
-#: The reason why a page is busy in its directory.
-DirectoryWork: TypeAlias = DirectoryTransaction | CopySearch | CopyRemoval
 
 
 class Revocation:

@@ -137,7 +137,7 @@ def _answer_to_directory(region: SequentialRegion, message: Message) -> str | No
     elif busy is None or (busy.page, busy.count) != (page, count):
         expected = False
     elif isinstance(busy, CopyRemoval):
-        expected = kind not in (_CONFIRM, _INVALIDATED) and node in busy.unanswered
+        expected = kind not in (_CONFIRM, _INVALIDATED) and bool(busy.awaiting >> node & 1)
     elif kind == _INVALIDATED:
         expected = bool(busy.awaiting >> node & 1)
     else:

@@ -10,14 +10,16 @@ from __future__ import annotations
 from random import Random
 from typing import Any, NamedTuple
 
-from dsm.coherence.messages import Evicted, Wake
+from dsm.coherence.messages import Evicted, Kind, Message, Wake
 from dsm.coherence.states import State
 from dsm.errors import Status
+from dsm.manager.validation import page_message
 from simulator.node import SimulatedNode
 from simulator.world import Violation
 
 #: Lower seeds evict only on request, so the seeds that tests name are the same runs with or without this.
 FIRST_EVICTING_SEED = 2_000
+_KINDS = (Kind.EVICT, Kind.PROBE, Kind.KEEPER, Kind.PRESENT, Kind.ABSENT)
 
 
 class OfferedRun(NamedTuple):
@@ -31,13 +33,15 @@ class OfferedRun(NamedTuple):
 class NodeEvictions:
     """The evictions of one node.  Tickets and waiters are negative, so they differ from those of threads."""
 
-    def __init__(self, node: SimulatedNode, random: Random) -> None:
+    def __init__(self, node: SimulatedNode, random: Random, crash_chance: float) -> None:
+        self.crash_chance = crash_chance
         self.node = node
         self.random = random
         self._last = 0
         #: Ticket -> region, page, count, and the nodes (as bits) that were dead at the start.
         self.running: dict[int, tuple[int, int, int, int]] = {}
         self._lowered, node.lowered = node.lowered, self._check_lowered
+        self._message, node._message = node._message, self._check_message
         node.receivers[OfferedRun] = self.take_over
         node.actions |= {Evicted: self._evicted, Wake: self._wake}
 
@@ -57,22 +61,43 @@ class NodeEvictions:
         node.poll()
         node.engine.evict(number, page, count, True, self._last, node.world.now)
 
+    def _check_message(self, what: tuple[int, Any]) -> None:
+        """Check that a manager would accept a message of an eviction."""
+        node, (sender, message) = self.node, what
+        if isinstance(message, Message) and message.kind in _KINDS and sender not in node.closed:
+            region = node.engine.regions.get(message.region)
+            if region is not None and not getattr(region, "is_paused", False):
+                if wrong := region.check(message) or page_message(region, message, sender):
+                    raise Violation(f"node {node.number} rejects {message}: {wrong}")
+                if message.kind == Kind.KEEPER and message.node not in (0, node.number):
+                    self._strike(node.network.nodes[message.node])
+        self._message(what)
+
+    def _strike(self, keeper: SimulatedNode) -> None:
+        """Sometimes crash a keeper, and stop the evicting node's workers until the death is known."""
+        node = self.node
+        if self.random.random() < self.crash_chance:
+            node.world.after(0, keeper.crash)
+            for worker in node.workers:
+                node.world.stop(worker, 2 * node.membership.notice)
+
     def _check_lowered(self, token: int) -> None:
         node = self.node
         found = [(r, r.evictor.lowering.get(token)) for r in node.engine.sequential.values()]
         self._lowered(token)
         for region, step in found:
             if step is not None and not node.losses.is_gone(node.number):
-                self._check_dropped(region, *step)
+                self._check_dropped(region, *step[:2])
 
-    def _check_dropped(self, region: Any, ticket: int, runs: list[tuple[int, int]], keeper: Any) -> None:
+    def _check_dropped(self, region: Any, ticket: int, runs: list[tuple[int, int]]) -> None:
         node = self.node
         if region.table.state[runs[0][0]] in (State.SHARED, State.UPGRADING):
             node.losses.tally["evictions undone by a death"] += 1
             return
         node.losses.tally["evictions of scattered copies" if len(runs) > 1 else "evictions of a run"] += 1
-        if keeper is None or node.options[region.number].replicas:  # `WriteHistory` judges replicated pages
-            return
+        options = node.options[region.number]
+        if options.consistency == "bounded" or options.replicas:
+            return  # the owner's frame or an archive is the copy that counts
         gone = self.running[ticket][3]
         others = [
             other.engine.regions.get(region.number)
@@ -118,6 +143,10 @@ class RandomEvictions:
         self.active = self.always or (seed >= FIRST_EVICTING_SEED and seed % 3 > 0)
         self.nodes: dict[SimulatedNode, NodeEvictions] = {}
 
+    def crash_chance(self, cluster: Any) -> float:
+        """Return how often a keeper crashes in the middle of an eviction."""
+        return 0.1 * cluster.faults.active
+
     def plan(self, cluster: Any) -> None:
         """Schedule the evictions of one round."""
         living = cluster.membership.survivors()
@@ -125,7 +154,7 @@ class RandomEvictions:
             return
         for node in living:
             if node not in self.nodes:
-                self.nodes[node] = NodeEvictions(node, self.random)
+                self.nodes[node] = NodeEvictions(node, self.random, self.crash_chance(cluster))
         for _ in range(self.random.choice((10, 40, 120))):
             node = self.random.choice(living)
             when = self.random.randrange(self.random.choice((3 * cluster.faults.span, 1_000_000, 8_000_000)))
@@ -142,3 +171,11 @@ class AlwaysEvictions(RandomEvictions):
     """Every seed evicts."""
 
     always = True
+
+
+class CrashesOfKeepers(AlwaysEvictions):
+    """Keepers crash often."""
+
+    def crash_chance(self, cluster: Any) -> float:
+        """Return how often a keeper crashes in the middle of an eviction."""
+        return 0.5

@@ -24,6 +24,7 @@ from simulator.mutants import (
     Mutants,
     bounded,
     companies,
+    eviction,  # noqa: F401 (adds mutants to several models)
     metadata,
     pages,
     release,
