@@ -6,101 +6,18 @@ a death.
 
 from __future__ import annotations
 
-from collections import deque
-
 import pytest
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Kind, Lower, Send, SendPages, Wake
+from dsm.coherence.messages import Kind, Wake
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
 from dsm.errors import Status
 from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
+from helpers.engines import ConnectedEngines
 
 OK, PAGE_LOST, PAGE_TIMEOUT = Status.OK, Status.PAGE_LOST, Status.PAGE_TIMEOUT
-
-
-class ConnectedEngines:
-    """Engines with one region, whose directory node is `home`.  A payload arrives together with its
-    message."""
-
-    def __init__(self, nodes=4, home=0, pages=64, patience=0, page_size=4096):
-        options = RegionOptions(nbytes=pages * page_size, page_size=page_size, home=home)
-        region = RegionInfo(1, options, ADDRESS_LOW, tuple(range(nodes)))
-        self.engines = [Engine(node, patience) for node in range(nodes)]
-        for engine in self.engines:
-            engine.add_region(region)
-        self.links = {(a, b): deque() for a in range(nodes) for b in range(nodes) if a != b}
-        self.wakes = []
-        #: Node whose workers are stopped -> tokens of the `Lower` effects they have not acknowledged.
-        self.stopped = {}
-        self.closed = set()
-
-    def collect(self, node):
-        engine = self.engines[node]
-        while engine.effects:
-            for effect in engine.take():
-                if isinstance(effect, Send | SendPages):
-                    if (node, effect.node) not in self.closed:
-                        self.links[node, effect.node].append(effect.message)
-                elif isinstance(effect, Lower):
-                    if node in self.stopped:
-                        self.stopped[node].append(effect.token)
-                    else:
-                        engine.lowered(effect.token, 0)
-                elif isinstance(effect, Wake):
-                    self.wakes.append((node, effect.waiter, effect.status, effect.peer))
-                    engine.applied(effect.waiter, 0)
-
-    def fault(self, node, page, write=False, waiter=1, ip=1):
-        self.engines[node].fault(1, page, write, waiter, 0, ip, 10**12)
-        self.collect(node)
-
-    def deliver(self, a, b, count=None):
-        """Deliver the next messages (default: all) from node `a` to node `b`, and return their kinds."""
-        kinds = []
-        while self.links[a, b] and (count is None or len(kinds) < count):
-            message = self.links[a, b].popleft()
-            kinds.append(Kind(message.kind))
-            engine = self.engines[b]
-            if message.kind == Kind.DATA:
-                engine.received(message, 10**12)
-            else:
-                engine.message(message, 10**12)
-            self.collect(b)
-        return kinds
-
-    def deliver_all(self):
-        """Deliver messages until none is in flight."""
-        while any(self.deliver(a, b) for (a, b), link in list(self.links.items()) if link):
-            pass
-
-    def access(self, node, page, write=False, waiter=1):
-        """Fault on a page and run until the thread is woken; return the status and the node to blame."""
-        self.wakes.clear()
-        self.fault(node, page, write, waiter, ip=100 * page + waiter)
-        for engine in self.engines:
-            engine.tick(10**13)
-            self.collect(engine.node)
-        self.deliver_all()
-        (found,) = [wake for wake in self.wakes if wake[:2] == (node, waiter)]
-        return found[2:]
-
-    def declare_dead(self, node, dead):
-        """Tell `node` that `dead` died, and drop the messages in flight between them."""
-        self.closed |= {(node, dead), (dead, node)}
-        self.links[node, dead].clear()
-        self.links[dead, node].clear()
-        self.engines[node].node_lost(dead, 10**12)
-        self.collect(node)
-
-    def state(self, node, page):
-        return State(self.engines[node].state(1, page))
-
-    def owner(self, page):
-        table = self.engines[0].regions[1].table
-        return table.owner[page] - 1, table.copyset[page]
 
 
 def test_copies_stay_usable_when_their_directory_node_dies():

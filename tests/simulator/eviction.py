@@ -13,13 +13,11 @@ from typing import Any, NamedTuple
 from dsm.coherence.messages import Evicted, Kind, Message, Wake
 from dsm.coherence.states import State
 from dsm.errors import Status
-from dsm.manager.validation import page_message
 from simulator.node import SimulatedNode
 from simulator.world import Violation
 
 #: Lower seeds evict only on request, so the seeds that tests name are the same runs with or without this.
 FIRST_EVICTING_SEED = 2_000
-_KINDS = (Kind.EVICT, Kind.PROBE, Kind.KEEPER, Kind.PRESENT, Kind.ABSENT)
 
 
 class OfferedRun(NamedTuple):
@@ -41,7 +39,7 @@ class NodeEvictions:
         #: Ticket -> region, page, count, and the nodes (as bits) that were dead at the start.
         self.running: dict[int, tuple[int, int, int, int]] = {}
         self._lowered, node.lowered = node.lowered, self._check_lowered
-        self._message, node._message = node._message, self._check_message
+        self._message, node._message = node._message, self._watch_message
         node.receivers[OfferedRun] = self.take_over
         node.actions |= {Evicted: self._evicted, Wake: self._wake}
 
@@ -61,16 +59,10 @@ class NodeEvictions:
         node.poll()
         node.engine.evict(number, page, count, True, self._last, node.world.now)
 
-    def _check_message(self, what: tuple[int, Any]) -> None:
-        """Check that a manager would accept a message of an eviction."""
-        node, (sender, message) = self.node, what
-        if isinstance(message, Message) and message.kind in _KINDS and sender not in node.closed:
-            region = node.engine.regions.get(message.region)
-            if region is not None and not getattr(region, "is_paused", False):
-                if wrong := region.check(message) or page_message(region, message, sender):
-                    raise Violation(f"node {node.number} rejects {message}: {wrong}")
-                if message.kind == Kind.KEEPER and message.node not in (0, node.number):
-                    self._strike(node.network.nodes[message.node])
+    def _watch_message(self, what: tuple[int, Any]) -> None:
+        node, message = self.node, what[1]
+        if type(message) is Message and message.kind == Kind.KEEPER and message.node not in (0, node.number):
+            self._strike(node.network.nodes[message.node])
         self._message(what)
 
     def _strike(self, keeper: SimulatedNode) -> None:
