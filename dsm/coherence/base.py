@@ -15,7 +15,7 @@ from typing import TypeAlias
 import numpy as np
 
 from dsm.coherence.hold import HoldTimes, key_of
-from dsm.coherence.messages import Effect, Evicted, Level, Message, Raise, Send
+from dsm.coherence.messages import Effect, Level, Message, Raise, Send
 from dsm.coherence.placement import Placement
 from dsm.coherence.readahead import ReadAhead
 from dsm.coherence.rows import LOST_OWNER, Rows, rows_of
@@ -189,13 +189,13 @@ class RegionBase(abc.ABC):
         self.pins.remove((page, page + count, write or self.pins_for_writing))
         self.resume()
 
+    @abc.abstractmethod
     def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
         """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
-        self.effects.append(Evicted(ticket))
 
+    @abc.abstractmethod
     def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Return the runs (page, count) in a range that another node could take over."""
-        return []
 
     def error(self, page: int, text: str) -> InternalError:
         """Return the error for an impossible state of a page, with the history of the page."""

@@ -26,6 +26,8 @@ KNOWN_SEEDS = {
     ("sequential", "installed-denied"): 21,
     ("sequential", "read-ahead-of-the-dead"): 14,
     ("sequential", "no-hold"): 33,
+    ("sequential", "dead-keeper-trusted"): 27,
+    ("sequential", "copyset-trusted"): 8,
     ("release", "second-snapshot"): 70,
     ("release", "early-flush-unnoticed"): 15,
     ("release", "pins-ignored-by-acquire"): 52,
