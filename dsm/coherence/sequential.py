@@ -43,7 +43,7 @@ class SequentialRegion(RegionBase):
         self.removals = CopyRemovals(self, self.directory)
         self.handlers = self.requester.handlers() | self.directory.handlers() | self.holder.handlers()
         self.handlers |= self.evictor.handlers() | self.removals.handlers()
-        if info.members == (engine.node,) and not info.options.fill:
+        if info.members == (engine.node,) and info.options.starts_as_zeros:
             self._claim_all()
 
     def _claim_all(self) -> None:

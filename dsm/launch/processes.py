@@ -125,6 +125,7 @@ def worker_environment(socket: str, rank: int, size: int) -> dict[str, str]:
     ``DSM_NODE``          local socket of the node's manager
     ``DSM_RANK``          the worker's rank
     ``DSM_SIZE``          number of ranks
+    ``DSM_PROGRESS``      on if standard error is a terminal, unless already set
     ``OMP_NUM_THREADS``   processors / ranks unless already set, so that the ranks do not start
                           more BLAS threads than there are processors
     ``PYTHONUNBUFFERED``  1 unless already set, so that output appears at once and none is lost
@@ -139,6 +140,7 @@ def worker_environment(socket: str, rank: int, size: int) -> dict[str, str]:
     }
     environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
     environment.update(DSM_NODE=socket, DSM_RANK=str(rank), DSM_SIZE=str(size))
+    environment["DSM_PROGRESS"] = os.environ.get("DSM_PROGRESS") or ("on" if os.isatty(2) else "off")
     if size > 1:
         processors = len(os.sched_getaffinity(0))
         environment.setdefault("OMP_NUM_THREADS", str(max(1, processors // size)))

@@ -24,6 +24,7 @@ from dsm._native.diffs import Buffer
 from dsm.errors import LimitError
 from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
 from dsm.manager.frames import FREE_BYTES, Frames
+from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
 
@@ -36,6 +37,8 @@ class Shelf:
         self._region = region
         self._page_size = region.options.page_size
         self.start, self.end = start, start + region.size
+        #: Set if the region was loaded from a file.
+        self.source: SourceReader | None = None
         #: The shelf is mapped when it gets its first diff.
         self._address = 0
         self._target: diffs.PatchTarget | None = None
@@ -51,7 +54,9 @@ class Shelf:
     def fill(self, page: int, count: int) -> None:
         """Write the region's initial contents into pages that have not been written."""
         fill, size = self._region.options.fill, self._page_size
-        if fill:
+        if self.source:
+            self.source.fill(page, count, size, self.write)
+        elif fill:
             pattern = memoryview(fill * (size // len(fill) + 2))
             for each in range(page, page + count):
                 phase = each * size % len(fill)
@@ -235,6 +240,7 @@ class BackupPages:
                 self._fd = os.memfd_create("dsm-backups", os.MFD_CLOEXEC)
             place = self._fd, self._end, self._frames[region].region
             shelf = shelves[company] = DiskShelf(*place, self._disk) if self._disk else Shelf(*place)
+            shelf.source = self._frames[region].source
             self._end = shelf.end + -shelf.end % SLAB_BYTES
             os.ftruncate(self._fd, self._end)
         return shelves[company]

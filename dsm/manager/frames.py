@@ -23,6 +23,7 @@ from dsm._native.diffs import Buffer
 from dsm.coherence.messages import Runs
 from dsm.errors import LimitError
 from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
+from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
 
@@ -74,6 +75,13 @@ class Frames:
         self.freeing = False
         #: During `close`: the lengths to which a spill file has yet to be shortened, in ascending order.
         self._cuts: list[int] = []
+        file = region.options.source
+        self.source = SourceReader(file, region.options.nbytes) if file else None
+
+    @property
+    def failed(self) -> bool:
+        """True if frames could not be filled from the source.  Workers and other nodes must not get them."""
+        return self.source is not None and self.source.failed
 
     @property
     def resident_bytes(self) -> int:
@@ -166,7 +174,10 @@ class Frames:
         _native.store_words(self._view[at : at + len(data)], data)
 
     def fill(self, page: int, count: int) -> None:
-        """Write the fill pattern into untouched frames, unless it is zeros."""
+        """Write the initial contents into untouched frames, unless they are zeros."""
+        if self.source:
+            self.source.fill(page, count, self.page_size, self.write)
+            return
         pattern = self._pattern
         if not pattern:
             return
@@ -237,6 +248,8 @@ class Frames:
         Returns False if the caller must call it again, because there is more to free (`freeing`) or a socket
         is still sending from the frames.
         """
+        if self.source:
+            self.source.close()
         if not self._map.closed:
             if not self.on_disk and self._free_part(self._forget):
                 return False

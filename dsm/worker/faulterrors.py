@@ -237,6 +237,8 @@ class Raiser:
         peer = error.peer - 1 if error.peer else None
         node = "the node that had it" if peer is None else f"node {peer}"
         reason = _REASONS.get(known, f"the fault ended with status {status}").format(peer=node)
+        if status == Status.CLOSED:
+            reason += regionlabels.source_hint(error.region)
         region = regionlabels.label(error.region)
         exception = error_for(status, f"page {error.page} of {region} (at {error.address:#x}): {reason}")
         if isinstance(exception, PeerError):

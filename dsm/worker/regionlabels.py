@@ -17,6 +17,8 @@ LEASE_IS_OVER = "expired or was released, and its memory is gone. Take a new lea
 _names: dict[int, str | None] = {}
 #: Lease ids by region number, for all regions that are or were leases.
 _leases: dict[int, str] = {}
+#: Paths by region number, for regions that read their pages from a file.
+_sources: dict[int, str] = {}
 #: Closed regions, in the order in which they were closed.  Only the last `_MAX_CLOSED` are remembered,
 #: because a process can go on taking leases for days.
 _closed: OrderedDict[int, None] = OrderedDict()
@@ -28,6 +30,12 @@ def note_opened(number: int, name: str | None) -> None:
     _names[number] = name
     _closed.pop(number, None)
     _leases.pop(number, None)  # another cluster may have used the number for a lease
+    _sources.pop(number, None)
+
+
+def note_source(number: int, path: str) -> None:
+    """Remember that a region reads its pages from a file."""
+    _sources[number] = path
 
 
 def note_lease(number: int, lease: str) -> None:
@@ -42,6 +50,7 @@ def note_closed(number: int) -> None:
         oldest, _ = _closed.popitem(last=False)
         _names.pop(oldest, None)
         _leases.pop(oldest, None)
+        _sources.pop(oldest, None)
 
 
 def forget_lease(number: int) -> None:
@@ -68,6 +77,13 @@ def label(number: int) -> str:
     if name is not None:
         return f"region {name!r}"
     return f"anonymous region {number}" if number in _names else f"region {number}"
+
+
+def source_hint(number: int) -> str:
+    """Return a sentence to append to the `ClosedError` of a loaded region; empty for other regions."""
+    if number not in _sources:
+        return ""
+    return f". dsm destroys a loaded array if its file, {_sources[number]!r}, is modified or cannot be read"
 
 
 def is_lease(number: int) -> bool:

@@ -78,7 +78,7 @@ class ReleaseRegion(ReleaseBase):
             self.placement.on_claimed = self.replica.claim
             handlers = self.handlers | self.replica.handlers()
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
-        elif info.members == (engine.node,) and not info.options.fill:
+        elif info.members == (engine.node,) and info.options.starts_as_zeros:
             self.table.states[:] = State.EXCLUSIVE  # private from the start
             self.raise_all()
 
