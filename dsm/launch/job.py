@@ -30,7 +30,6 @@ from __future__ import annotations
 import errno
 import itertools
 import os
-import select
 import signal
 import stat
 import subprocess
@@ -255,10 +254,7 @@ class _ProgramRun:
         workers = [worker for worker in self._workers if worker.node == node]
         if node in losses.lost or self._ending:
             return
-        if proc.is_exiting(manager.pid):
-            exited = select.poll()
-            exited.register(manager.pidfd)
-            exited.poll(STOP_S * 1000)
+        manager.await_exit()
         if has_ended := manager.has_ended():
             has_left = manager.status == DRAINED_STATUS
         else:  # this runs again when it exits
@@ -300,6 +296,7 @@ class _ProgramRun:
             return
         self._managers.read_reports()
         if not self._losses.has_replicas:
+            self._managers.report_ends()
             self._worker_failed(worker)
             return
         self._reported(self._losses.report)  # a drained node counts as lost if its rank still needed it

@@ -8,10 +8,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from dsm import proc
 from dsm.errors import DSMError
 from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.launch.processes import ChildProcess, before_exec, detach
@@ -113,6 +115,13 @@ class LaunchedManager(ChildProcess):
         with contextlib.suppress(BrokenPipeError):  # the manager has exited
             os.write(self._guard_fd, b"group %d\n" % group)
 
+    def await_exit(self) -> None:
+        """If the process has begun to exit, wait until it has finished."""
+        if proc.is_exiting(self.pid):
+            exited = select.poll()
+            exited.register(self.pidfd)
+            exited.poll(END_S * 1000)
+
     def rank_died(self, rank: int, node: int) -> None:
         """Tell the manager that a rank of the job has died."""
         with contextlib.suppress(BrokenPipeError):
@@ -177,6 +186,8 @@ class ManagerGroup:
         # A single node does not accept connections from other nodes, so it needs no secret.
         self._environment = manager_environment(secret or (make_secret() if nodes > 1 else None))
         self._managers: list[LaunchedManager] = []
+        #: The managers whose end has not been reported.
+        self._unreported: list[LaunchedManager] = []
         self._relays: dict[Relay, LaunchedManager] = {}
         self._ending = False
         self._etcd: PrivateEtcd | None = None
@@ -226,7 +237,8 @@ class ManagerGroup:
         self._relays |= {
             Relay(self._loop, fd, self._sink, _PREFIX % number): manager for fd in manager.outputs
         }
-        self._loop.watch(manager.pidfd, lambda _: self._ended(manager))
+        self._loop.watch(manager.pidfd, lambda _: self.report_ends())
+        self._unreported.append(manager)
 
     def _ready(self, manager: LaunchedManager) -> None:
         if not manager.error:
@@ -242,9 +254,20 @@ class ManagerGroup:
         number = self._managers.index(manager)
         self._failed(manager, f"the manager of node {number} did not start: {manager.error}")
 
+    def report_ends(self) -> None:
+        """Report the managers that have ended, killed ones first.
+
+        A manager's sockets close before it has exited, so processes that depend on it may exit earlier.
+        """
+        if not self._ending:
+            for manager in self._unreported:
+                manager.await_exit()
+        ended = [manager for manager in self._unreported if manager.has_ended()]
+        for manager in sorted(ended, key=lambda manager: not manager.killed_by):
+            self._ended(manager)
+
     def _ended(self, manager: LaunchedManager) -> None:
-        if not manager.has_ended():
-            return
+        self._unreported.remove(manager)
         self._loop.unwatch(manager.pidfd)
         end = manager.describe_end()
         if manager.socket and not self._ending:
