@@ -49,6 +49,12 @@ def pytest_configure(config):
         os.environ["PYTHONPYCACHEPREFIX"] = directory.name
 
 
+def pytest_sessionstart():
+    """Restore the keyboard's signals, which a shell script ignores in its background jobs."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+
+
 def pytest_collection_finish():
     """Exclude the modules and the collected tests from garbage collection."""
     gc.collect()

@@ -41,6 +41,8 @@ def main(arguments: list[str]) -> None:
             answer = (False, error)
         try:
             pipe.send(answer)
+        except ConnectionError:
+            break
         except Exception as error:
             pipe.send((False, WorkerFailed(f"the worker cannot pickle the result: {error!r}")))
     node.close()

@@ -177,9 +177,9 @@ class World:
             time, _, action, argument = heappop(heap)
             self.now = time
             self.events += 1
-            if self.events > max_events:
+            if self.events > max_events or time >> 64:  # an endless backoff overflows the clock first
                 raise Violation(
-                    f"the programs have not ended after {max_events} events "
+                    f"the programs have not ended after {self.events - 1} events "
                     f"({time / 1e6:.1f} ms simulated): livelock?"
                 )
             if not stopped or not self._deferred(action, argument):
