@@ -113,7 +113,7 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and of disk space)
-	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large $(PYTEST_ARGS)
+	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large tests/spill $(PYTEST_ARGS)
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)

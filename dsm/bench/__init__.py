@@ -20,6 +20,7 @@ the same run.
 `dashboard`   a job while the dashboard watches it
 `memory`      blocks of a heap, and leases over the network, against Redis
 `limited`     scans above and below a memory limit, against no limit
+`spill`       an array on disk, against numpy.memmap
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
@@ -64,6 +65,7 @@ ROWS = {
     "get": "objects",
     "direct": "direct",
     "limit": "limited",
+    "spill": "spill",
     "start": "starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
@@ -73,7 +75,7 @@ GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
     "goals": ["fault", "busy", "lock", "barrier", "jacobi", "columns", "start"],
     "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
-    "memory": ["blocks", "leases", "clients", "limit"],
+    "memory": ["blocks", "leases", "clients", "limit", "spill"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
     "all": list(ROWS),
 }

@@ -190,6 +190,7 @@ class Manager:
         patience = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
         self.replicator = connect_replicator(self.members, self._inbox, self._client, call_later)
         self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
+        self.pages.limit_savepoints(self.allowance.limit)
         connect_savepoints(self.pages)
         self._pins = RangeCalls(self.pages)
         release = ReleaseDriver(self.pages)

@@ -70,6 +70,8 @@ _SLOT_MASK = (1 << SLOT_BITS) - 1
 _NO_WAITER = 0xFFFF << SLOT_BITS
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
+#: Bounds for the size at which a spilling node starts a savepoint.
+_MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 
 #: ``handler(op, object, a, b, c, waiter, worker)`` handles a call that a worker's thread posted.
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
@@ -120,6 +122,7 @@ class PageDriver:
         self.spill = spill_directory(os.environ)
         self._disk = SpillDisk(self.spill) if self.spill else None
         self.backups = BackupPages(self.frames, self._disk)
+        self._savepoint_bytes = _MAX_SAVEPOINT_BYTES
         if self._disk:
             self.savepoints.new_contents = self.backups.archive_contents
         #: Epoch of the cluster, which goes into every header.
@@ -379,6 +382,8 @@ class PageDriver:
 
     def tick(self, now: int) -> int | None:
         """Retry the revocations whose delay has passed; return the time of the next retry."""
+        if self._disk and self.savepoints.savepointer.unrequested_bytes > self._savepoint_bytes:
+            self.when_saved(lambda: None)
         engine = self.engine
         deadline = engine.deadline
         if deadline is not None and deadline <= now:
@@ -504,6 +509,10 @@ class PageDriver:
         """Run a step of replication in the engine, and carry out its effects."""
         self.engine.run(step, time.monotonic_ns())
         self.perform()
+
+    def limit_savepoints(self, memory_limit: int) -> None:
+        """Fit a spilling node's savepoints to its limit, because they stay in memory until they commit."""
+        self._savepoint_bytes = min(max(memory_limit // 8, _MIN_SAVEPOINT_BYTES), _MAX_SAVEPOINT_BYTES)
 
     def when_saved(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""

@@ -184,7 +184,7 @@ class StatusRequests:
             roster=members.roster,
             etcd=members.etcd,
             etcd_trouble=members.etcd_trouble(),
-            backup_bytes=self._pages.backups.resident_bytes + self._pages.savepoints.archives.nbytes,
+            backup_bytes=self._pages.backup_bytes,
             workers=part.limited(part.workers()),
             regions=part.limited(part.regions(COUNTED_PAGES if count_pages else 0)),
             pins=part.limited(part.pins()),

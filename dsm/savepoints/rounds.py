@@ -51,6 +51,8 @@ class Savepointer:
         self.clock = 0
         #: Pages that have been writable since the last savepoint began.  No set is empty.
         self.dirty: dict[RegionBase, set[int]] = {}
+        #: The size of the pages that have become dirty since a savepoint was last requested.
+        self.unrequested_bytes = 0
         #: Pages that came from another node and have not been saved here yet.
         self.arrived: dict[RegionBase, set[int]] = {}
         #: True from the start of a savepoint until its pages are copied.
@@ -75,7 +77,11 @@ class Savepointer:
         for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
             low, high = run.span()
             if low < high:
-                self.dirty.setdefault(region, set()).update(range(low, high))
+                dirty = self.dirty.setdefault(region, set())
+                before = len(dirty)
+                dirty.update(range(low, high))
+                page_bytes = self._archives.regions[region.number].page_bytes
+                self.unrequested_bytes += (len(dirty) - before) * page_bytes
                 region.effects.append(Raise(region.number, low, high - low, _WRITE))
 
     def postpones(self, region: RegionBase, retry: Callable[[], None]) -> bool:
@@ -103,6 +109,7 @@ class Savepointer:
 
     def save(self, then: Callable[[], None]) -> None:
         """Call `then` once all writes so far are safe, possibly before this returns."""
+        self.unrequested_bytes = 0
         if self._current:
             (self._next if self.dirty else self._current).append(then)
         else:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
+from dsm import proc
 from dsm.errors import InternalError
 from dsm.limits import LEASE_CLEAN_BYTES, MAX_PAGE_BYTES, OS_PAGE_BYTES
 from dsm.server.leases import ServerLeases
@@ -58,6 +59,10 @@ class ServerMemory:
         self.address = self._region.address
         array: Any = np.asarray(self._region)
         self.view = memoryview(array)
+        #: False for a spill file, where a store into a returned page would raise SIGBUS on a full disk.
+        self._can_return = any(
+            low <= self.address < high and name.startswith("/memfd:") for low, high, name in proc.mappings()
+        )
 
     @property
     def lost(self) -> bool:
@@ -69,7 +74,7 @@ class ServerMemory:
         address = self.address + offset
         first = -(-address // OS_PAGE_BYTES) * OS_PAGE_BYTES
         last = (address + nbytes) // OS_PAGE_BYTES * OS_PAGE_BYTES
-        if not return_pages or first >= last:
+        if not (return_pages and self._can_return) or first >= last:
             ctypes.memset(address, 0, nbytes)
             return
         ctypes.memset(address, 0, first - address)

@@ -161,6 +161,8 @@ from dsm.bench import direct
 direct._BYTES = 4 << 20
 from dsm.bench import limited
 limited._BYTES = 4 << 20
+from dsm.bench import spill
+spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
 from dsm.bench import access
 access._ROW_COUNT = 16
 watched._SECONDS = 0.05

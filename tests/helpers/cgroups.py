@@ -3,12 +3,11 @@
 import contextlib
 import re
 import subprocess
-import uuid
-from pathlib import Path
 
 import pytest
 
-from dsm.capacity import memory_cgroups
+from dsm.errors import LimitError
+from dsm.testing.cgroups import create_cgroup
 from helpers.waiting import wait_until
 
 
@@ -16,24 +15,12 @@ class MemoryCgroup:
     """A context manager for a cgroup with `size` bytes and no swap; skips the test if it cannot be made."""
 
     def __init__(self, size):
-        parent = next(memory_cgroups(), None)
-        if parent is None:
-            pytest.skip("no memory cgroup is mounted")
-        self._path = Path(parent, f"dsm-test-{uuid.uuid4().hex}")
         try:
-            self._path.mkdir()
-        except OSError as error:
-            pytest.skip(f"cannot create a cgroup in {parent}: {error.strerror}")
-        is_v1 = (self._path / "memory.limit_in_bytes").exists()
-        limit, swap = ("limit_in_bytes", "swappiness") if is_v1 else ("max", "swap.max")
-        self._events = self._path / ("memory.oom_control" if is_v1 else "memory.events")
-        try:
-            (self._path / f"memory.{limit}").write_text(str(size))
-        except OSError:
-            self._path.rmdir()
-            pytest.skip(f"{parent} does not delegate the memory controller to its children")
-        with contextlib.suppress(OSError):  # the kernel may have no swap support
-            (self._path / f"memory.{swap}").write_text("0")
+            self._path = create_cgroup(size)
+        except LimitError as error:
+            pytest.skip(str(error))
+        v1_events = self._path / "memory.oom_control"
+        self._events = v1_events if v1_events.exists() else self._path / "memory.events"
 
     @property
     def prefix(self):
