@@ -15,7 +15,7 @@ PAGE = 4096
 @pytest.fixture
 def backups():
     region = RegionInfo(1, RegionOptions(nbytes=1 << 36, fill=b"abc"), ADDRESS_LOW, (0, 1))
-    backups = BackupPages({1: SimpleNamespace(region=region)})
+    backups = BackupPages({1: SimpleNamespace(source=None, region=region)})
     yield backups
     os.close(backups._fd)
 
