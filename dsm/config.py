@@ -13,6 +13,8 @@
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
+``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
+``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 
@@ -25,6 +27,7 @@ import math
 import os
 import re
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from dsm.errors import UsageError
 from dsm.limits import (
@@ -35,7 +38,7 @@ from dsm.limits import (
     MAX_REPLICAS,
     PAGE_TIMEOUT_S,
 )
-from dsm.units import bytes_of
+from dsm.units import bytes_of, milliseconds_of
 
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
@@ -252,6 +255,40 @@ def fast_path(environ: Mapping[str, str]) -> bool:
         DSM_FAST_PATH is neither on nor off.
     """
     return _switch(environ, "DSM_FAST_PATH")
+
+
+CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
+
+
+class CheckpointSettings(NamedTuple):
+    """Where and how often a job saves checkpoints, and which one it may resume from."""
+
+    directory: str
+    every_s: float
+    resume: bool
+    any_program: bool
+
+
+def checkpoints(environ: Mapping[str, str]) -> CheckpointSettings | None:
+    """Return the settings for checkpoints; None if the job has none.
+
+    Raises
+    ------
+    UsageError
+        A variable is malformed, or the directory is missing.
+    """
+    directory, every, resume = (environ.get(name, "") for name in CHECKPOINT_VARIABLES)
+    resumes = resume == "force" or (bool(resume) and _switch(environ, "DSM_RESUME"))
+    if not directory:
+        if every or resumes:
+            option = "--resume (DSM_RESUME)" if resumes else "--every (DSM_CHECKPOINT_EVERY)"
+            raise UsageError(f"{option} needs a directory; add --checkpoint DIR (DSM_CHECKPOINT)")
+        return None
+    every_ms = (
+        0 if every in ("0", "0s") else milliseconds_of(every or "10m", "--every or DSM_CHECKPOINT_EVERY")
+    )
+    path = os.path.realpath(os.path.expanduser(directory))
+    return CheckpointSettings(path, every_ms / 1000, resumes, resume == "force")
 
 
 def _switch(environ: Mapping[str, str], name: str) -> bool:

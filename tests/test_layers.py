@@ -42,6 +42,7 @@ FLOORS = {
     "dsm.parent": 2,
     "dsm.loop": 2,
     "dsm.etcd": 2,
+    "dsm.checkpointfiles": 2,
     "dsm.inspection": 2,
     "dsm.callbacks": 2.5,
     "dsm.manager": 3,

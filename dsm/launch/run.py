@@ -49,6 +49,15 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_shared_options(parser)
     parser.add_argument(
+        "--checkpoint", metavar="DIR", help="save the shared state in DIR when the program assigns node.step"
+    )
+    parser.add_argument(
+        "--every", metavar="T", help="minimum time between checkpoints (default: 10m; 0: every step)"
+    )
+    parser.add_argument(
+        "--resume", action="store_true", help="continue from the checkpoint in DIR, if there is one"
+    )
+    parser.add_argument(
         "--secret-file",
         metavar="F",
         help="use the secret in F, which is created if missing; `dsm dashboard` needs it to administer",
@@ -127,6 +136,27 @@ def _check_node(parser: argparse.ArgumentParser) -> None:
         )
 
 
+def _apply_checkpoints(options: argparse.Namespace) -> None:
+    """Pass the options on to the workers, and report an unusable directory before any of them starts."""
+    if options.checkpoint == "":
+        raise UsageError("--checkpoint is empty: pass a directory")
+    if options.checkpoint:
+        os.environ["DSM_CHECKPOINT"] = options.checkpoint
+    if options.every:
+        os.environ["DSM_CHECKPOINT_EVERY"] = options.every
+    if options.resume and os.environ.get("DSM_RESUME") != "force":
+        os.environ["DSM_RESUME"] = "1"
+    if settings := config.checkpoints(os.environ):
+        from dsm.checkpointfiles.directory import CheckpointDirectory  # other jobs start faster without it
+
+        os.environ["DSM_CHECKPOINT"] = settings.directory
+        directory = CheckpointDirectory(settings.directory)
+        try:
+            directory.open(settings.resume)
+        finally:
+            directory.unlock()
+
+
 def _read_secret(path: str) -> str:
     path = os.path.expanduser(path)
     if not os.path.exists(path):
@@ -146,6 +176,7 @@ def main(arguments: Sequence[str]) -> int:
     _check(parser, options)
     try:
         log.configure(os.environ)
+        _apply_checkpoints(options)
         secret = _read_secret(options.secret_file) if options.secret_file else None
     except UsageError as error:
         parser.error(str(error))

@@ -17,6 +17,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from dsm.errors import DSMError, Status, UnknownNameError, UsageError, status_of
+from dsm.limits import MAX_CONTROL_BYTES
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
 from dsm.manager.answers import Answer, AnswerBook
@@ -112,6 +113,7 @@ class Coordinator:
             administration.DrainNode: self._drain,
             administration.CancelDrain: self._cancel_drain,
             administration.EndLease: self._end_lease,
+            control.ListInventory: self._list_inventory,
             meta.ListNamed: self._list_named,
             control.LocateNode: self._locate,
             control.CountWorkers: self._count_workers,
@@ -171,7 +173,7 @@ class Coordinator:
     def _create_region(self, worker: WorkerId, body: control.CreateRegion, answer: Answer) -> None:
         if body.options.use == "lease":
             raise UsageError('cannot create a region with use="lease": it needs keys. Use node.lease().')
-        self._create(worker, body.options, body.ready, answer)
+        self._create(worker, body.options, body.ready, answer, body.address)
 
     def _open_region(self, _worker: WorkerId, body: control.OpenRegion, answer: Answer) -> None:
         region = self._store.find_region(body.key)
@@ -245,6 +247,24 @@ class Coordinator:
     def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
         answer(meta.FoundRegions(self._store.list_regions()))
 
+    def _list_inventory(self, _worker: WorkerId, after: control.ListInventory, answer: Answer) -> None:
+        store, size, more = self._store, 0, False
+
+        def fits(item: object) -> bool:
+            nonlocal size, more
+            is_first = not size
+            size += len(control.encode(item))
+            more = size > MAX_CONTROL_BYTES // 2 and not is_first
+            return not more
+
+        regions = [it for it in store.list_regions(named_only=False) if it.options.name or it.options.heap]
+        regions = [it for it in regions if it.region > after.region and fits(it)]
+        records = [it for it in store.list_heaps() if it.number > after.heap and fits(it)]
+        atomics = [
+            it for it in store.list_sync() if it.kind == "atomic" and it.object > after.atomic and fits(it)
+        ]
+        answer(control.Inventory(regions, records, atomics, more))
+
     def _locate(self, _worker: WorkerId, body: control.LocateNode, answer: Answer) -> None:
         live = {each.node: each.address for each in self._store.members() if each.node in self._members.nodes}
         answer(control.NodeAddress(live.get(body.node, "")))
@@ -282,7 +302,9 @@ class Coordinator:
 
     # -- regions -----------------------------------------------------------------------------------------
 
-    def _create(self, creator: WorkerId, options: RegionOptions, ready: bool, answer: Answer) -> None:
+    def _create(
+        self, creator: WorkerId, options: RegionOptions, ready: bool, answer: Answer, address: int = 0
+    ) -> None:
         """Create a region, or open the existing region with that name.
 
         If `ready` is false, the creator must fill the region before other workers can open it.
@@ -290,7 +312,7 @@ class Coordinator:
         if options.replicas is None:
             is_array = options.use == "array"
             options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
-        region, created = self._store.create_region(options, self._store.nodes(), ready)
+        region, created = self._store.create_region(options, self._store.nodes(), ready, address)
         if not created:
             self._when_ready(region, answer)
             return

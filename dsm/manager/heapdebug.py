@@ -142,6 +142,10 @@ class DebugBlocks:
             self.on_change(block.address)
         return retired
 
+    def live(self) -> Iterable[DebugBlock]:
+        """Return the blocks that have not been freed."""
+        return self._live.values()
+
     def quarantined(self) -> list[DebugBlock]:
         """Return the freed blocks whose memory cannot be used again yet."""
         return [*self._freed.values(), *self._retiring.values()]

@@ -162,6 +162,19 @@ class HeapExtents:
         for _, then in waiting:  # callers that need more room call `grow` again
             then(None)
 
+    def add_restored(self, region: RegionInfo, then: Callable[[], None]) -> None:
+        """Add a region from a checkpoint unless it is already here.  Its free memory is not zeroed."""
+
+        def prepared(locked: int) -> None:
+            self.add(region, locked)
+            self._used_to[region.region] = region.address + region.size
+            then()
+
+        if region.region in self._extents:
+            then()
+        else:
+            self._prepare_memory(region, prepared)
+
     def shrink(self, keep: int, then: Callable[[], None] = lambda: None) -> None:
         """Destroy all but `keep` empty extents, then call ``then()``."""
         empty = self.pool.empty_extents()

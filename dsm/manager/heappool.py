@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from dsm.companies.journal import RecordKind, StateJournal
@@ -22,7 +22,7 @@ from dsm.manager.heapextents import Grown, HeapExtents
 from dsm.memory.blockguards import front_bytes, guarded_bytes
 from dsm.memory.pool import extent_for
 from dsm.memory.sizeclasses import CLASSES, MAX_SMALL_BYTES, SIZES, class_of, span_bytes
-from dsm.types import HeapRecord
+from dsm.types import HeapRecord, RegionInfo
 from dsm.wire import heaps
 
 #: Maximum number of invalid frees that a pool logs.
@@ -120,6 +120,49 @@ class NodePool:
 
     def _shrink(self) -> None:
         self._extents.shrink(0 if self.inherited else 1)
+
+    # -- checkpoints -------------------------------------------------------------------------------------
+
+    def export_runs(self, start: int, end: int) -> Iterator[heaps.AllocatedRun]:
+        """Yield the program's blocks in a range.  Blocks in caches or in quarantine count as free."""
+        cached = {address for cache in self.caches.values() for address in cache.held()}
+        guarded = {block.address - front_bytes(block.align): block for block in self._blocks.live()}
+        for address in sorted(each for each in self._pool.starts() if start <= each < end):
+            described = self._pool.describe(address)
+            assert described is not None
+            if isinstance(described, tuple):
+                size, flags = SIZES[described[0]], enumerate(described[1])
+                used = "".join("1" if flag and address + i * size not in cached else "0" for i, flag in flags)
+                if "1" in used:
+                    yield heaps.AllocatedRun(address, size, used)
+            elif block := guarded.get(address):
+                yield heaps.AllocatedRun(address, described, "", block.nbytes, block.align, block.place)
+            elif not self.heap.options.debug and address not in cached:
+                yield heaps.AllocatedRun(address, described)
+
+    def import_runs(self, extent: RegionInfo, body: heaps.HeapImport, then: Callable[[], None]) -> None:
+        """Allocate the blocks that `export_runs` listed, in ascending order, and call `then`."""
+        free, end = extent.address, extent.address + extent.size
+        for run in body.runs:
+            behind = run.address + run.size * max(1, len(run.used))
+            if not free <= run.address < behind <= end or (run.used and run.size not in SIZES):
+                raise UsageError(f"cannot restore the block at {run.address:#x}: invalid address or size")
+            free = behind
+
+        def place() -> None:
+            for run in () if self.closed else body.runs:
+                flags = bytes(flag == "1" for flag in run.used)
+                self._pool.restore(run.address, (SIZES.index(run.size), flags) if flags else run.size)
+                self.journal.mark("block", run.address)
+                self._counted[0] += sum(flags) or 1
+                if run.align:
+                    address = run.address + front_bytes(run.align)
+                    self._blocks.allocated(address, run.nbytes, run.align, run.place)
+                    self._blocks.guarded(address)
+            self._counted[2] += body.requested
+            then()
+
+        self._extents.add_restored(extent, place)
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -393,6 +436,7 @@ class NodePool:
             frees=_clamped(counted[1]),
             refused=self.refused,
             lost=self.lost,
+            unrequested=_clamped(sum(self.unrequested.values())),
         )
 
     def check(self) -> str:

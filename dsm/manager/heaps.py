@@ -18,7 +18,16 @@ from functools import partial, reduce
 from typing import Any
 
 from dsm import proc
-from dsm.errors import DSMError, InternalError, LimitError, Status, WireError, error_for, status_of
+from dsm.errors import (
+    DSMError,
+    InternalError,
+    LimitError,
+    Status,
+    UsageError,
+    WireError,
+    error_for,
+    status_of,
+)
 from dsm.log import logger
 from dsm.manager.heapbacking import Backing
 from dsm.manager.heapbackups import HeapBackups
@@ -93,6 +102,7 @@ class HeapRequests:
         sessions.on(heaps.HeapTake, self._take)
         sessions.on(heaps.HeapAllocate, self._allocate)
         sessions.on(heaps.HeapReturn, self._return)
+        sessions.on(heaps.HeapImport, self._import)
         sessions.on(heaps.HeapTrim, self._trim)
         sessions.on(heaps.HeapFigures, self._count)
         sessions.on(heaps.HeapCheck, self._check)
@@ -104,6 +114,7 @@ class HeapRequests:
             heaps.HeapUnrequested,
             heaps.HeapFindBlock,
             heaps.HeapBlocks,
+            heaps.HeapExport,
         ):
             sessions.on(request, self._forward)
         self._pool_handlers: dict[type, PoolHandler] = {
@@ -122,6 +133,9 @@ class HeapRequests:
                 heaps.HeapChecked(pool.check(), (), (pool.node,) if pool.inherited else ())
             ),
             heaps.HeapBlocks: lambda pool, body, then: then(pool.list_blocks(body.after)),
+            heaps.HeapExport: lambda pool, body, then: then(
+                heaps.HeapExported(heaps.fitting_runs(pool.export_runs(body.start, body.end)))
+            ),
             heaps.HeapFlush: lambda pool, body, then: self._return_foreign(
                 pool, list(pool.caches), lambda refused: then(heaps.HeapDone())
             ),
@@ -146,14 +160,18 @@ class HeapRequests:
     def _open(self, session: WorkerSession, number: int, body: heaps.OpenHeap | heaps.FindHeap) -> None:
         def found(reply: meta.Reply) -> None:
             if isinstance(reply, heaps.FoundHeap):
-                self._attach(session, number, body.cached, reply)
+                self._attach(session, number, body, reply)
             else:
                 session.refuse(number, reply)
 
         self._coordinator.ask(session.worker, body, found)
 
     def _attach(
-        self, session: WorkerSession, number: int, cached: tuple[int, ...], found: heaps.FoundHeap
+        self,
+        session: WorkerSession,
+        number: int,
+        body: heaps.OpenHeap | heaps.FindHeap,
+        found: heaps.FoundHeap,
     ) -> None:
         """Give a worker a cache for a heap, and add the first extent if the heap is eager."""
         if session.closed:
@@ -162,7 +180,7 @@ class HeapRequests:
         pool = self._pools.get(heap.number)
         if pool is None:
             pool = self._pools[heap.number] = self._make_pool(heap, self._node)
-        if heap.number not in cached:  # a signal handler may have interrupted the worker's first attempt
+        if heap.number not in body.cached:  # a signal handler may have interrupted the worker's first attempt
             self._send_home(pool, pool.remove_worker(session.worker), lambda refused: None)
         try:
             cache = pool.open(session.worker)
@@ -180,7 +198,8 @@ class HeapRequests:
                 session.fail(number, status_of(error), str(error))
 
         self._backups.when_safe(self._node, heap.number, lambda: None)
-        if heap.options.kind == "eager" and heap.options.manager == "pooled":
+        prepare = isinstance(body, heaps.FindHeap) or body.prepare
+        if prepare and heap.options.kind == "eager" and heap.options.manager == "pooled":
             pool.prepare(ready)
         else:
             ready(None)
@@ -261,6 +280,15 @@ class HeapRequests:
             partial(self._answer_safely, session, number, body.heap),
             _fail(session, number),
         )
+
+    def _import(self, session: WorkerSession, number: int, body: heaps.HeapImport) -> None:
+        pool, frames = self._pool(body.heap), self._frames.get(body.region)
+        options = frames.region.options if frames else None
+        expected = "extent", pool.heap.options.name, self._node
+        if not frames or not options or (options.use, options.heap, options.home) != expected:
+            raise UsageError(f"cannot restore region {body.region}: it is not an extent of this node's pool")
+        answer = partial(self._answer_safely, session, number, body.heap, heaps.HeapReturned())
+        pool.import_runs(frames.region, body, answer)
 
     def _return(self, session: WorkerSession, number: int, body: heaps.HeapReturn) -> None:
         pool, worker = self._pool(body.heap), session.worker

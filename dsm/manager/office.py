@@ -111,8 +111,10 @@ def _addresses() -> tuple[int, int]:
     """Return an address range for regions, with a random start address.
 
     A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
-    use different ones.
+    use different ones.  A cluster with checkpoints starts at the bottom, below every saved heap.
     """
     low, high = address_range(os.environ)
+    if os.environ.get("DSM_CHECKPOINT"):
+        return low, high
     units = (high - low) // 2 // ADDRESS_ALIGNMENT
     return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

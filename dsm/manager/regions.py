@@ -47,6 +47,7 @@ class RegionRequests:
         sessions.on(control.DestroyRegion, self._change)
         sessions.on(control.CloseRegion, self._close)
         sessions.on(control.ListRegions, self._list)
+        sessions.on(control.ListInventory, self._list_inventory)
 
     def _open(
         self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion
@@ -114,6 +115,15 @@ class RegionRequests:
     def _close(self, session: WorkerSession, number: int, body: control.CloseRegion) -> None:
         self._pages.access.unmap_region(body.region, session.worker)
         session.answer(number, control.Done())
+
+    def _list_inventory(self, session: WorkerSession, number: int, body: control.ListInventory) -> None:
+        def listed(reply: meta.Reply) -> None:
+            if isinstance(reply, control.Inventory):
+                session.answer(number, reply)
+            else:
+                session.refuse(number, reply)
+
+        self._coordinator.ask(session.worker, body, listed)
 
     def _list(self, session: WorkerSession, number: int, body: control.ListRegions) -> None:
         def listed(reply: meta.Reply) -> None:

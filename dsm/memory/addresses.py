@@ -72,3 +72,22 @@ class AddressRange:
         address = self.used + GUARD_BYTES
         self.used = address + -(-size // ADDRESS_ALIGNMENT) * ADDRESS_ALIGNMENT
         return address
+
+    def place(self, address: int, size: int) -> int:
+        """Allocate `size` bytes at a given address, and return it.  The range grows downwards if necessary.
+
+        Raises
+        ------
+        LimitError
+            The bytes are neither below nor above all earlier allocations, or lie beyond the range's end.
+        """
+        end = address + -(-size // ADDRESS_ALIGNMENT) * ADDRESS_ALIGNMENT
+        is_below, is_above = address > GUARD_BYTES and end <= self.low, self.used < address < end < self.high
+        if address % ADDRESS_ALIGNMENT or not (is_below or is_above):
+            raise LimitError(
+                f"cannot restore a heap at {address:#x}: this cluster has used {self.low:#x} to "
+                f"{self.used:#x}, and its addresses end at {self.high:#x}. Restart the nodes with "
+                "DSM_CHECKPOINT set, and with the address range of the job that saved the checkpoint"
+            )
+        self.low, self.used = min(self.low, address - GUARD_BYTES), max(self.used, end)
+        return address

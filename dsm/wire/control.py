@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from dsm.types import RegionInfo, RegionOptions, SyncObject
+from dsm.types import HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.wire import heaps, mappedleases
 from dsm.wire.administration import Administer, Administered
 from dsm.wire.observation import Observe
@@ -83,6 +83,8 @@ class CreateRegion(msgspec.Struct, frozen=True, tag=True):
 
     options: RegionOptions
     ready: bool = True
+    #: Where a new region must start; 0 for anywhere.
+    address: int = 0
 
 
 class OpenRegion(msgspec.Struct, frozen=True, tag=True):
@@ -127,6 +129,24 @@ class RegionList(msgspec.Struct, frozen=True, tag=True):
 
     regions: list[RegionInfo]
     #: True if there are more regions, which did not fit into this answer.
+    more: bool = False
+
+
+class ListInventory(msgspec.Struct, frozen=True, tag=True):
+    """List the regions, heaps and atomics with numbers above these.  Answer: `Inventory`."""
+
+    region: int
+    heap: int
+    atomic: int
+
+
+class Inventory(msgspec.Struct, frozen=True, tag=True):
+    """Regions that have a name or a heap, heaps and atomics, each in the order of their creation."""
+
+    regions: list[RegionInfo]
+    heaps: list[HeapRecord]
+    atomics: list[SyncObject]
+    #: True if there are more, which did not fit into this answer.
     more: bool = False
 
 
@@ -267,12 +287,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
-    | LocateNode | Retire | mappedleases.Request | heaps.WorkerRequest
+    | LocateNode | Retire | ListInventory | mappedleases.Request | heaps.WorkerRequest
     | Observe | Administer
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress
+    | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress | Inventory
     | mappedleases.Reply | heaps.WorkerReply | Administered
 )  # fmt: skip
 

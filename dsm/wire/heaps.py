@@ -8,8 +8,11 @@ Small blocks rarely need a message.  A worker allocates and frees them in its bl
 that belong to other nodes, so that they can be sent back in batches.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
+from dsm.limits import MAX_CONTROL_BYTES
 from dsm.types import HeapOptions, HeapRecord
 
 #: Maximum length of the source location (``file:line``) that is recorded for a block.
@@ -27,6 +30,8 @@ class OpenHeap(msgspec.Struct, frozen=True, tag=True):
     given: tuple[str, ...] = ()
     #: Numbers of the heaps for which the worker has a cache.
     cached: tuple[int, ...] = ()
+    #: False if an eager heap should not get its first extent yet.
+    prepare: bool = True
 
 
 class HeapOpened(msgspec.Struct, frozen=True, tag=True):
@@ -266,6 +271,8 @@ class PoolCount(PoolFigures, frozen=True):
     #: `refused` counts double frees.  `lost` counts freed blocks that belong to a lost node.
     refused: int = 0
     lost: int = 0
+    #: The padding that was subtracted from `requested`.
+    unrequested: int = 0
 
 
 class HeapCounted(msgspec.Struct, frozen=True, tag=True):
@@ -316,14 +323,64 @@ class HeapListed(msgspec.Struct, frozen=True, tag=True):
     extents: tuple[int, ...] = ()
 
 
+class AllocatedRun(msgspec.Struct, frozen=True, array_like=True):
+    """One allocated block of `size` bytes, or a span of such blocks."""
+
+    address: int
+    size: int
+    #: For each block of a span, "1" if it is allocated and otherwise "0".
+    used: str = ""
+    #: In debug mode: the fields of the `DebugBlock` between the guards.
+    nbytes: int = 0
+    align: int = 0
+    place: str = ""
+
+
+def fitting_runs(runs: Iterable[AllocatedRun]) -> tuple[AllocatedRun, ...]:
+    """Return as many of the first runs as fit into a message."""
+    taken, size = [], 0
+    for run in runs:
+        taken.append(run)
+        size += len(msgspec.msgpack.encode(run))
+        if size > MAX_CONTROL_BYTES // 4:
+            break
+    return tuple(taken)
+
+
+class HeapExport(msgspec.Struct, frozen=True, tag=True):
+    """List the allocated blocks in a range of addresses, for a checkpoint.  Answer: `HeapExported`."""
+
+    heap: int
+    node: int
+    start: int
+    end: int
+
+
+class HeapExported(msgspec.Struct, frozen=True, tag=True):
+    """The first runs of the range, in ascending order."""
+
+    runs: tuple[AllocatedRun, ...]
+
+
+class HeapImport(msgspec.Struct, frozen=True, tag=True):
+    """Add an extent from a checkpoint, or more of its runs, to this node's pool.  Answer: `HeapReturned`."""
+
+    heap: int
+    region: int
+    runs: tuple[AllocatedRun, ...]
+    #: Bytes to add to `PoolCount.requested`.
+    requested: int
+
+
 #: Requests from a worker to its manager, and the replies.
 WorkerRequest = (
     OpenHeap | FindHeap | DestroyHeap | HeapTake | HeapReturn | HeapAllocate | HeapFree | HeapRetire |
     HeapGuarded | HeapGrow | HeapUnrequested | HeapFindBlock | HeapTrim | HeapFigures | HeapCheck | HeapBlocks
+    | HeapExport | HeapImport
 )  # fmt: skip
 WorkerReply = (
     HeapOpened | HeapTaken | HeapReturned | HeapAllocated | HeapFreed | HeapGrown | HeapBlockFound |
-    HeapCounted | HeapChecked | HeapListed
+    HeapCounted | HeapChecked | HeapListed | HeapExported
 )  # fmt: skip
 
 
@@ -364,7 +421,7 @@ class HeapRefused(msgspec.Struct, frozen=True, tag=True):
 #: Requests from one manager about another's pool, and the replies.
 NodeRequest = (
     HeapFree | HeapRetire | HeapGrow | HeapUnrequested | HeapFindBlock | HeapTrim | HeapFigures | HeapCheck
-    | HeapBlocks | HeapFlush | HeapFreeMany | HeapGuarded | HeapDirectFreed
+    | HeapBlocks | HeapFlush | HeapFreeMany | HeapGuarded | HeapDirectFreed | HeapExport
 )  # fmt: skip
 NodeReply = (
     HeapFreed
@@ -373,6 +430,7 @@ NodeReply = (
     | HeapCounted
     | HeapChecked
     | HeapListed
+    | HeapExported
     | HeapReturned
     | HeapDone
     | HeapRefused

@@ -19,6 +19,8 @@ from dsm.wire.control import (
     CreateRegion,
     DestroyRegion,
     Failed,
+    Inventory,
+    ListInventory,
     LocateNode,
     NodeAddress,
     OpenRegion,
@@ -240,11 +242,11 @@ class PageTablePart(msgspec.Struct, frozen=True):
 Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
-    | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain
+    | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
-    | Finished | Failed | mappedleases.CoordinatorReply
+    | Finished | Failed | Inventory | mappedleases.CoordinatorReply
 )  # fmt: skip
 
 

@@ -6,9 +6,12 @@ keeps the same `Node` object, but attaches as a separate worker.
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import sys
+from collections.abc import Callable
 
+from dsm import config
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.worker import current, discovery, ending, hooks, oslimits, reference
 from dsm.worker.current import current_node
@@ -21,6 +24,8 @@ _lock = RequestLock()
 _attaching = False
 _raiser: Raiser | None = None
 _prepared = False
+#: With checkpoints: called when the program assigns `Node.step`.
+_on_step: Callable[[int], None] | None = None
 
 
 def attach() -> Node:
@@ -28,7 +33,8 @@ def attach() -> Node:
 
     The process joins the node of its job (`dsm run`, mpirun, srun), of its program or of its parent.  If
     there is no such node, it starts a private one, which ends with its last worker.  In a forked child, the
-    arrays of the parent stay valid.
+    arrays of the parent stay valid.  With checkpoints, the call waits until all ranks have attached and
+    the saved state has been restored.
 
     Returns
     -------
@@ -42,7 +48,7 @@ def attach() -> Node:
         The manager of the node that DSM_NODE names has ended, or a private manager did not start.
     UsageError
         An environment variable is malformed, the job spans several hosts and DSM_NODE is not set, or the
-        node is in another network namespace.
+        node is in another network namespace.  With checkpoints: the directory or its checkpoint is unusable.
     AuthenticationError
         The manager belongs to another user.
     LimitError
@@ -79,7 +85,13 @@ def attach() -> Node:
             if node is None:
                 _reserve_standard_streams()
                 _prepare()
-                node = current.node = Node(discovery.join(_current_raiser()))
+                node = Node(discovery.join(_current_raiser()))
+                try:
+                    _start_checkpoints(node)
+                except BaseException:
+                    node._close(failed=True)
+                    raise
+                current.node = node
             return node
         except (OSError, RuntimeError, MemoryError) as error:
             if isinstance(error, DSMError) or not oslimits.is_limit_error(error):
@@ -87,6 +99,23 @@ def attach() -> Node:
             raise LimitError(f"cannot attach: {error!r}: {oslimits.explain(error)}") from None
         finally:
             _attaching = False
+
+
+def _start_checkpoints(node: Node) -> None:
+    """If this process is a rank of a job with checkpoints, take part in them."""
+    global _on_step
+    settings = config.checkpoints(os.environ)
+    is_child = multiprocessing.parent_process() or hasattr(multiprocessing.current_process(), "_inheriting")
+    if settings and not is_child and not node._attachment.place.guest:
+        from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
+        from dsm.worker.checkpoints.team import Team
+
+        size = 1 if node._attachment.place.private else node.size
+        schedule = CheckpointSchedule(settings, Team(node._heaps._context, node._objects, node._heaps, size))
+        node._step, _on_step = schedule.start(), schedule.reach
+        for name in config.CHECKPOINT_VARIABLES:  # child processes are not ranks
+            os.environ.pop(name, None)
+    node._on_step = _on_step
 
 
 def _reserve_standard_streams() -> None:

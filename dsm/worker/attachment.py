@@ -127,6 +127,22 @@ class Attachment:
         reply, _ = self.session.call(control.ListNodes(), control.NodeList)
         return tuple(reply.nodes)
 
+    def inventory(self) -> control.Inventory:
+        """Return all regions, heaps and atomics of the cluster."""
+        found = control.Inventory([], [], [])
+        while True:
+            request = control.ListInventory(
+                found.regions[-1].region if found.regions else 0,
+                found.heaps[-1].number if found.heaps else 0,
+                found.atomics[-1].object if found.atomics else 0,
+            )
+            part, _ = self.session.call(request, control.Inventory)
+            found.regions.extend(part.regions)
+            found.heaps.extend(part.heaps)
+            found.atomics.extend(part.atomics)
+            if not part.more:
+                return found
+
     def claim_close(self) -> bool:
         """Mark the attachment as closed; return False if it was already marked."""
         return self._closer.setdefault("call", me := object()) is me

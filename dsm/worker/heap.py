@@ -237,6 +237,45 @@ class Heap:
             self.free(block)
             raise
 
+    def block(self, address: int, nbytes: int) -> Block:
+        """Return the existing block at an address.  Addresses stay valid when a job resumes.
+
+        Parameters
+        ----------
+        address, nbytes
+            `Block.address` and `Block.nbytes` of a block that has not been freed.
+
+        Raises
+        ------
+        UsageError
+            This heap has no such block.
+        """
+        memory = self._memory
+        memory.check_open()
+        address, nbytes = arguments.check_count(address, "address", 0, 1 << 47), bytes_of(nbytes, "nbytes")
+        region, usable = memory.find_region(address), -1
+        if region and region.options.use == "extent":
+            home = int(region.options.home)
+            usable = memory.call(
+                heaps.HeapFindBlock(memory.number, home, address), heaps.HeapBlockFound
+            ).usable
+            if self.options.debug:  # the pool assumes that the block is about to be freed
+                memory.call(heaps.HeapGuarded(memory.number, home, address), control.Done)
+        elif region and (region.options.use, region.address) == ("block", address):
+            usable = region.size
+        if region is None or nbytes > usable:
+            raise UsageError(
+                f"heap {self.name!r} has no block of {nbytes} bytes at {address:#x}. Pass the address and "
+                "nbytes of a block that has not been freed"
+            )
+        known = self._live.get(address)
+        size_class = known._class if known is not None and known._usable() == usable else NO_CLASS
+        reference = BlockRef(
+            memory.context.attachment.cluster, memory.number, region.options.home, region.region, address,
+            nbytes, usable, size_class, region.options.use == "block",
+        )  # fmt: skip
+        return self._adopt(reference)
+
     # -- the whole heap ----------------------------------------------------------------------------------
 
     def statistics(self) -> HeapStatistics:
@@ -514,13 +553,14 @@ class HeapTable:
         self._context = context
         self._open: dict[int, Heap] = {}
 
-    def open(self, options: HeapOptions, given: tuple[str, ...]) -> Heap:
+    def open(self, options: HeapOptions, given: tuple[str, ...], prepare: bool = True) -> Heap:
         """Open the heap with the name in `options`, or create it if it does not exist.
 
-        `given` contains the names of the options that must match those of an existing heap.
+        `given` contains the names of the options that must match those of an existing heap.  If `prepare` is
+        false, an eager heap gets no memory yet.
         """
         with self._context.lock:  # the request lists this process's caches, which must not change meanwhile
-            return self._ask(heaps.OpenHeap(options, given, tuple(self._open)))
+            return self._ask(heaps.OpenHeap(options, given, tuple(self._open), prepare))
 
     def find(self, number: int) -> Heap:
         """Return the existing heap with that number."""

@@ -21,7 +21,7 @@ from dsm import _native
 from dsm._native import caches
 from dsm.errors import ClosedError, InternalError, UnknownNameError
 from dsm.memory.sizeclasses import BATCHES, BY_STEP, CAPACITIES, SIZES
-from dsm.types import HeapOptions
+from dsm.types import HeapOptions, RegionInfo
 from dsm.wire import heaps
 from dsm.worker.attachment import Attachment
 from dsm.worker.regions import Region, RegionTable
@@ -267,6 +267,15 @@ class HeapMemory:
                 except (ClosedError, UnknownNameError):  # the pool has already dropped it
                     pass
                 self._unmapped.discard(number)
+
+    def find_region(self, address: int) -> RegionInfo | None:
+        """Return the region of this heap that contains an address, even if it is not mapped here."""
+        found = _native.region_find(address)
+        mapped = self.context.regions.get(found[0]) if found else None
+        for region in [mapped._info] if mapped else self.context.attachment.inventory().regions:
+            if region.options.heap == self.options.name and 0 <= address - region.address < region.size:
+                return region
+        return None
 
     def region_of(self, address: int) -> tuple[Region, int]:
         """Return the region that contains a block, and the block's offset within the region.

@@ -10,6 +10,7 @@ import functools
 import os
 import uuid
 import warnings
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import Any, SupportsIndex
@@ -65,6 +66,9 @@ class Node(PageCalls, ObjectCalls):
         self._pins = paging.PinTable(self._regions)
         self._objects = ObjectTable(attachment)
         self._held = HeldLocks()
+        self._step = 0
+        #: `dsm.attach` sets this if the job has checkpoints.
+        self._on_step: Callable[[int], None] | None = None
         self._leases = HeldLeases(attachment, self._regions)
         self._served = LocalLeaseServers(attachment, self._regions, self._pins)
         self._heaps = HeapTable(HeapContext(attachment, self._regions, self.acquire, self.release))
@@ -146,6 +150,37 @@ class Node(PageCalls, ObjectCalls):
     def cluster(self) -> str:
         """Unique id of the cluster."""
         return self._attachment.cluster
+
+    @property
+    def step(self) -> int:
+        """The step that the program runs next: 0 at first, or the saved step after ``dsm run --resume``.
+
+        Assign it between steps, with the same number on every rank.  With ``dsm run --checkpoint``, the
+        assignment is a barrier of all ranks, at which a checkpoint is saved if one is due.  If saving fails,
+        the lowest rank issues a `RuntimeWarning`.  Without checkpoints, it only stores the number.
+
+        Raises
+        ------
+        UsageError
+            The value is not a 64-bit integer, or another rank did not assign the same one.
+        BrokenBarrierError
+            As in `barrier`.
+
+        Examples
+        --------
+        >>> while node.step < 1000:  # doctest: +SKIP
+        ...     advance(grid)
+        ...     node.barrier()
+        ...     node.step += 1
+        """
+        return self._step
+
+    @step.setter
+    def step(self, value: int) -> None:
+        step = arguments.check_int64(value, "node.step")
+        if self._on_step:
+            self._on_step(step)
+        self._step = step
 
     # -- arrays and regions ------------------------------------------------------------------------------
 

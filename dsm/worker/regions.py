@@ -236,7 +236,7 @@ class RegionTable:
         """Return the open region with that number, or None."""
         return self._open.get(number)
 
-    def create(self, requested: RegionOptions, ready: bool = True) -> tuple[Region, bool]:
+    def create(self, requested: RegionOptions, ready: bool = True, address: int = 0) -> tuple[Region, bool]:
         """Create a region, or open the existing region with that name.
 
         Parameters
@@ -245,6 +245,8 @@ class RegionTable:
             The region's options, including its name.
         ready
             False if other workers must not open the region until `mark_ready` has been called.
+        address
+            Where a new region must start; 0 for anywhere.
 
         Returns
         -------
@@ -255,7 +257,9 @@ class RegionTable:
         """
         try:
             undo = None if ready else self._undo_create
-            opened = self._ask(control.CreateRegion(requested, ready), control.Opened, self._arrived, undo)
+            opened = self._ask(
+                control.CreateRegion(requested, ready, address), control.Opened, self._arrived, undo
+            )
         except UsageError:
             self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill value
             raise

@@ -24,7 +24,13 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.stem for path in EXAMPLES.glob("*.py"))
 
 #: The module that an example needs besides dsm and numpy.
-NEEDS = {"gene_pool": "matplotlib", "terrain": "matplotlib", "kmeans": "sklearn", "lease_cache": "sklearn"}
+NEEDS = {
+    "factorize": "matplotlib",
+    "gene_pool": "matplotlib",
+    "terrain": "matplotlib",
+    "kmeans": "sklearn",
+    "lease_cache": "sklearn",
+}
 #: A program without data races gives the same result under both.
 MODELS = ("sequential", "release")
 #: Options of every run: number of nodes, workers in addition to one on each node, and consistency.
@@ -44,6 +50,7 @@ OPTIONS = {
         "--staleness": (0.005, 0.05),
         "--consistency": ("bounded", *MODELS),
     },
+    "factorize": {"--window": (2,), "--steps": (2,)},
     # Versioned pages have no choice of consistency.
     "gene_pool": {"--items": (50,), "--generations": (1,), "--output": ("",), "--consistency": (False,)},
     "jacobi": {"--size": (3, 200), "--sweeps": (0, 9)},
@@ -288,6 +295,7 @@ def test_pools_may_start_their_processes_in_any_way(method, tmp_path):
 BROKEN = {
     "columns": "np.outer = np.add.outer",
     "dashboard": "spread, n = it.spread, []; it.spread = lambda p: (n or p.fill(7), n.append(1), spread(p))",
+    "factorize": "it.reference = lambda *a: 0",
     "gene_pool": "fitness = it.fitness; it.fitness = lambda *a: fitness(*a) + 1",
     "jacobi": "it.reference = lambda size, sweeps: np.ones((size, size))",
     "kmeans": "it.reference = lambda data, k, n: (data[:k] + 1, None, n)",
@@ -315,6 +323,7 @@ def test_check_reports_a_wrong_result(name, tmp_path):
     )
     options = {
         "dashboard": ["--size", 65, "--steps", 40],
+        "factorize": ["--window", 2, "--steps", 1],
         "gene_pool": ["--items", 20, "--generations", 1],
         "pool": ["--method", "fork", "--size", 40],
         "sort": ["--keys", 1000],

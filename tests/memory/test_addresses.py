@@ -78,3 +78,14 @@ def test_a_wrong_range_is_refused(low, high):
 def test_nothing_is_no_region():
     with pytest.raises(InternalError):
         AddressRange().allocate(0)
+
+
+def test_placed_regions_never_overlap_earlier_or_later_ones():
+    gib = 1 << 30
+    addresses = AddressRange(4 * gib, 8 * gib)
+    first = addresses.allocate(1)
+    assert [addresses.place(at * gib, 1) for at in (3, 5)] == [3 * gib, 5 * gib]
+    for address in (first, 2 * gib, 3 * gib, 5 * gib, 6 * gib + 1, 7 * gib):
+        with pytest.raises(LimitError, match="cannot restore a heap"):
+            addresses.place(address, gib)
+    assert addresses.allocate(1) > 5 * gib

@@ -166,7 +166,7 @@ class EmbeddedStore:
     # -- regions -----------------------------------------------------------------------------------------
 
     def create_region(
-        self, options: RegionOptions, members: tuple[int, ...], ready: bool = True
+        self, options: RegionOptions, members: tuple[int, ...], ready: bool = True, address: int = 0
     ) -> tuple[RegionInfo, bool]:
         """Create or find a region; see `MetadataStore.create_region`."""
         if options.name is not None:
@@ -181,7 +181,7 @@ class EmbeddedStore:
                 raise InternalError("a region needs at least one live node")
             size = RegionInfo(0, options, 0, members).size
             heap = None if options.heap is None else self._room(options.heap, size)
-            address = self._addresses.allocate(size)
+            address = self._addresses.place(address, size) if address else self._addresses.allocate(size)
             home = options.home if isinstance(options.home, int) else None
             cursor = database.execute(
                 "INSERT INTO regions (name, options, address, members, ready, heap, size, home) "
@@ -251,6 +251,11 @@ class EmbeddedStore:
                 "with node.heap()."
             )
         return heap
+
+    def list_heaps(self) -> list[HeapRecord]:
+        """Return the heaps in the order of their creation."""
+        rows = self._database.execute("SELECT number, options FROM heaps ORDER BY number")
+        return [HeapRecord(number, _decode_heap(options)) for number, options in rows]
 
     def destroy_heap(self, number: int) -> list[RegionInfo]:
         """Delete a heap and return its regions; see `MetadataStore.destroy_heap`."""

@@ -93,7 +93,7 @@ class MetadataStore(Protocol):
     # -- regions -----------------------------------------------------------------------------------------
 
     def create_region(
-        self, options: RegionOptions, members: tuple[int, ...], ready: bool = True
+        self, options: RegionOptions, members: tuple[int, ...], ready: bool = True, address: int = 0
     ) -> tuple[RegionInfo, bool]:
         """Create a region, or find the existing one with this name.
 
@@ -105,6 +105,8 @@ class MetadataStore(Protocol):
             Live nodes, which become the directory nodes of the region.
         ready
             False if the creator has yet to fill the region.  Call `mark_ready` once the region is filled.
+        address
+            Where a new region must start; 0 for anywhere.
 
         Returns
         -------
@@ -166,6 +168,9 @@ class MetadataStore(Protocol):
 
     def find_heap(self, key: str | int) -> HeapRecord:
         """Return a heap by name or number; raise `UnknownNameError` if there is none."""
+
+    def list_heaps(self) -> list[HeapRecord]:
+        """Return the heaps in the order of their creation."""
 
     def destroy_heap(self, number: int) -> list[RegionInfo]:
         """Delete a heap and return its regions, which the caller must destroy.  The name can be reused."""

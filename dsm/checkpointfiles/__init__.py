@@ -1,0 +1,1 @@
+"""Checkpoints on disk, as docs/internals/checkpoint-format.md specifies them."""

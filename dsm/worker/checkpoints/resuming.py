@@ -1,0 +1,132 @@
+"""Restores a checkpoint before the program gets its node.
+
+The ranks first verify all files, so a damaged checkpoint leaves the cluster unchanged.  The lowest rank then
+creates the regions, and each rank fills its share.  Heaps return to their old addresses, because programs
+store the addresses of blocks.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+
+from dsm.checkpointfiles.directory import data_path
+from dsm.checkpointfiles.manifest import Manifest, SavedRegion, damaged, read_manifest
+from dsm.config import default_replicas
+from dsm.errors import UsageError
+from dsm.types import HeapOptions, RegionOptions
+from dsm.wire import heaps
+from dsm.worker.checkpoints import datafiles
+from dsm.worker.checkpoints.team import Team
+from dsm.worker.heap import Heap
+from dsm.worker.synchronization import Atomic
+
+
+def resume(team: Team, checkpoint: Path) -> int:
+    """Restore a checkpoint together with the other ranks; return its step, or raise `TeamError`."""
+    return _Resumption(team, checkpoint).run()
+
+
+class _Resumption:
+    _manifest: Manifest
+
+    def __init__(self, team: Team, checkpoint: Path) -> None:
+        self._team = team
+        self._context = team.context
+        self._checkpoint = checkpoint
+        self._heaps: dict[str, Heap] = {}
+        #: The node of each rank.
+        self._nodes: list[int] = []
+
+    def run(self) -> int:
+        team = self._team
+        self._nodes = team.each(self._check)
+        shares = team.each(self._sum)
+        team.first(lambda: self._verify(datafiles.combine_checksums(shares)))
+        numbers = team.first(self._create)
+        team.each(lambda: self._read(numbers))
+        return self._manifest.step
+
+    def _check(self) -> int:
+        manifest = self._manifest = read_manifest(self._checkpoint)
+        if self._team.position == 0:
+            for index, saved in enumerate(manifest.regions):
+                datafiles.check_size(data_path(self._checkpoint, index), saved)
+            existing = self._context.attachment.inventory()
+            taken = {it.options.name for it in existing.regions} & {it.name for it in manifest.regions}
+            taken |= {it.options.name for it in existing.heaps} & {it.name for it in manifest.heaps}
+            if name := min(filter(None, taken), default=None):
+                raise UsageError(
+                    f"cannot resume from {self._checkpoint}: {name!r} already exists in this cluster. "
+                    "Restart the nodes"
+                )
+        return self._context.attachment.node_id
+
+    def _pieces(self, index: int) -> Iterator[tuple[int, bytes]]:
+        saved = self._manifest.regions[index]
+        share = datafiles.share_of(saved, self._team.position, len(self._team.ranks))
+        return datafiles.read_share(data_path(self._checkpoint, index), saved, share)
+
+    def _sum(self) -> list[int]:
+        return [datafiles.checksum_of(self._pieces(index)) for index in range(len(self._manifest.regions))]
+
+    def _verify(self, checksums: list[int]) -> None:
+        for index, saved in enumerate(self._manifest.regions):
+            if checksums[index] != saved.checksum:
+                path = data_path(self._checkpoint, index)
+                raise damaged(path, f"({saved.name or saved.heap!r}) does not match its checksum")
+
+    def _open_heaps(self) -> None:
+        for saved in self._manifest.heaps:
+            options = msgspec.convert(saved, HeapOptions, from_attributes=True)
+            self._heaps[saved.name] = self._team.heaps.open(options, (), prepare=False)
+
+    def _create(self) -> list[int]:
+        self._open_heaps()
+        for name, value in self._manifest.atomics.items():
+            Atomic(self._context.attachment.cluster, self._team.objects.get("atomic", name)).store(value)
+        regions, live = self._manifest.regions, self._context.attachment.nodes()
+        numbers = [0] * len(regions)
+        # The used addresses grow outwards from the first region.  Regions that can be anywhere go last.
+        distances = [
+            abs(it.address - self._team.region.address) if it.address else math.inf for it in regions
+        ]
+        for index, saved in sorted(enumerate(regions), key=lambda it: distances[it[0]]):
+            region, _ = self._context.regions.create(self._options(saved, live), address=saved.address)
+            numbers[index] = region.number
+            if saved.heap and saved.use == "block":
+                self._heaps[saved.heap]._memory.cache.count(1, 0, 0, 0)
+        return numbers
+
+    def _options(self, saved: SavedRegion, live: tuple[int, ...]) -> RegionOptions:
+        home, replicas = saved.home, saved.replicas
+        nodes = sorted(set(self._nodes)) if saved.heap else live  # a pool needs a worker on its node
+        if isinstance(home, int) and home not in nodes:
+            home = nodes[home % len(nodes)]
+        if default := default_replicas(os.environ):
+            replicas = max(replicas or 0, default)
+        options = msgspec.convert(saved, RegionOptions, from_attributes=True)
+        return msgspec.structs.replace(options, home=home, replicas=replicas)
+
+    def _read(self, numbers: list[int]) -> None:
+        self._open_heaps()
+        requested = {heap.name: heap.requested for heap in self._manifest.heaps}
+        for index, saved in enumerate(self._manifest.regions):
+            if saved.heap and saved.blocks:
+                self._restore_blocks(saved.heap, numbers[index], saved, requested.pop(saved.heap, 0))
+            datafiles.fill_region(self._context, numbers[index], self._pieces(index))
+
+    def _restore_blocks(self, heap: str, number: int, saved: SavedRegion, requested: int) -> None:
+        """Add an extent to its pool, if this is the lowest rank on the pool's node."""
+        home = self._context.regions.open(number).options.home
+        if self._nodes.index(int(home)) != self._team.position:
+            return
+        memory = self._heaps[heap]._memory
+        runs = msgspec.convert(saved.blocks, list[heaps.AllocatedRun], from_attributes=True)
+        while batch := heaps.fitting_runs(runs):
+            memory.call(heaps.HeapImport(memory.number, number, batch, requested), heaps.HeapReturned)
+            runs, requested = runs[len(batch) :], 0

@@ -1,0 +1,109 @@
+"""Saves a checkpoint while all ranks are between two steps.
+
+The lowest rank lists the cluster's contents and creates the files, all ranks write their shares, and the
+lowest rank commits the checkpoint.
+"""
+
+from __future__ import annotations
+
+import os
+
+import msgspec
+
+from dsm.checkpointfiles.directory import CheckpointDirectory, data_path
+from dsm.checkpointfiles.manifest import Manifest, SavedBlocks, SavedHeap, SavedRegion
+from dsm.config import default_replicas
+from dsm.errors import PageTimeoutError
+from dsm.types import FENCE, RegionInfo
+from dsm.wire import heaps
+from dsm.wire.objects import HEAP_PREFIX
+from dsm.worker import numpymemory
+from dsm.worker.checkpoints import datafiles
+from dsm.worker.checkpoints.team import REGION_PREFIX, Team
+from dsm.worker.heapmemory import HeapMemory
+from dsm.worker.synchronization import Atomic
+
+
+def save(team: Team, directory: CheckpointDirectory, program: str, step: int) -> None:
+    """Save a checkpoint together with the other ranks; raise `TeamError` if that fails."""
+    manifest = Manifest(program, step, {}, [], [])
+
+    def prepare() -> object:
+        regions = _describe(team, manifest)
+        partial = directory.begin()
+        for index, saved in enumerate(manifest.regions):
+            region = team.context.regions.open(regions[index])
+            saved.offset = datafiles.create_file(data_path(partial, index), region)
+        return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
+
+    def write() -> list[int]:
+        checksums = []
+        for index, saved in enumerate(msgspec.convert(described, list[SavedRegion])):
+            share = datafiles.share_of(saved, team.position, len(team.ranks))
+            path = data_path(directory.path / name, index)
+            checksums.append(datafiles.write_share(team.context, numbers[index], path, saved, share))
+        return checksums
+
+    def commit() -> None:
+        for saved, checksum in zip(manifest.regions, datafiles.combine_checksums(shares), strict=True):
+            saved.checksum = checksum
+        directory.commit(directory.path / name, manifest)
+
+    try:
+        name, numbers, described = team.first(prepare)
+        shares = team.each(write)
+        team.first(commit)
+    except BaseException:
+        directory.remove_partial()
+        raise
+
+
+def _describe(team: Team, manifest: Manifest) -> list[int]:
+    """Add the cluster's contents to the manifest; return the numbers of its regions."""
+    attachment = team.context.attachment
+    inventory = attachment.inventory()
+    for name in (each.name for each in inventory.atomics if each.name != FENCE):
+        manifest.atomics[name] = Atomic(attachment.cluster, team.objects.get("atomic", name), True).load()
+    memories: dict[str | None, HeapMemory] = {}
+    for options in (each.options for each in inventory.heaps):
+        if options.name != numpymemory.HEAP_NAME and not options.name.startswith(HEAP_PREFIX):
+            memories[options.name] = team.heaps.open(options, (), prepare=False)._memory
+            manifest.heaps.append(_describe_heap(memories[options.name]))
+    numbers = []
+    for region in inventory.regions:
+        saved = msgspec.convert(region.options, SavedRegion, from_attributes=True)
+        if saved.heap in memories and saved.use != "lease":
+            saved.address = region.address
+            if saved.use == "extent":
+                saved.blocks = _blocks_in(memories[saved.heap], region)
+                if not saved.blocks:
+                    continue
+        elif saved.use != "array" or saved.name is None or saved.name.startswith(REGION_PREFIX):
+            continue
+        if saved.heap or saved.replicas == (default_replicas(os.environ) or 0):
+            saved.replicas = None
+        manifest.regions.append(saved)
+        numbers.append(region.region)
+    return numbers
+
+
+def _describe_heap(memory: HeapMemory) -> SavedHeap:
+    saved = msgspec.convert(memory.options, SavedHeap, from_attributes=True)
+    # Counting also returns the blocks that other nodes have freed to their pools.
+    counted = memory.call(heaps.HeapFigures(memory.number), heaps.HeapCounted)
+    if counted.silent:
+        raise PageTimeoutError(f"node {counted.silent[0]} did not answer. See `dsm status`")
+    saved.requested = sum(pool.requested + pool.unrequested for pool in counted.pools)
+    return saved
+
+
+def _blocks_in(memory: HeapMemory, extent: RegionInfo) -> list[SavedBlocks]:
+    assert isinstance(extent.options.home, int)
+    blocks: list[SavedBlocks] = []
+    while True:
+        start = blocks[-1].address + 1 if blocks else extent.address
+        request = heaps.HeapExport(memory.number, extent.options.home, start, extent.address + extent.size)
+        runs = memory.call(request, heaps.HeapExported).runs
+        if not runs:
+            return blocks
+        blocks += msgspec.convert(runs, list[SavedBlocks], from_attributes=True)

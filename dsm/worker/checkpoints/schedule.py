@@ -1,0 +1,111 @@
+"""Resumes a job when its ranks attach, and saves a checkpoint when they assign `Node.step` and one is due.
+
+The assignment is the only moment at which the program states that its memory matches a step number.  Ordinary
+barriers can be in the middle of a step, so they take no part in checkpoints.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import time
+import warnings
+
+from dsm.checkpointfiles.directory import CheckpointDirectory
+from dsm.checkpointfiles.manifest import read_manifest
+from dsm.config import CheckpointSettings
+from dsm.errors import ClosedError, UsageError
+from dsm.worker.checkpoints.resuming import resume
+from dsm.worker.checkpoints.saving import save
+from dsm.worker.checkpoints.team import Team, TeamError
+
+
+class CheckpointSchedule:
+    """One rank's part in the checkpoints of its job."""
+
+    def __init__(self, settings: CheckpointSettings, team: Team) -> None:
+        self._settings = settings
+        self._team = team
+        self._directory = CheckpointDirectory(settings.directory)
+        self._program = _program_name()
+        self._pid = os.getpid()
+        #: When the next checkpoint is due.  Only the lowest rank's clock counts.
+        self._due = 0.0
+        self._has_steps = False
+
+    def start(self) -> int:
+        """Lock the directory and resume if there is a checkpoint; return the step to continue with."""
+        try:
+            name = self._team.first(self._open)
+            step = resume(self._team, self._directory.path / name) if name else 0
+        except TeamError as failure:
+            self._directory.unlock()
+            raise failure.error from None
+        if self._settings.resume:
+            found = f"resuming at step {step} from" if name else "starting at step 0: no checkpoint in"
+            self._report(f"{found} {self._directory.path}")
+        if not name:
+            atexit.register(self._report_unused)
+        self._due = time.monotonic() + self._settings.every_s
+        return step
+
+    def _open(self) -> str | None:
+        newest = self._directory.open(self._settings.resume)
+        if newest is None:
+            return None
+        program = read_manifest(newest).program
+        if program != self._program and not self._settings.any_program:
+            raise UsageError(
+                f"cannot resume from {newest}: it was saved by {program}, not {self._program}. Choose "
+                "another directory, or set DSM_RESUME=force to use it anyway"
+            )
+        return newest.name
+
+    def reach(self, step: int) -> None:
+        """Wait until all ranks have reached `step`, and save a checkpoint if one is due."""
+        if os.getpid() != self._pid:
+            return
+        team, self._has_steps = self._team, True
+        if team.context.attachment.closed:
+            raise ClosedError(
+                "cannot set node.step: checkpoints ended when this process closed its node. Keep the first "
+                "node open until the last step"
+            )
+        try:
+            steps, due = zip(*team.each(lambda: (step, time.monotonic() >= self._due)), strict=True)
+        except TeamError:  # a rank has died, so its part of this step may be missing
+            return
+        if min(steps) != max(steps):
+            raise UsageError(
+                f"cannot set node.step: rank {team.ranks[steps.index(min(steps))]} assigned {min(steps)}, "
+                f"but rank {team.ranks[steps.index(max(steps))]} assigned {max(steps)}. Assign the same "
+                "number on every rank"
+            )
+        if not due[0]:
+            return
+        try:
+            save(team, self._directory, self._program, step)
+        except TeamError as failure:
+            if team.position == 0:
+                warnings.warn(
+                    f"cannot save step {step} in {self._directory.path}: {failure}. Any earlier checkpoint "
+                    "is intact, and the job continues",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
+        self._due = time.monotonic() + self._settings.every_s
+
+    def _report_unused(self) -> None:
+        if not self._has_steps and os.getpid() == self._pid and not hasattr(sys, "last_value"):
+            self._report("no checkpoint was saved, because the program never assigned node.step")
+
+    def _report(self, text: str) -> None:
+        if self._team.position == 0:
+            print(f"dsm: {text}", file=sys.stderr)
+
+
+def _program_name() -> str:
+    """Return the name of the script, module or package, which stays the same when its directory moves."""
+    name = os.path.basename(sys.argv[0].removesuffix("__main__.py").rstrip("/"))
+    return os.fsencode(name).decode(errors="replace") or "python"

@@ -1,0 +1,127 @@
+"""Jobs save checkpoints and resume from them."""
+
+import os
+import shutil
+import sys
+import textwrap
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from dsm.checkpointfiles.directory import CheckpointDirectory
+from dsm.checkpointfiles.manifest import read_manifest
+from helpers.commands import CommandProcess
+
+TESTS = Path(__file__).parents[1]
+EVERYTHING = TESTS / "checkpoints/everything.py"
+STORED = TESTS / "vectors/checkpoint_v1"
+RUN = ("-m", "dsm", "run", "--checkpoint", "saved", "--every", "0", "--resume", "--timeout", "100")
+TWO_NODES = (*RUN, "-n", "2", "--nodes", "2")
+
+
+@pytest.fixture
+def python(tmp_path):
+    def run(*words, program=None, status=0, **environment):
+        if program:
+            (tmp_path / "program.py").write_text("import os, dsm, numpy as np\n" + textwrap.dedent(program))
+            words = (*words, "program.py")
+        job = CommandProcess([sys.executable, *words], tmp_path, environment)
+        try:
+            assert job.status() == status, job.stderr
+        finally:
+            job.stop()
+        return job
+
+    return run
+
+
+def test_everything_is_restored_on_fewer_nodes_with_only_variables(python):
+    python(*TWO_NODES, EVERYTHING)
+    assert python(EVERYTHING, DSM_CHECKPOINT="saved", DSM_RESUME="1").stdout == "checked step 7\n"
+
+
+def test_a_stored_checkpoint_of_version_1_is_restored(python, tmp_path):
+    shutil.copytree(STORED, tmp_path / "saved")
+    assert python(*TWO_NODES, "--replicas", "1", EVERYTHING).stdout == "checked step 7\n"
+
+
+def test_a_second_job_cannot_use_the_directory(python, tmp_path):
+    directory = CheckpointDirectory(str(tmp_path / "saved"))
+    directory.open(resume=False)
+    try:
+        assert "another job is using it" in python(*RUN, EVERYTHING, status=2).stderr
+    finally:
+        directory.unlock()
+
+
+def test_foreign_and_damaged_checkpoints_are_refused(python, tmp_path):
+    shutil.copytree(STORED, tmp_path / "saved")
+    program = """
+        def attach():
+            try:
+                print(dsm.attach().step)
+            except dsm.UsageError as error:
+                print(error)
+
+        attach()
+        os.environ["DSM_RESUME"] = "force"
+        path = "saved/dsm-000001/region-0.npy"
+        intact = np.fromfile(path, "u1")
+        for contents in (intact[:-1], ~intact, intact):
+            contents.tofile(path)
+            attach()
+    """
+    foreign, truncated, changed, repaired = python(*RUN, program=program).stdout.splitlines()
+    assert "saved by everything.py, not program.py" in foreign
+    assert "region-0.npy has 223 bytes instead of 224" in truncated
+    assert "region-0.npy ('addresses') does not match its checksum" in changed
+    assert repaired == "7"
+
+
+def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
+    program = """
+        import resource
+        node = dsm.attach()
+        a = node.array("a", 600_000)
+        a[node.rank :: 2] = 1
+        node.step = 1
+        if os.fork() == 0:
+            node.step = 9  # a child is not a rank
+            os._exit(0)
+        os.wait()
+        a[node.rank :: 2] = 2
+        if node.rank == 1:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))
+        node.step = 2
+        for wrong in ("node.step = node.rank", "node.barrier()" if node.rank else "node.step = 3"):
+            try:
+                exec(wrong)
+            except dsm.UsageError as error:
+                print(error)
+    """
+    job = python(*RUN, "-n", "2", program=program)
+    assert job.stderr.count("RuntimeWarning: cannot save step 2") == 1
+    assert job.stdout.count("rank 0 assigned 0, but rank 1 assigned 1") == 2
+    assert "rank 1 called node.barrier() instead" in job.stdout
+    assert sorted(os.listdir(tmp_path / "saved")) == ["dsm-000001", "dsm.lock"]
+    assert read_manifest(tmp_path / "saved/dsm-000001").step == 1
+    assert np.array_equal(np.load(tmp_path / "saved/dsm-000001/region-0.npy"), np.ones(600_000))
+
+
+def test_the_example_is_killed_and_resumed_on_more_nodes(python, tmp_path):
+    pytest.importorskip("matplotlib")
+    example = ("--memory", "16M", "--spill", ".", TESTS.parent / "examples/factorize.py", "--window", "7")
+    first = CommandProcess([sys.executable, *RUN, *example, "--steps", "1000"], tmp_path, {})
+    try:
+        first.wait_stdout("step 2 of")
+    finally:
+        first.stop()
+    with open(tmp_path / "saved/dsm.lock", "r+") as lock:
+        os.lockf(lock.fileno(), os.F_LOCK, 0)  # waits until the worker has died too
+    step = read_manifest(max(tmp_path.glob("saved/dsm-0*"))).step
+    assert step >= 2
+    second = python(*TWO_NODES, "--every", "1h", *example, "--steps", str(step + 1), "--check")
+    assert second.stdout.startswith(f"step {step + 1} of")
+    assert "checked: " in second.stdout
+    assert read_manifest(max(tmp_path.glob("saved/dsm-0*"))).step == step
