@@ -48,8 +48,8 @@ class DirtyNode:
         self.perform()
         return page, count
 
-    def acquire(self, page):
-        self.engine.fence.log.learn([Interval(1, 1, {1: np.array([[page, 1]])})])
+    def acquire(self, page, count=1):
+        self.engine.fence.log.learn([Interval(1, 1, {1: np.array([[page, count]])})])
         self.engine.fence.acquire(1, (0, 1), 0)
 
 
@@ -71,6 +71,14 @@ def test_a_release_flushes_one_batch_at_a_time(node):
     node.engine.fence.release(1, 0)
     assert [node.store() for _ in range(3)] == [(0, 2), (2, 2), (4, 2)]
     assert node.others[-1] == Released(1, (1,))
+
+
+def test_an_acquire_flushes_one_batch_at_a_time(node):
+    node.acquire(0, 6)
+    assert [node.store(), node.store()] == [(0, 2), (2, 2)]
+    assert not node.engine.fence.is_idle
+    assert node.store() == (4, 2)
+    assert node.engine.fence.is_idle
 
 
 def test_an_eviction_passes_an_acquire_that_waits_for_a_pin(node):

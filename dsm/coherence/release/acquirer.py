@@ -1,4 +1,4 @@
-"""Acquirer: invalidates the copies of pages for which write notices have arrived.
+"""Acquirer: invalidates the copies of pages that write notices name, or that are being evicted.
 
 * Data in flight for a page named in a notice is void, and the page is requested again (ordering rule 5).
 * A clean copy is dropped as soon as no worker can read it.
@@ -38,6 +38,7 @@ class Acquirer:
     """The copies of one region that this node is invalidating."""
 
     __slots__ = (
+        "_backlog",
         "_evicting",
         "_noticed",
         "_patterns",
@@ -61,6 +62,8 @@ class Acquirer:
         self.lowering: dict[int, tuple[Pages, Pages]] = {}
         #: Number of a diff -> pages to drop once the diff is acknowledged.
         self.flushing: dict[int, Pages] = {}
+        #: Batches of unmapped dirty pages that wait until `flushing` is empty.
+        self._backlog: list[Pages] = []
         #: Pages to invalidate once they are no longer pinned.
         self._pinned: Pages | None = None
         #: True for copies that are being evicted, and for those of them that a write notice has named since.
@@ -147,8 +150,9 @@ class Acquirer:
     def lowered(self, token: int) -> None:
         """Flush the dirty pages and drop the clean ones, now that workers can no longer access them."""
         clean, dirty = self.lowering.pop(token)
-        for request, pages in self._writer.send_diffs(dirty, in_round=False):
-            self.flushing[request] = pages
+        most = self._writer.batch_pages
+        self._backlog += [dirty[low : low + most] for low in range(most, len(dirty), most)]
+        self.flushing.update(self._writer.send_diffs(dirty[:most], in_round=False))
         if len(clean):
             self._drop(clean)
 
@@ -157,6 +161,8 @@ class Acquirer:
         pages = self.flushing.pop(request, None)
         if pages is not None:
             self._drop(pages)
+        if self._backlog and not self.flushing:
+            self.flushing.update(self._writer.send_diffs(self._backlog.pop(0), in_round=False))
 
     def _drop(self, pages: Pages) -> None:
         region = self.region
