@@ -28,6 +28,7 @@ from simulator.mutants import (
     metadata,
     pages,
     release,
+    release_eviction,
     savepoints,
     sequential,
     short,
@@ -35,6 +36,7 @@ from simulator.mutants import (
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
+from simulator.release.eviction import CRAMPED_PARTS
 from simulator.savepoints import (
     BOUNDED_SAVEPOINT_PARTS,
     SAVEPOINT_PARTS,
@@ -65,6 +67,7 @@ class Model(NamedTuple):
 MODELS = {
     "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, RELEASE_ONLY | BOUNDED_ONLY),
     "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
+    "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
     "bounded": Model(
         BoundedCluster,
         BOUNDED_PARTS,
