@@ -33,6 +33,7 @@ from dsm.manager.administration import AdminRequests
 from dsm.manager.allowance import Allowance, MemoryWatch
 from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
+from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
 from dsm.manager.joining import Joining
@@ -217,6 +218,9 @@ class Manager:
         )
         regions = RegionRequests(self.sessions, self._client, self.pages)
         PageTableRequests(self.sessions, self.members, call_later, self.pages)
+        self._files = FileRequests(
+            self.sessions, self.members, self.loop, self._client, self.pages, self._page_timeout
+        )
         self._leases = LeaseRequests(self.sessions, self._client, regions, self.pages)
         self._heaps = HeapRequests(self.sessions, self.members, call_later, self._client, self.pages)
         self.administration = AdminRequests(
@@ -345,6 +349,7 @@ class Manager:
         self.pages.node_lost(node)
         self.sync.remove_node(node)
         self._heaps.node_lost(node)
+        self._files.forwarded.node_lost(node)
         self.administration.forwarded.node_lost(node)
         if self.depot is not None:
             self.depot.node_lost(node)

@@ -54,6 +54,7 @@ from dsm.manager.link import Inbox, Link
 from dsm.manager.loans import FrameLoans
 from dsm.manager.payloads import Payloads
 from dsm.manager.shortpages import ShortPages
+from dsm.manager.source import SourceReader
 from dsm.manager.twins import Twins
 from dsm.savepoints.service import SavepointService
 from dsm.types import RegionInfo
@@ -161,6 +162,8 @@ class PageDriver:
         self.on_diff: Callable[[Message, memoryview, Frames], None]
         #: Called with the number of each region that was dropped.
         self.on_dropped: Callable[[int], None]
+        #: Called with the number and the source of each new region that has one.
+        self.on_loaded: Callable[[int, SourceReader], None]
         inbox.families[Family.COHERENCE] = self.message
         inbox.families[Family.SAVEPOINTS] = lambda link, _, data: self.savepoints.receive(link.node, data)
         inbox.families[Family.LOANS] = self.loans.receive
@@ -196,6 +199,8 @@ class PageDriver:
                 )
                 raise LimitError(reason) from None
             self.frames[region.region] = frames
+            if frames.source:
+                self.on_loaded(region.region, frames.source)
             self.perform()
             name = region.options.name
             logger.info("region %d (%s): %d bytes", region.region, name or "anonymous", region.size)
@@ -447,7 +452,7 @@ class PageDriver:
             self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
             return
         link = self.links.get(effect.node)
-        if link is not None and self.loans.lend(link, message, self.epoch):
+        if link is not None and not frames.failed and self.loans.lend(link, message, self.epoch):
             self.pages_out += message.count
             self.bytes_out += message.count * frames.page_size
             return
@@ -457,7 +462,7 @@ class PageDriver:
     def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
         """Send a `DATA` message, unless the link to `node` has closed."""
         link = self.links.get(node)
-        if link is None:
+        if link is None or self.frames[message.region].failed:
             return
         link.send(pack_coherence(message, self.epoch, len(payload)), payload)
         link.flush()
@@ -478,6 +483,8 @@ class PageDriver:
         self.frames[effect.region].fill(effect.page, effect.count)
 
     def _raise(self, effect: Raise) -> None:
+        if self.frames[effect.region].failed:
+            return
         tables = self.access.tables[effect.region]
         if effect.mark < 0:
             tables.raise_(effect.page, effect.count, effect.level)

@@ -80,6 +80,14 @@ class RegionRequests:
             return True
         if frames is None:
             return False
+        if frames.source and not frames.source.is_open:
+            why = (
+                f"cannot open {region.options.name or region.region!r}: it was loaded from "
+                f"{os.fsdecode(frames.source.file.path)!r}, which this node cannot read "
+                f"({frames.source.problem}). Destroy the array, and load it again after all nodes have joined"
+            )
+            session.fail(number, Status.USAGE, why)
+            return True
         if access.is_mapped(region.region, session.worker):
             # The worker already has the descriptors, and the manager keeps reading its applied table.
             session.answer(number, body)

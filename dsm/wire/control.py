@@ -15,6 +15,7 @@ import msgspec
 from dsm.types import HeapRecord, RegionInfo, RegionOptions, SyncObject
 from dsm.wire import heaps, mappedleases
 from dsm.wire.administration import Administer, Administered
+from dsm.wire.files import AskAboutFile, FileAnswer
 from dsm.wire.observation import Observe
 from dsm.wire.status import SilentNode
 
@@ -288,12 +289,12 @@ Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
     | LocateNode | Retire | ListInventory | mappedleases.Request | heaps.WorkerRequest
-    | Observe | Administer
+    | Observe | Administer | AskAboutFile
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
     | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress | Inventory
-    | mappedleases.Reply | heaps.WorkerReply | Administered
+    | mappedleases.Reply | heaps.WorkerReply | Administered | FileAnswer
 )  # fmt: skip
 
 

@@ -28,6 +28,7 @@ from dsm.wire.control import (
     RegionReady,
     WorkerCount,
 )
+from dsm.wire.files import FileAnswer, FileQuestion
 from dsm.wire.heaps import DestroyHeap, FindHeap, FoundHeap, OpenHeap, PoolReply, PoolRequest
 from dsm.wire.observation import ObservationPart, ObservationQuestion
 from dsm.wire.status import NodeStatus
@@ -96,6 +97,10 @@ class MetaKind(IntEnum):
     ASK_HEAP = 31
     #: The answer: `PoolReply`.
     HEAP = 32
+    #: Node to node: a `FileQuestion` about saving or loading, answered by FILE.
+    ASK_FILE = 40
+    #: The answer: `FileAnswer`.
+    FILE = 41
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -299,6 +304,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
+    MetaKind.ASK_FILE: FileQuestion,
+    MetaKind.FILE: FileAnswer,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.

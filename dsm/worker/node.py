@@ -25,9 +25,9 @@ from dsm.errors import UsageError
 from dsm.limits import DEPOT_TIMEOUT_S
 from dsm.objects.calls import ObjectCalls
 from dsm.properties import heap_options
-from dsm.types import CONDITION_LOCK, MAX_UNITS
+from dsm.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
 from dsm.wire import control
-from dsm.worker import current, layouts, numpyhook, numpymemory, pagetable, paging
+from dsm.worker import current, layouts, loading, npy, numpyhook, numpymemory, pagetable, paging, saving
 from dsm.worker.attachment import HOW_TO_START, Attachment
 from dsm.worker.depot import dial_depot
 from dsm.worker.heap import Heap, HeapTable
@@ -305,6 +305,70 @@ class Node(PageCalls, ObjectCalls):
                 region.destroy()
                 raise
         return target
+
+    def load(
+        self, path: str | os.PathLike[str], name: str | None = None, *, consistency: str | None = None,
+        page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
+        replicas: int | None = None,
+    ) -> np.ndarray[Any, Any]:  # fmt: skip
+        """Create a shared array from a .npy file, or open the shared array with that name if it exists.
+
+        If every node can keep the file open, pages are read when they are first touched.  Otherwise this call
+        copies the whole file.  Stores never change the file, and you may delete or replace it afterwards.  An
+        existing array keeps its values, and must have the file's shape and dtype.
+
+        Parameters
+        ----------
+        path
+            A file that `save` or `numpy.save` wrote.
+        name, consistency, page_size, home, max_staleness, replicas
+            The same as in `array`.
+
+        Returns
+        -------
+        numpy.ndarray
+            A normal, writable array in shared memory, with the file's shape, dtype and order.
+
+        Raises
+        ------
+        OSError
+            The file cannot be opened or read.
+        UsageError
+            The file is not a complete .npy file, or contains Python objects.  See also `array`.
+        """
+
+        def options_for(header: npy.NpyHeader) -> RegionOptions:
+            return layouts.array_options(
+                name, header.shape, header.dtype, consistency=consistency, page_size=page_size, home=home,
+                fill=0, order=header.order, max_staleness=max_staleness, replicas=replicas,
+            )  # fmt: skip
+
+        return loading.load_region(self._regions, path, options_for, self.release).whole_array()
+
+    def save(self, path: str | os.PathLike[str], array: npt.ArrayLike) -> None:
+        """Write an array to a .npy file, replacing an existing file only once the new one is on disk.
+
+        One call is enough: all nodes write their parts, without the help of other workers.  If several
+        workers call this method, each saves the whole array.  No worker should write to the array until all
+        of these calls have returned.
+
+        Parameters
+        ----------
+        path
+            The file's exact path; no suffix is added.
+        array
+            A shared array, a view of one, or anything else that `numpy.asarray` accepts.
+
+        Raises
+        ------
+        OSError
+            The file cannot be written, for example because the disk is full.
+        UsageError
+            `path` is not a regular file, or the array contains Python objects.
+        PageLostError, PageTimeoutError, ClosedError
+            A page cannot be read.
+        """
+        saving.save(self._regions, path, array, self.release)
 
     def open(self, name: str) -> np.ndarray[Any, Any]:
         """Return the existing array with that name.

@@ -419,6 +419,8 @@ class RegionTable:
         if not first and regionlabels.was_closed(info.region):
             raise _StaleAnswerError
         regionlabels.note_opened(info.region, info.options.name)
+        if info.options.source:
+            regionlabels.note_source(info.region, os.fsdecode(info.options.source.path))
         try:
             map_region(info, received)
         except BaseException:

@@ -14,7 +14,7 @@ class _Frames(dict):
     """Every region is a lease."""
 
     def get(self, number):
-        return SimpleNamespace(source=None, region=SimpleNamespace(options=SimpleNamespace(use="lease")))
+        return SimpleNamespace(region=SimpleNamespace(options=SimpleNamespace(use="lease")))
 
 
 class _World:

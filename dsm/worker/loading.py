@@ -1,0 +1,103 @@
+"""Implements `Node.load`.
+
+If every node can open the file, it becomes the region's source, and managers read pages when they are first
+touched.  Otherwise the worker that creates the region copies the whole file into it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import closing
+
+import numpy as np
+from msgspec.structs import replace
+
+from dsm import proc
+from dsm.arguments import short_repr
+from dsm.errors import PageTimeoutError, UsageError
+from dsm.types import RegionOptions, SourceFile
+from dsm.wire import files
+from dsm.worker import npy, paging
+from dsm.worker.progress import ProgressBar
+from dsm.worker.regions import Region, RegionTable
+
+#: Size of one read.  A file whose data fits into one is copied at once.
+_READ_BYTES = 1 << 20
+
+
+def check_path(path: str | os.PathLike[str]) -> str:
+    """Return a path as a string."""
+    try:
+        return os.fsdecode(path)
+    except TypeError:
+        raise UsageError(
+            f"path is {short_repr(path)}. Pass a string or a Path as the first argument"
+        ) from None
+
+
+def ask_node(regions: RegionTable, node: int, question: files.FileQuestion) -> files.FileAnswer:
+    """Return a node's answer; raise `PageTimeoutError` if the node is lost or does not answer in time."""
+    return regions._session.call(files.AskAboutFile(node, question), files.FileAnswer)[0]
+
+
+def load_region(
+    regions: RegionTable,
+    path: str | os.PathLike[str],
+    options_for: Callable[[npy.NpyHeader], RegionOptions],
+    release: Callable[[], None],
+) -> Region:
+    """Create a region with the data of a .npy file, or open the existing region with that name."""
+    path = check_path(path)
+    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK)  # opening a FIFO must not wait
+    try:
+        status = os.fstat(fd)
+        header = npy.read_header(fd, path)
+        options = options_for(header)
+        source = _describe(path, fd, status, header.offset)
+        is_lazy = header.nbytes > _READ_BYTES and _all_can_read(regions, source)
+        region, created = regions.create(replace(options, source=source if is_lazy else None), ready=False)
+        if not created:
+            return region
+        try:
+            if not is_lazy:
+                _copy(path, fd, source, region)
+                if options.consistency == "release":
+                    release()
+            regions.mark_ready(region)
+        except BaseException:
+            region.destroy()
+            raise
+        return region
+    finally:
+        os.close(fd)
+
+
+def _describe(path: str, fd: int, status: os.stat_result, offset: int) -> SourceFile:
+    real = os.fsencode(os.path.realpath(path))
+    # On a network file system, replacing a file takes it away from the other hosts that have it open.
+    host = proc.host_identity() if os.access(os.path.dirname(real), os.W_OK) else ""
+    alias = f"/proc/{os.getpid()}/fd/{fd}".encode()
+    return SourceFile(real, alias, host, status.st_ino, status.st_size, status.st_mtime_ns, offset)
+
+
+def _all_can_read(regions: RegionTable, source: SourceFile) -> bool:
+    try:
+        return all(
+            ask_node(regions, node, files.ProbeSource(source)).ok for node in regions._attachment.nodes()
+        )
+    except PageTimeoutError:
+        return False
+
+
+def _copy(path: str, fd: int, source: SourceFile, region: Region) -> None:
+    target = np.asarray(region)
+    with closing(ProgressBar("loading", path, len(target))) as bar:
+        for start in range(0, len(target), _READ_BYTES):
+            part = target[start : start + _READ_BYTES]
+            data = os.pread(fd, len(part), source.offset + start)
+            if len(data) < len(part) or os.fstat(fd).st_mtime_ns != source.modified_ns:
+                raise UsageError(f"cannot load {path!r}: it changed while it was being read. Try again")
+            paging.prefetch(part, region._table, write=True)
+            part[:] = np.frombuffer(data, np.uint8)
+            bar.advance(len(part))

@@ -1,0 +1,178 @@
+"""Implements `Node.save`.
+
+The calling worker creates a draft and lets every node's manager write the stripes that it has, so no other
+worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes that
+are split among nodes, and the stripes of nodes that cannot open the draft.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import numpy as np
+
+from dsm import dtypes, proc
+from dsm.errors import PageTimeoutError, UsageError
+from dsm.wire import files
+from dsm.wire.files import Stripe
+from dsm.worker import npy, numpyhook, paging
+from dsm.worker.draft import Draft
+from dsm.worker.loading import ask_node, check_path
+from dsm.worker.progress import ProgressBar
+from dsm.worker.regions import Region, RegionTable
+
+#: Maximum size of one write by a manager, and of one by the caller.
+_PART_BYTES = 16 << 20
+_BUFFER_BYTES = 1 << 20
+#: In place of a node: the caller writes the stripe, or it stays a hole in the file.
+_CALLER, _HOLE = -1, -2
+
+Array = np.ndarray[Any, Any]
+
+
+class _SilentWriterError(Exception):
+    """A node did not answer.  It may still write to the draft, which must therefore be discarded."""
+
+
+def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release: Callable[[], None]) -> None:
+    """Write an array to a .npy file; see `Node.save`."""
+    path = check_path(path)
+    if isinstance(data, str):
+        raise UsageError(f"cannot save the string {data!r}. Pass an array, such as node.open({data!r})")
+    with numpyhook.private():
+        array = np.asarray(data)
+        dtypes.check_dtype(array.dtype)
+        found = paging.region_of(array, regions) if array.flags.forc and array.nbytes else None
+        if found and found[0].options.consistency == "release":
+            release()  # the homes need this node's writes
+        try:
+            try:
+                _write_file(path, array, found)
+            except _SilentWriterError:
+                _write_file(path, array, None)
+        except OSError as error:
+            if error.errno is None:
+                raise
+            raise OSError(error.errno, error.strerror, path) from None
+
+
+def _write_file(path: str, array: Array, found: tuple[Region, int] | None) -> None:
+    header = npy.encode_header(array)
+    items = array.view(np.dtype((np.void, array.itemsize))) if array.nbytes else np.empty(0, np.uint8)
+    items = items.T if items.flags.fnc else items
+    with closing(Draft(path)) as draft, closing(ProgressBar("saving", path, array.nbytes)) as bar:
+
+        def write(part: Array, start: int) -> None:
+            for piece in _pieces(part):
+                draft.write(piece, len(header) + start)
+                start += len(piece)
+                bar.advance(len(piece))
+
+        os.ftruncate(draft.fd, len(header) + array.nbytes)
+        if found is None:
+            write(items, 0)
+        else:
+            flat = items.reshape(-1).view(np.uint8)
+            for start, stop in _delegate(*found, len(flat), draft, len(header), bar):
+                write(flat[start:stop], start)
+        draft.write(header, 0)
+        draft.commit()
+
+
+def _pieces(array: Array) -> Iterator[Array]:
+    """Yield the bytes of an array in C order, as small copies.  Copying raises the errors of lost pages."""
+    if array.nbytes <= _BUFFER_BYTES or array.size == 1:
+        yield array.flatten().view(np.uint8)
+    elif len(array) == 1:
+        yield from _pieces(array[0])
+    else:
+        step = max(1, _BUFFER_BYTES * len(array) // array.nbytes)
+        for row in range(0, len(array), step):
+            yield from _pieces(array[row : row + step])
+
+
+def _delegate(
+    region: Region, base: int, nbytes: int, draft: Draft, offset: int, bar: ProgressBar
+) -> list[tuple[int, int]]:
+    """Let the nodes write the `nbytes` at `base` in a region; return the remaining ranges, relative to it."""
+    token, host, path = os.urandom(16), proc.host_identity(), os.fsencode(draft.path)
+    draft.write(files.DRAFT_PREFIX + token, 0)
+    draft.share()
+    plan = _plan(region, base, base + nbytes)
+    remaining = plan.pop(_CALLER, [])
+    bar.advance(sum(stop - start for start, stop in plan.pop(_HOLE, [])))
+    results: queue.SimpleQueue[tuple[int, int, bool] | Exception] = queue.SimpleQueue()
+    ended = threading.Event()
+
+    def drive(node: int) -> None:
+        try:
+            for start, stop in plan[node]:
+                if ended.is_set():
+                    return
+                part = files.WriteStripes(
+                    region.number, start, stop, path, token, offset + start - base, host
+                )
+                results.put((start, stop, ask_node(region._table, node, part).ok))
+        except Exception as error:
+            results.put(_SilentWriterError() if isinstance(error, PageTimeoutError) else error)
+
+    try:
+        for node in plan:
+            try:
+                threading.Thread(target=drive, args=(node,), name="dsm-save", daemon=True).start()
+            except RuntimeError:  # atexit handlers cannot start threads
+                drive(node)
+        for _ in range(sum(map(len, plan.values()))):
+            result = results.get()
+            if isinstance(result, Exception):
+                raise result
+            start, stop, is_written = result
+            if is_written:
+                bar.advance(stop - start)
+            else:
+                remaining.append((start, stop))
+    finally:
+        ended.set()
+    return sorted((start - base, stop - base) for start, stop in remaining)
+
+
+def _plan(region: Region, low: int, high: int) -> dict[int, list[tuple[int, int]]]:
+    """Divide a range of a region's bytes into parts (start, stop), by the node that writes them."""
+    size = max(files.STRIPE_BYTES, region.page_size)
+    first = low // size
+    plan: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    for stripe, node in enumerate(_writers(region, first, -(-high // size) - first).tolist(), first):
+        parts, start = plan[node], max(low, stripe * size)
+        if parts and parts[-1][1] == start and start % _PART_BYTES:
+            start = parts.pop()[0]
+        parts.append((start, min(high, (stripe + 1) * size)))
+    return plan
+
+
+def _writers(region: Region, first: int, count: int) -> Array:
+    """Choose a node for each stripe.  The caller's node comes first, because it can reach the file."""
+    attachment = region._table._attachment
+    writers = np.full(count, _CALLER, np.int8)
+    for node in sorted(attachment.nodes(), key=lambda each: each != attachment.node_id):
+        for at in range(0, count, files.MAX_STRIPES):
+            window = writers[at : at + files.MAX_STRIPES]
+            unassigned = window == _CALLER
+            if not unassigned.any():
+                continue
+            try:
+                answer = ask_node(
+                    region._table, node, files.FindStripes(region.number, first + at, len(window))
+                )
+            except PageTimeoutError:
+                break
+            stripes = np.frombuffer(answer.stripes, np.uint8)
+            if len(stripes) == len(window):
+                window[unassigned & (stripes == Stripe.HERE)] = node
+                window[unassigned & (stripes == Stripe.ZEROS)] = _HOLE
+    return writers

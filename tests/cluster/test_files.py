@@ -1,0 +1,242 @@
+"""`node.save` and `node.load`."""
+
+from __future__ import annotations
+
+import errno
+import io
+import os
+import pickle
+import signal
+from unittest import mock
+
+import numpy as np
+import pytest
+
+import dsm
+from dsm.testing import Cluster
+from dsm.worker import progress
+
+pytestmark = pytest.mark.filterwarnings("ignore:Stored array in format")
+
+VALUES = np.arange(400_003)
+MODELS = [
+    {"consistency": "sequential"},
+    {"consistency": "release"},
+    {"consistency": "release", "home": "cyclic", "page_size": 1 << 19},
+    {"consistency": "bounded", "max_staleness": 0.05},
+    {"consistency": "sequential", "replicas": 1},
+    {"consistency": "release", "replicas": 1},
+]
+ARRAYS = {
+    "fortran": np.asfortranarray(VALUES[3:].reshape(800, 500)),
+    "big-endian": VALUES.astype(">f4"),
+    "structured": np.ones(9, np.dtype([("a", "u1"), ("b", ">i4", (2,)), ("c", "U3")], align=True)),
+    "version 2": np.ones(2, [("x" * 70, "u1")]),
+    "version 3": np.ones(2, [("温度", "f4")]),
+    "dates": np.arange(5).astype("M8[s]"),
+    "empty": np.ones((0, 3)),
+    "no fields": np.zeros(3, []),
+    "0-d": np.array(2.5),
+}
+
+
+@pytest.fixture(scope="module")
+def workers():
+    with Cluster(nodes=2) as cluster:
+        yield cluster.workers
+
+
+@pytest.fixture
+def path(tmp_path):
+    np.save(tmp_path / "a.npy", VALUES)
+    return str(tmp_path / "a.npy")
+
+
+def _load(node, path, options=None):
+    """Load a file under its own name; return the number of pages that are now on this node."""
+    table = node.page_table(node.load(path, path, **options or {}), "here")
+    return int((table["permissions"] != "---").sum())
+
+
+def _read(node, name):
+    node.acquire()
+    return node.open(name).copy()
+
+
+def _negate(node, name, index):
+    node.open(name)[index] *= -1
+    node.release()
+
+
+def _save(node, path, index=...):
+    """Save the array with the file's name; return the number of bytes that this process wrote."""
+    node.acquire()
+    with mock.patch("os.pwrite", wraps=os.pwrite) as pwrite:
+        node.save(path, node.open(path)[index])
+    return sum(len(call.args[1]) for call in pwrite.call_args_list)
+
+
+def _negate_halves(workers, path, options=None):
+    workers[0].call(_load, path, options)
+    workers[0].call(_negate, path, np.s_[:200_000])
+    workers[1].call(_negate, path, np.s_[200_000:])
+
+
+@pytest.mark.parametrize("kind", ARRAYS)
+def test_numpy_reads_back_what_it_wrote(workers, path, kind):
+    array = ARRAYS[kind]
+    with open(path, "wb") as file:
+        np.lib.format.write_array(file, array, (2, 0) if kind == "version 2" else None)
+    workers[0].call(_load, path)
+    os.unlink(path)
+    workers[1].call(_save, path)
+    np.testing.assert_array_equal(np.load(path), array, strict=True)
+    assert np.load(path).flags.fnc == array.flags.fnc
+
+
+@pytest.mark.parametrize("index", [np.s_[70_001:-5], np.s_[::-1], np.s_[None, ::2], np.s_[5:5]], ids=str)
+def test_views_are_saved(workers, path, index):
+    _negate_halves(workers, path)
+    workers[0].call(_save, path, index)
+    assert np.array_equal(np.load(path), -VALUES[index])
+
+
+def _sparse(node, path, options):
+    node.array(path, 1 << 22, **options)[1 << 21] = 5
+    node.release()
+
+
+@pytest.mark.parametrize("options", MODELS[:4], ids=str)
+def test_untouched_zeros_are_not_written(workers, path, options):
+    workers[1].call(_sparse, path, options)
+    assert workers[0].call(_save, path) < 4 << 20
+    assert np.flatnonzero(np.load(path)).tolist() == [1 << 21]
+
+
+def test_every_rank_can_load_and_save_at_once(workers, path):
+    for step in (_load, _save):
+        for future in [worker.start(step, path) for worker in workers]:
+            future.result()
+    assert np.array_equal(np.load(path), VALUES)
+    assert os.listdir(os.path.dirname(path)) == ["a.npy"]
+
+
+def _bytes_of(save, value):
+    save(file := io.BytesIO(), value)
+    return file.getvalue()
+
+
+REFUSED = {
+    "npz archive": _bytes_of(np.savez, [1]),
+    "a pickle": pickle.dumps([1]),
+    "Python objects": _bytes_of(np.save, [None]),
+    "truncated to": _bytes_of(np.save, [1])[:-1],
+    "header is truncated": b"",
+    "malformed": _bytes_of(np.save, [1]).replace(b"(1,)", b"(-1)"),
+    "not a .npy": b"1,2,3",
+}
+
+
+@pytest.mark.parametrize("reason", REFUSED)
+def test_other_files_are_refused(workers, tmp_path, reason):
+    (tmp_path / "a").write_bytes(REFUSED[reason])
+    with pytest.raises(dsm.UsageError, match=reason):
+        workers[0].call(_load, str(tmp_path / "a"))
+
+
+def test_overwriting_the_file_in_place_does_not_change_the_array(workers, path):
+    workers[0].call(_load, path)
+    np.save(path, -VALUES)
+    assert np.array_equal(workers[1].call(_read, path), VALUES)
+
+
+def test_a_file_that_is_open_for_writing_is_copied(workers, path):
+    mapped = np.load(path, mmap_mode="r+")
+    workers[0].call(_load, path)
+    mapped[:] = 0
+    assert np.array_equal(workers[1].call(_read, path), VALUES)
+
+
+def _patched(node, patch, function, *arguments):
+    with patch():
+        return function(node, *arguments)
+
+
+def _invisible_files():
+    """Make the worker name files that the managers do not find, as on a host with its own disks."""
+    return mock.patch("os.fsencode", lambda path: f"{path}.absent".encode())
+
+
+def _another_host():
+    return mock.patch("dsm.proc.host_identity", lambda: "another")
+
+
+def _no_unnamed_files():
+    return mock.patch("os.O_TMPFILE", os.O_DIRECTORY)
+
+
+def _full_disk():
+    return mock.patch("os.fsync", side_effect=OSError(errno.ENOSPC, "No space left on device"))
+
+
+def _killed_before_commit():
+    return mock.patch("os.fsync", lambda fd: os.kill(os.getpid(), signal.SIGKILL))
+
+
+def test_nodes_need_no_common_file_system(workers, path):
+    assert workers[0].call(_patched, _another_host, _load, path) > 0
+    _negate_halves(workers, path)
+    assert workers[0].call(_patched, _invisible_files, _save, path) > VALUES.nbytes
+    assert np.array_equal(np.load(path), -VALUES)
+
+
+def test_nodes_write_to_a_named_draft_on_a_network_file_system(workers, path):
+    _negate_halves(workers, path)
+    assert workers[0].call(_patched, _no_unnamed_files, _patched, _another_host, _save, path) < 1 << 20
+    assert np.array_equal(np.load(path), -VALUES)
+
+
+def test_a_failed_save_leaves_only_the_old_file(workers, path):
+    _negate_halves(workers, path)
+    with pytest.raises(OSError, match=r"No space.*a\.npy"):
+        workers[0].call(_patched, _no_unnamed_files, _patched, _full_disk, _save, path)
+    assert np.array_equal(np.load(path), VALUES)
+    assert os.listdir(os.path.dirname(path)) == ["a.npy"]
+
+
+@pytest.mark.parametrize("options", MODELS, ids=str)
+def test_stores_reach_the_file_only_when_the_nodes_save_them(workers, path, options):
+    assert workers[0].call(_load, path, options) == 0
+    _negate_halves(workers, path, options)
+    assert np.array_equal(np.load(path), VALUES)
+    assert workers[0].call(_save, path) < 1 << 20
+    assert np.array_equal(np.load(path), -VALUES)
+
+
+@pytest.mark.parametrize("options", MODELS, ids=str)
+def test_a_modification_without_warning_is_an_error(workers, path, options):
+    workers[0].call(_load, path, options)
+    os.utime(path, (1, 1))
+    with pytest.raises(dsm.ClosedError, match="is modified"):
+        workers[1].call(_read, path)
+
+
+def test_deaths_leave_a_complete_file(path):
+    with Cluster(nodes=3) as cluster:
+        first, second, last = cluster.workers
+        first.call(_load, path, {"consistency": "release", "replicas": 1})
+        last.call(_negate, path, np.s_[::1000])
+        cluster.managers[2].process.kill()
+        first.call(_save, path)
+        with pytest.raises(dsm.NodeLostError):
+            second.call(_patched, _killed_before_commit, _save, path, np.s_[1:])
+    assert np.array_equal(np.load(path), np.where(VALUES % 1000, VALUES, -VALUES))
+    assert os.listdir(os.path.dirname(path)) == ["a.npy"]
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_progress_is_shown_only_on_a_terminal(monkeypatch, capfd, is_terminal):
+    monkeypatch.setattr(progress, "_DELAY_S", 0)
+    monkeypatch.setattr(os, "isatty", lambda fd: is_terminal)
+    progress.ProgressBar("saving", "data/a.npy", 4096).advance(1024)
+    assert ("saving a.npy [#####  " in capfd.readouterr().err) == is_terminal
