@@ -21,6 +21,7 @@ the same run.
 `memory`      blocks of a heap, and leases over the network, against Redis
 `limited`     scans above and below a memory limit, against no limit
 `spill`       an array on disk, against numpy.memmap
+`npyfiles`    `node.save` and `node.load`, against numpy
 `pages`       versioned pages, against Redis
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
@@ -55,6 +56,7 @@ ROWS = {
     "topology": "topology",
     **dict.fromkeys(("strides", "random"), "access"),
     **dict.fromkeys(("save", "syscalls"), "files"),
+    **dict.fromkeys(("npy-save", "npy-load"), "npyfiles"),
     "jacobi": "jacobi",
     "columns": "columns",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
@@ -75,7 +77,7 @@ GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
     "goals": ["fault", "busy", "lock", "barrier", "jacobi", "columns", "start"],
     "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
-    "memory": ["blocks", "leases", "clients", "limit", "spill"],
+    "memory": ["blocks", "leases", "clients", "npy-save", "npy-load", "limit", "spill"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
     "all": list(ROWS),
 }
