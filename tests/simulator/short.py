@@ -36,7 +36,7 @@ from simulator.world import Violation
 _EVENTS = (
     "add_region", "age", "applied", "cancel", "diff_arrived", "diffed", "drop_region", "fault", "lowered",
     "message", "node_lost", "pin", "prefetch", "received", "rehome", "tick", "touched", "unpin",
-    "worker_gone", "evict",
+    "worker_gone", "evict", "take_over",
 )  # fmt: skip
 #: Attributes that are not protocol state.  `_until` is compared without its expired entries.
 _IGNORED = frozenset({"_recent", "_until", "changed", "effects", "handlers", "taken"})
@@ -81,9 +81,11 @@ class Comparison:
 
     # -- one event ---------------------------------------------------------------------------------------
 
-    def _event(self, name: str, lead: Callable[..., Any], follow: Callable[..., Any], *arguments: Any) -> Any:
+    def _event(
+        self, name: str, lead: Callable[..., Any], follow: Callable[..., Any], *arguments: Any, **options: Any
+    ) -> Any:
         if self._is_inside:
-            return lead(*arguments)
+            return lead(*arguments, **options)
         self._is_inside = True
         try:
             if self._offer(name, arguments):
