@@ -73,6 +73,16 @@ def test_a_release_flushes_one_batch_at_a_time(node):
     assert node.others[-1] == Released(1, (1,))
 
 
+def test_a_paused_release_holds_back_its_next_batch(node):
+    fence = node.engine.fence
+    fence.pause_rounds(True)
+    fence.release(1, 0)
+    assert node.store() == (0, 2)
+    assert not node.diffs and not fence.is_idle
+    fence.pause_rounds(False)
+    assert node.store() == (2, 2)
+
+
 def test_an_acquire_flushes_one_batch_at_a_time(node):
     node.acquire(0, 6)
     assert [node.store(), node.store()] == [(0, 2), (2, 2)]

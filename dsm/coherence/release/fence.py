@@ -69,6 +69,13 @@ class Fence:
         """Flush at most `nbytes` of a region's pages at a time.  Call this before adding regions."""
         self._batch_bytes = nbytes
 
+    def pause_rounds(self, is_paused: bool) -> None:
+        """Hold back or resume the later batches of a round, so that their receivers can make room."""
+        for region in self.regions.values():
+            region.is_paused = is_paused
+            region.continue_round()
+        self.advance()
+
     def add_region(self, info: RegionInfo) -> ReleaseRegion:
         """Create a region.  It takes part in a census that is in progress."""
         region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance, self.evictions)

@@ -51,7 +51,16 @@ class ReleaseRegion(ReleaseBase):
         The evictions of the node, which `advance_fence` also continues.
     """
 
-    __slots__ = ("_advance_fence", "_evictions", "_evictor", "acquirer", "home", "requester", "writer")
+    __slots__ = (
+        "_advance_fence",
+        "_evictions",
+        "_evictor",
+        "acquirer",
+        "home",
+        "is_paused",
+        "requester",
+        "writer",
+    )
 
     def __init__(
         self,
@@ -70,6 +79,8 @@ class ReleaseRegion(ReleaseBase):
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
+        #: True while a round must not start another batch.
+        self.is_paused = False
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
         self.handlers[Kind.REFUSED] = self.writer.flushes.refused
@@ -88,13 +99,18 @@ class ReleaseRegion(ReleaseBase):
         """Start closing the open interval (see `Writer.begin_round`)."""
         self.requester.rewind_pins(self.writer.begin_round())
 
+    def continue_round(self) -> None:
+        """Start the next batch of a round, if it is due."""
+        if not self.is_paused:
+            self.requester.rewind_pins(self.writer.continue_round())
+
     @property
     def is_busy(self) -> bool:
         """True while a release or acquire is waiting for this region."""
         # While the home is revoking write access to pages, their writes have not reached the backups.
         if self.replica and (self.placement.phase or self.home.lowering):
             return True
-        return self.writer.is_busy or self.acquirer.is_busy
+        return self.writer.is_busy or self.writer.has_backlog or self.acquirer.is_busy
 
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
@@ -102,7 +118,7 @@ class ReleaseRegion(ReleaseBase):
             pages = self.writer.lowered(token)
             self.home.resume(pages)
             self.requester.serve_pages(pages)
-            self.requester.rewind_pins(self.writer.continue_round())
+            self.continue_round()
         elif token in self.acquirer.lowering:
             self.acquirer.lowered(token)
         elif token in self.home.lowering:
@@ -116,7 +132,7 @@ class ReleaseRegion(ReleaseBase):
     def _diff_stored(self, request: int) -> None:
         self.acquirer.flushed(request)
         self.requester.rehomings.advance()
-        self.requester.rewind_pins(self.writer.continue_round())
+        self.continue_round()
         self._advance_fence()
 
     def resume(self) -> None:

@@ -118,6 +118,11 @@ class Writer:
         return bool(self.lowering or self.flushes)
 
     @property
+    def has_backlog(self) -> bool:
+        """True until the last batch of a round has begun."""
+        return len(self._backlog) > 0
+
+    @property
     def home_twins(self) -> memoryview:
         """One byte for each page, which is 1 if the page has a twin although this node is its home."""
         return self._twinned.data

@@ -13,14 +13,15 @@ from dsm.coherence.release.runs import NO_PAGES
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import State
 from simulator.mutants import Mutants
-from simulator.mutants.release import HomeCrashes, Locking, Pinned, Rehoming
+from simulator.mutants.release import Crowded, HomeCrashes, Locking, Pinned, Rehoming
+from simulator.release.cluster import SlowSteps
 
 mutant = Mutants()
 
 # -- rule 65: a release covers the evictions that it overlaps ----------------------------------------------
 
 
-@mutant(65, breaks=Writer.end_round, style=Locking)
+@mutant(65, breaks=Writer.end_round, style=Crowded, timing=SlowSteps)
 def notice_one_interval_late(end_round, writer):
     """Pages that are evicted during a round are named only in the next interval."""
     late, writer._changed = writer._changed, []

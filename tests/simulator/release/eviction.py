@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from typing import Any
 
@@ -60,6 +61,9 @@ class CrampedNode(LendingNode):
 
     def _evict_range(self, pages: PageRange) -> None:
         engine, ticket = self.engine, next(self._numbers)
+        if ticket % 4 == 3:
+            engine.fence.pause_rounds(True)
+            self.world.after(100_000, self.post, (self.run, partial(engine.fence.pause_rounds, False)))
         region = engine.regions[pages[0]]
         before = region.table.states.copy()
         self._evicting[ticket] = pages
