@@ -131,6 +131,8 @@ class FileRequests:
         current: npt.NDArray[np.bool_] = states == int(State.EXCLUSIVE)
         if not frames.live:
             current |= states == int(State.SHARED)
+        if frames.sheddings:
+            current &= ~frames.is_shed[page:end]
         if isinstance(region, ReleaseRegion):
             current &= region.placement.mine(np.arange(page, end)) & (not region.placement.phase)
         return current
@@ -154,12 +156,13 @@ class FileRequests:
             stripes[np.logical_and.reduceat(untouched, starts)] = Stripe.ZEROS
         reply(FileAnswer(True, stripes.tobytes()))
 
-    def _versions(self, frames: Frames, question: files.WriteStripes) -> bytes | None:
+    def _versions(self, frames: Frames, question: files.WriteStripes) -> tuple[bytes, int] | None:
         """Return a value that changes if a page leaves and returns; None unless all pages are current."""
         page, end = question.start // frames.page_size, -(-question.stop // frames.page_size)
         if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
             return None
-        return self._pages.engine.regions[question.region].table.versions.read(page, end - page).tobytes()
+        versions = self._pages.engine.regions[question.region].table.versions
+        return versions.read(page, end - page).tobytes(), frames.sheddings
 
     def _write(self, question: files.WriteStripes, reply: Reply) -> None:
         frames = self._pages.frames.get(question.region)

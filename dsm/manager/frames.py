@@ -21,6 +21,7 @@ from dsm import _native
 from dsm._native import diffs
 from dsm._native.diffs import Buffer
 from dsm.coherence.messages import Runs
+from dsm.coherence.release.runs import runs_of
 from dsm.errors import LimitError
 from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
 from dsm.manager.source import SourceReader
@@ -77,6 +78,9 @@ class Frames:
         self._cuts: list[int] = []
         file = region.options.source
         self.source = SourceReader(file, region.options.nbytes) if file else None
+        #: True for the frames that `shed` has freed, and how often it has freed any.
+        self.is_shed = np.zeros(region.pages if file else 0, np.bool_)
+        self.sheddings = 0
 
     @property
     def failed(self) -> bool:
@@ -129,11 +133,32 @@ class Frames:
         """Free obsolete frames.  On a disk, this frees only whole slabs that were paged out."""
         (self._disk_map.free if self._disk_map else self._punch)(*self._bytes(page, count))
 
+    def shed(self, page: int, count: int) -> None:
+        """Free those frames of a closed section that equal the source.  They must be valid and not in use."""
+        assert self.source is not None
+        low, high = self._bytes(page, count)
+        initial = np.frombuffer(self.source.read(low, high - low), np.uint64)
+        same = (initial == np.frombuffer(self.view(page, count), np.uint64)).reshape(count, -1).all(axis=1)
+        if not self.source.problem:
+            for first, pages in runs_of(page + np.flatnonzero(same)).tolist():
+                self.free(first, pages)
+                self.is_shed[first : first + pages] = True
+                self.sheddings += 1
+
+    def restore(self, page: int, count: int) -> None:
+        """Read the shed frames of a range from the source again.  This must precede every use of a frame."""
+        if self.sheddings and (marks := self.is_shed[page : page + count]).any():
+            runs = runs_of(page + np.flatnonzero(marks))
+            marks[:] = False
+            for run in runs.tolist():
+                self.fill(*run)
+
     def _bytes(self, page: int, count: int) -> tuple[int, int]:
         return page * self.page_size, min((page + count) * self.page_size, self.region.size)
 
     def view(self, page: int, count: int) -> memoryview:
         """Return a writable view of the frames of these pages."""
+        self.restore(page, count)
         size = self.page_size
         if self._disk_map and count:
             self._disk_map.prepare(*self._bytes(page, count))
@@ -141,6 +166,7 @@ class Frames:
 
     def write(self, page: int, data: memoryview) -> None:
         """Write frames.  For unallocated frames, `pwrite` is 1 µs per page faster than a faulting store."""
+        self.restore(page, len(data) // self.page_size)
         if self._disk_map:
             self._disk_map.write(page * self.page_size, data)
         else:
@@ -148,6 +174,7 @@ class Frames:
 
     def read_file(self, page: int, count: int, fd: int, offset: int) -> bool:
         """Fill frames from another memory file, starting at `offset`; return False if it is too short."""
+        self.restore(page, count)
         at, length = page * self.page_size, count * self.page_size
         # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
         if not self.on_disk and self._is_hole(at) and hasattr(os, "copy_file_range"):
@@ -168,6 +195,7 @@ class Frames:
 
     def store(self, page: int, data: memoryview) -> None:
         """Write frames that workers may be reading."""
+        self.restore(page, len(data) // self.page_size)
         at = page * self.page_size
         if self._disk_map:
             self._disk_map.prepare(at, at + len(data))
@@ -201,9 +229,9 @@ class Frames:
 
     def apply(self, payload: Buffer, runs: Runs | None = None) -> None:
         """Apply a `DIFF` to the pages in `runs` (default: all).  Raises the same errors as `named`."""
-        if self._disk_map:
+        if self._disk_map or self.sheddings:
             for run in (self.named(payload) if runs is None else runs).tolist():
-                self._disk_map.prepare(*self._bytes(*run))
+                self.view(*run)  # prepares or restores the frames
         target = self._target
         if target is None:
             target = diffs.PatchTarget(self.address, self.direct_fd, self.region.pages, self.page_size)
@@ -301,5 +329,6 @@ class Frames:
 
     def _punch(self, low: int, high: int) -> None:
         punch(self.frames_fd, low, high)
+        self.is_shed[low // self.page_size : high // self.page_size] = False
         if self._target is not None:
             self._target.punched(low, high)

@@ -447,6 +447,7 @@ class PageDriver:
     def _send_pages(self, effect: SendPages) -> None:
         message = effect.message
         frames = self.frames[message.region]
+        frames.restore(message.page, message.count)
         twins = self.twins.get(message.region)
         if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
             self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))

@@ -64,7 +64,7 @@ class SourceReader:
         self._mutex = threading.Lock()
         #: Why this node cannot read the file; empty if it can.
         self.problem = ""
-        #: True once `fill` has failed.  The region's frames are then wrong, and must not be used.
+        #: True once a read has failed.  The region's frames may then be wrong, and must not be used.
         self.failed = False
         self.on_failed: Callable[[], None] = lambda: None
         try:
@@ -119,6 +119,9 @@ class SourceReader:
                 self._check()
         except OSError as error:
             self.problem = self.problem or error.strerror or str(error)
+            if not self.failed:
+                self.failed = True
+                self.on_failed()
         return data
 
     def fill(self, page: int, count: int, size: int, write: Callable[[int, memoryview], None]) -> None:
@@ -126,11 +129,8 @@ class SourceReader:
         step = max(1, _READ_BYTES // size)
         for first in range(page, page + count, step):
             data = self.read(first * size, min(step, page + count - first) * size)
-            if not self.problem:
+            if not self.failed:
                 write(first, data)
-            elif not self.failed:
-                self.failed = True
-                self.on_failed()
 
     def watch(self) -> bool:
         """Start copying the file if a writer is waiting for it; return True if this must be called again."""

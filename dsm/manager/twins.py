@@ -92,6 +92,7 @@ class Twins:
         LimitError
             The system refuses to provide the memory.
         """
+        self._frames.restore(page, count)
         table = self._table or self._open()
         try:
             reused = table.make(page, count, huge=not self._is_frugal)
