@@ -66,8 +66,10 @@ class Fence:
         self._batch_bytes: int | None = None
 
     def limit_diffs(self, nbytes: int) -> None:
-        """Flush at most `nbytes` of a region's pages at a time.  Call this before adding regions."""
-        self._batch_bytes = nbytes
+        """Flush at most `nbytes` of a region's pages at a time.  The limit can only decrease."""
+        self._batch_bytes = min(nbytes, self._batch_bytes or nbytes)
+        for region in self.regions.values():
+            region.limit_diffs(nbytes)
 
     def pause_rounds(self, is_paused: bool) -> None:
         """Hold back or resume the later batches of a round, so that their receivers can make room."""
@@ -80,8 +82,7 @@ class Fence:
         """Create a region.  It takes part in a census that is in progress."""
         region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance, self.evictions)
         if self._batch_bytes is not None:
-            most = max(1, self._batch_bytes // info.options.page_size)
-            region.writer.batch_pages = min(region.writer.batch_pages, most)
+            region.limit_diffs(self._batch_bytes)
         if region.replica:
             region.placement.phase = self._phase
         return region

@@ -55,6 +55,7 @@ class ReleaseRegion(ReleaseBase):
         "_advance_fence",
         "_evictions",
         "_evictor",
+        "_page_size",
         "acquirer",
         "home",
         "is_paused",
@@ -79,6 +80,7 @@ class ReleaseRegion(ReleaseBase):
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
+        self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
         self.handlers = self.requester.handlers() | self.home.handlers()
@@ -163,6 +165,10 @@ class ReleaseRegion(ReleaseBase):
         """Drop the clean copies in a range and, with `flush`, the dirty copies and the home's twins."""
         self._evictions.append(ReleaseEviction(self._evictor, page, count, flush, ticket))
         self._evictions.advance()
+
+    def limit_diffs(self, nbytes: int) -> None:
+        """Flush at most `nbytes` of pages at a time, but at least one page."""
+        self.writer.batch_pages = min(self.writer.batch_pages, max(1, nbytes // self._page_size))
 
     def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
         """Return the idle master copies in a range, as (page, count)."""
