@@ -102,7 +102,7 @@ SIDEWAYS = {
         "dsm.companies.replicator",
     ),
     # A benchmark measures clusters, and starts them as the users' own tests do.
-    "dsm.bench": ("dsm.testing", "dsm.testing.cluster"),
+    "dsm.bench": ("dsm.testing", "dsm.testing.cluster", "dsm.testing.cgroups"),
     # A signal has the name by which `dsm run` calls it, and a private etcd starts in the same way.
     "dsm.testing": ("dsm.launch.processes", "dsm.launch.etcd"),
 }

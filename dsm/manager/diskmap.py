@@ -19,8 +19,6 @@ from dsm.log import logger
 
 #: The kernel caches files in aligned pieces of up to this size, and a store needs space for its whole piece.
 SLAB_BYTES = 2 * 1024 * 1024
-#: Ranges are opened and paged out in multiples of this size.
-_OPEN_BYTES = SLAB_BYTES // 2
 #: The manager unmaps the pages of spill files whenever it has accessed this many bytes.
 _MAPPED_BYTES = 4 * 1024 * 1024
 #: The kernel maps this much around a fault.  It may read ahead only for accesses that are longer.
@@ -77,7 +75,7 @@ class DiskMap:
         self._view = memoryview((ctypes.c_char * size).from_address(address)).cast("B")
         #: The slabs with space on the disk, by their first byte.
         self.reserved: set[int] = set()
-        #: The halves of slabs to which workers may write.  Those slabs must keep their space.
+        #: The slabs to which workers may write.  They must keep their space.
         self._open: set[int] = set()
         self._overflowing: set[int] = set()
         self._advice = mmap.MADV_NORMAL
@@ -89,24 +87,23 @@ class DiskMap:
 
     @property
     def resident_bytes(self) -> int:
-        """The size of the open ranges and the overflowing slabs."""
-        return min(len(self._open) * _OPEN_BYTES + self.overflow_bytes, self._size)
+        """The size of the open and overflowing slabs."""
+        return min(len(self._open) * SLAB_BYTES + self.overflow_bytes, self._size)
 
     def resident(self, low: int, high: int) -> int:
         """Like `resident_bytes`, for a range."""
-        halves = _covering(low, high, _OPEN_BYTES)
-        held = sum(at in self._open or at - at % SLAB_BYTES in self._overflowing for at in halves)
-        return min(held * _OPEN_BYTES, high - low)
+        held = sum(start in self._open or start in self._overflowing for start in _covering(low, high))
+        return min(held * SLAB_BYTES, high - low)
 
     def open(self, low: int, high: int) -> None:
         """Prepare a range for workers; raise `OSError` if the disk has no room for it."""
         for start in _covering(low, high):
             self._reserve(start)
-        self._open.update(_covering(low, high, _OPEN_BYTES))
+        self._open.update(_covering(low, high))
 
     def page_out(self, low: int, high: int) -> None:
         """Unmap a range that workers can no longer access.  The kernel writes it back and drops it."""
-        self._open.difference_update(self._within(low, high, _OPEN_BYTES))
+        self._open.difference_update(self._within(low, high))
         libc.madvise(self._address + low, high - low, mmap.MADV_DONTNEED)
 
     def prepare(self, low: int, high: int) -> None:
@@ -140,7 +137,7 @@ class DiskMap:
         for start in self._within(low, high):
             if start in self._overflowing:
                 self._end_overflow(start)
-            elif start in self.reserved and self._open.isdisjoint((start, start + _OPEN_BYTES)):
+            elif start in self.reserved and start not in self._open:
                 with contextlib.suppress(OSError):  # splitting an extent can itself need space
                     spill.punch(self._fd, self._offset + start, self._offset + self._end(start))
                     self.reserved.remove(start)
@@ -201,9 +198,10 @@ class DiskMap:
     def _end(self, start: int) -> int:
         return min(start + SLAB_BYTES, self._size)
 
-    def _within(self, low: int, high: int, step: int = SLAB_BYTES) -> range:
-        return range(low + -low % step, high if high >= self._size else high - high % step, step)
+    def _within(self, low: int, high: int) -> range:
+        end = high if high >= self._size else high - high % SLAB_BYTES
+        return range(low + -low % SLAB_BYTES, end, SLAB_BYTES)
 
 
-def _covering(low: int, high: int, step: int = SLAB_BYTES) -> range:
-    return range(low - low % step, high, step)
+def _covering(low: int, high: int) -> range:
+    return range(low - low % SLAB_BYTES, high, SLAB_BYTES)
