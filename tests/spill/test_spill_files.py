@@ -46,7 +46,9 @@ def frames(small_disk):
 
 @pytest.fixture
 def backups(small_disk):
-    backups = BackupPages({1: SimpleNamespace(region=REGION, overflow_bytes=0)}, SpillDisk(small_disk.path))
+    backups = BackupPages(
+        {1: SimpleNamespace(region=REGION, overflow_bytes=0, source=None)}, SpillDisk(small_disk.path)
+    )
     yield backups
     backups.drop_region(1)
     while backups.deleted:
