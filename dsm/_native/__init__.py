@@ -209,6 +209,10 @@ class Board:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""
         self._c_complete(self._board, worker, slot, status, result)
 
+    def set_refusal(self, number: int, text: str) -> None:
+        """Store why an access got no memory, for `worker_refusal`."""
+        lib.dsm_set_refusal(self._board, number, text.encode(errors="replace"))
+
     def unapplied(self, worker: int, slot: int) -> bool:
         """Return True until the thread at `slot` has mapped the page that it was granted."""
         return bool(self._c_unapplied(self._board, worker, slot))
@@ -326,6 +330,18 @@ class Tables:
         check(count, f"revoke access to {len(runs)} runs of pages of region {self.region}")
         return self._sequences(count)
 
+    def set_gate(self, section_pages: int) -> None:
+        """Restrict workers to the open sections, whose size is a power of two; 0 lifts the restriction."""
+        lib.dsm_set_gate(self._tables, section_pages.bit_length())
+
+    def set_section(self, section: int, is_open: bool) -> None:
+        """Open or close a section.  Its pages stay mapped until `unmap`."""
+        lib.dsm_set_section(self._tables, section, is_open)
+
+    def unmap(self, runs: npt.NDArray[np.int64]) -> list[tuple[int, int]]:
+        """Revoke all access to runs of pages in closed sections.  Returns the same as `lower`."""
+        return self._sequences(lib.dsm_revoke(self._tables, words(runs), len(runs), NONE, self._awaited))
+
     def _sequences(self, count: int) -> list[tuple[int, int]]:
         numbers = _unpack(self._awaited, 2 * count)
         return list(zip(numbers[::2], numbers[1::2], strict=True))
@@ -411,6 +427,12 @@ def worker_stop() -> None:
 def worker_lost() -> bool:
     """Return whether the manager has died."""
     return bool(lib.dsm_worker_lost())
+
+
+def worker_refusal(number: int) -> str:
+    """Return why the manager had no memory for an access; `number` is the result of its answer."""
+    text: bytes = ffi.string(lib.dsm_worker_refusal(number))
+    return text.decode(errors="replace") or "this node has reached its memory limit. Raise --memory"
 
 
 def worker_replicated() -> bool:

@@ -64,6 +64,7 @@ struct dsm_tables {
   uint64_t wanted_bytes;
   _Atomic uint8_t *wanted;
   _Atomic uint64_t *expiries; /* NULL: none */
+  struct dsm_gate *gate;
   struct sharer *sharers;
 };
 
@@ -319,6 +320,10 @@ void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint3
   if (load_ordered(&to->sleeping)) dsm_futex_wake(&to->state);
 }
 
+void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text) {
+  strncpy(board->node->refusals[number % DSM_REFUSALS], text, sizeof board->node->refusals[0] - 1);
+}
+
 int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot) {
   if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !board->members[worker].board) return 0;
   return load_ordered(&board->members[worker].board->slots[slot].state) == DSM_SLOT_DONE;
@@ -386,6 +391,7 @@ struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint
     return NULL;
   }
   if (expires) tables->expiries = (void *)(tables->wanted + DSM_EXPIRIES_AT(pages));
+  tables->gate = (void *)(tables->wanted + DSM_GATE_AT(pages, expires));
   return tables;
 }
 
@@ -432,6 +438,14 @@ void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
   }
   fence_ordered();
 }
+
+void dsm_set_gate(struct dsm_tables *tables, uint8_t order) { store_ordered(&tables->gate->order, order); }
+
+void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
+  if (section < tables->pages) store_ordered(&tables->gate->open[section], open);
+}
+
+bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_open(tables->gate, page); }
 
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
   if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
@@ -526,6 +540,10 @@ int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t cou
     if (runs[2 * i] >= tables->pages || runs[2 * i + 1] > tables->pages - runs[2 * i]) return -EINVAL;
   }
   for (uint64_t i = 0; i < count; i++) want_at_most(tables, runs[2 * i], runs[2 * i + 1], level);
+  return dsm_revoke(tables, runs, count, level, awaited);
+}
+
+int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited) {
   fence_ordered();
   int workers = 0;
   for (uint32_t i = 0; i < tables->count; i++) {

@@ -82,6 +82,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   region->wanted = dsm_map_file(wanted_fd, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns), true);
   if (!region->wanted) return -errno;
   if (region->expiry_guard_ns) region->expiries = (void *)(region->wanted + DSM_EXPIRIES_AT(region->pages));
+  region->gate = (void *)(region->wanted + DSM_GATE_AT(region->pages, region->expiry_guard_ns));
   region->applied = dsm_map_file(applied_fd, region->pages, true);
   if (!region->applied) return -errno;
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);

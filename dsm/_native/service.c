@@ -39,7 +39,7 @@ static uint64_t next_to_lower(struct dsm_region *region, uint64_t page, uint64_t
       uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(region->applied + page), __ATOMIC_SEQ_CST);
       uint64_t wanted = __atomic_load_n((const uint64_t *)(const void *)(region->wanted + page), __ATOMIC_SEQ_CST);
       /* Levels are nested sets of bits. */
-      if (region->expiries) wanted = 0; /* it may have expired */
+      if (region->expiries || load_ordered(&region->gate->order)) wanted = 0; /* it may be expired or closed */
       if (!(word & MAPPED_BITS & ~(wanted & LEVEL_BITS))) {
         page += 8;
         continue;

@@ -7,7 +7,7 @@
  *   worker board     worker             commands, commands_posted,      commands_done, statistics;
  *                                       sweep; answers in slots         questions in slots
  *   wanted table     region and node    the access wanted for each      clears DSM_MARK
- *                                       page; expiries
+ *                                       page; expiries; the gate
  *   applied table    region and worker                                  the access that its memory maps now give
  *   frames           region and node    pages that arrive               pages, through its maps
  *   block cache      heap and worker    returns_taken                   everything else (cache.c)
@@ -42,6 +42,8 @@
 #ifndef DSM_SHARED_H
 #define DSM_SHARED_H
 
+#include "os.h"
+
 #include <stdatomic.h>
 #include <stdint.h>
 
@@ -67,7 +69,19 @@
 /* The wanted table is followed by expiries if the region's copies expire: eight bytes for each page, CLOCK_MONOTONIC in
  * ns.  The manager stores an expiry before it raises the page. */
 #define DSM_EXPIRIES_AT(pages) (((pages) + 7) / 8 * 8)
-#define DSM_WANTED_BYTES(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
+
+/* The gate comes last.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
+struct dsm_gate {
+  _Atomic uint8_t order; /* a section has 1 << (order - 1) pages; 0: all sections are open */
+  _Atomic uint8_t open[];
+};
+#define DSM_GATE_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
+#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + (pages))
+
+SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
+  uint8_t order = load_ordered(&gate->order);
+  return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
+}
 
 /* ---- slots: questions of threads ---- */
 
@@ -156,6 +170,8 @@ struct dsm_cell {
 
 /* ---- boards ---- */
 
+#define DSM_REFUSALS 16
+
 struct dsm_node_board {
   uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
@@ -163,6 +179,7 @@ struct dsm_node_board {
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];
   struct dsm_meetings meetings;
+  char refusals[DSM_REFUSALS][1024]; /* a ring: why the latest accesses got no memory */
 };
 
 struct dsm_worker_board {

@@ -44,6 +44,8 @@ int dsm_board_add_path(struct dsm_board *board, void *path);
 struct dsm_links *dsm_board_links(struct dsm_board *board);
 /* Answer the question in a slot and wake its thread. */
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
+/* Store why an access got no memory.  The answer to its thread carries `number`. */
+void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text);
 /* 1 while the thread has not yet mapped the page that this answer granted. */
 int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot);
 
@@ -131,6 +133,12 @@ void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, ui
 int dsm_lower(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t *awaited);
 /* The same for `count` runs (page, pages).  Each worker appears at most once. */
 int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
+/* Only post the commands of dsm_lower_runs, after closing the sections of these runs. */
+int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
+/* Change and read a region's struct dsm_gate. */
+void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
+void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
+_Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 
 /* ---- the manager: twins and diffs (twin.c, diff.c) -------------------------------------------------- */
 
@@ -313,6 +321,8 @@ int dsm_worker_start(const struct dsm_worker_options *options);
 int dsm_worker_stop(void);
 /* 1 if the manager has died.  Every wait then ends with the status `lost`. */
 int dsm_worker_lost(void);
+/* The text of dsm_set_refusal; empty if the worker has stopped. */
+const char *dsm_worker_refusal(uint32_t number);
 /* 1 if the cluster has replicas. */
 int dsm_worker_replicated(void);
 /* 1 in a forked child until it starts a worker. */

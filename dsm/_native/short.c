@@ -29,6 +29,8 @@ static struct dsm_short_region **place_of(struct dsm_short *path, uint64_t numbe
   return place;
 }
 
+struct dsm_short_region *dsm_short_find(struct dsm_short *path, uint64_t number) { return *place_of(path, number); }
+
 void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region) {
   *place_of(path, region->number) = region;
 }

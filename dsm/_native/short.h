@@ -103,6 +103,7 @@ struct dsm_short {
 
 /* ---- the hand-over (short.c) ---- */
 
+struct dsm_short_region *dsm_short_find(struct dsm_short *path, uint64_t number);
 void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
 void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);
 /* Set or clear one bit in the bytes of a range of pages. */

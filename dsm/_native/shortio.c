@@ -109,11 +109,18 @@ static bool acknowledged(struct dsm_short_io *io, uint64_t worker, uint64_t sequ
   return true;
 }
 
+/* Only the manager's budget opens sections.  Requests from other nodes need no check, because they fill no frames. */
+static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
+  const struct dsm_short_region *region = dsm_short_find(io->path, number);
+  return region && page < region->pages && !dsm_is_open(region->tables, page);
+}
+
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   bool write = event->op == DSM_OP_FAULT_WRITE;
   if (!write && event->op != DSM_OP_FAULT_READ) return false;
+  if (is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
   if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, dsm_now())) {
     return false;

@@ -185,6 +185,10 @@ int dsm_worker_stop(void) {
 
 /* ---- status ---- */
 
+const char *dsm_worker_refusal(uint32_t number) {
+  return dsm_worker_runs() ? dsm_worker.node->refusals[number % DSM_REFUSALS] : "";
+}
+
 int dsm_worker_replicated(void) {
   return load_ordered(&dsm_worker.started) && load_ordered(&dsm_worker.node->replicated);
 }

@@ -64,6 +64,7 @@ struct dsm_region {
   /* While it is open. */
   _Atomic uint8_t *wanted;
   _Atomic uint8_t *applied;
+  struct dsm_gate *gate;
   _Atomic uint64_t *expiries; /* NULL: copies do not expire */
   uint64_t expiry_guard_ns;   /* how long access may outlast its expiry; 0: copies do not expire */
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */

@@ -88,9 +88,9 @@ class ExpiryTable(PageTable):
         self.expire(page, end)
         return super().present_end(page, end, write)
 
-    def unreachable(self) -> npt.NDArray[np.uint8]:
+    def unreachable(self, page: int = 0, count: int | None = None) -> npt.NDArray[np.uint8]:
         """Return the page states, reporting SHARED for pages that a slow worker may still have mapped."""
-        return np.where(self.expiries == 0, self.states, np.uint8(_SHARED))
+        return np.where(self.expiries[page:][:count] == 0, self.states[page:][:count], np.uint8(_SHARED))
 
 
 class BoundedRequester(Requester):

@@ -193,6 +193,8 @@ class Requester:
         region = self.region
         table = region.table
         end = start + count
+        if not region.engine.has_room(region.number, start, count):
+            return
         if write:
             # Ownership is never speculative, so send ordinary requests, although no thread is waiting for
             # them.

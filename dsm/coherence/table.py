@@ -129,9 +129,9 @@ class PageTable:
         edges = [0, *cuts.tolist(), count]
         return [(page + a, b - a) for a, b in itertools.pairwise(edges)]
 
-    def unreachable(self) -> npt.NDArray[np.uint8]:
+    def unreachable(self, page: int = 0, count: int | None = None) -> npt.NDArray[np.uint8]:
         """Return the states, with INVALID only for pages that no worker can access."""
-        return self.states
+        return self.states[page:][:count]
 
     def lose(self, page: int, count: int, node: int) -> None:
         """Directory: record that pages were lost with a node."""

@@ -88,6 +88,10 @@ class WorkerAccess:
         """Lower the access to several runs of pages to `level`, then call `lowered(token)` once."""
         self._await(self.tables[region].lower_runs(runs, level), token)
 
+    def unmap(self, region: int, runs: Runs, token: int) -> None:
+        """Revoke all access to runs of pages in closed sections, then call `lowered(token)`."""
+        self._await(self.tables[region].unmap(runs), token)
+
     def _await(self, commands: list[tuple[int, int]], token: int) -> None:
         if not commands:
             self._lowered(token)

@@ -51,6 +51,8 @@ class Backing:
         ``claim(region, page, count)`` makes this node the owner of pages.
     call_later
         Schedules a callback on the event loop.
+    may_lock
+        ``may_lock(region, page, count)`` returns whether the memory limit allows keeping these pages.
     """
 
     def __init__(
@@ -58,9 +60,11 @@ class Backing:
         frames: dict[int, Frames],
         claim: Callable[[int, int, int], None],
         call_later: Callable[[float, Callable[[], None]], None],
+        may_lock: Callable[[int, int, int], bool] = lambda region, page, count: True,
     ) -> None:
         self._frames = frames
         self._claim = claim
+        self._may_lock = may_lock
         self._call_later = call_later
         self._jobs: deque[_Job] = deque()
 
@@ -114,6 +118,8 @@ class Backing:
         size = region.options.page_size
         low, count = job.at, max(1, PIECE_BYTES // size)
         nbytes = min(count * size, job.left)
+        if not self._may_lock(region.region, low // size, nbytes // size):
+            return False
         try:
             os.posix_fallocate(frames.frames_fd, low, nbytes)
         except OSError as error:  # the rest is allocated page by page, when it is used

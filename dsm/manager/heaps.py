@@ -95,7 +95,7 @@ class HeapRequests:
         self._backups = HeapBackups(self._replicator, self._make_pool)
         self._pools = self._backups.companies[members.node].pools
         self._router = PoolRouter(members, call_later, self._replicator, self._answer_node)
-        self._backing = Backing(pages.frames, pages.claim, call_later)
+        self._backing = Backing(pages.frames, pages.claim, call_later, pages.may_lock)
         sessions.on(heaps.OpenHeap, self._open)
         sessions.on(heaps.FindHeap, self._open)
         sessions.on(heaps.DestroyHeap, self._destroy)

@@ -53,6 +53,7 @@ from dsm.manager.rankscripts import RankScripts
 from dsm.manager.regions import RegionRequests
 from dsm.manager.release import ReleaseDriver
 from dsm.manager.releasebackups import connect_census
+from dsm.manager.residency import ResidencyDriver
 from dsm.manager.rpc import CoordinatorClient
 from dsm.manager.savepoints import connect_savepoints
 from dsm.manager.session import Sessions, WorkerSession
@@ -193,7 +194,8 @@ class Manager:
         self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
         self.pages.limit_savepoints(self.allowance.limit)
         connect_savepoints(self.pages)
-        self._pins = RangeCalls(self.pages)
+        self.residency = ResidencyDriver(self.pages, self.allowance, call_later, self._page_timeout)
+        self._pins = RangeCalls(self.pages, self.residency)
         release = ReleaseDriver(self.pages)
         self._census = connect_census(self.members, self.pages, release, call_later)
         ordering = Ordering(self.pages.engine.fence, release)
@@ -263,6 +265,7 @@ class Manager:
         self.loop.on_round = self.pages.tick
         self._acceptor.to_stream = partial(ObjectStream, self.loop, self.pages)
         self._inbox.families[Family.SYNC] = self.sync.message
+        self._inbox.families[Family.ROOM] = self.residency.evictor.offers.receive
         calls = self.pages.calls
         calls[Op.CANCEL] = self._cancel
         calls[OP_GATHERED] = self.sync.barriers.gathered
@@ -347,6 +350,7 @@ class Manager:
 
     def _node_lost(self, node: int) -> None:
         self.pages.node_lost(node)
+        self.residency.evictor.offers.node_lost(node)
         self.sync.remove_node(node)
         self._heaps.node_lost(node)
         self._files.forwarded.node_lost(node)
@@ -377,7 +381,9 @@ class Manager:
     def _cancel(self, op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Cancel another call of the same worker."""
         target = worker << SLOT_BITS | slot
-        if not self.sync.cancel(target, number):
+        if self.residency.withdraw(lambda other: other == target):
+            self.pages.wake(target, Status.CANCELLED)
+        elif not self.sync.cancel(target, number):
             self.pages.cancel(target)
         self.pages.wake(waiter, Status.OK)
 
@@ -478,6 +484,7 @@ class Manager:
         self._statistics.remove_worker(session.worker)
         self._client.ask(session.worker, meta.WorkerGone(session.worker, session.left), lambda reply: None)
         self._leases.remove_worker(session.worker)
+        self.residency.withdraw(lambda waiter: waiter >> SLOT_BITS == session.worker)
         self.pages.remove_worker(session.worker)
         self._pins.remove_worker(session.worker)
         self.sync.remove_worker(session.worker, session.rank, died=not session.left)

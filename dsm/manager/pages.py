@@ -13,10 +13,12 @@ Simple faults never get here, because the short path serves them in C (`shortpag
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
 from collections.abc import Callable
-from typing import Any
+from functools import partial
+from typing import Any, Protocol
 
 from dsm._native import (
     EVENT_WORDS,
@@ -30,11 +32,13 @@ from dsm._native import (
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
     Discard,
+    Effect,
     Fill,
     Kind,
     Lower,
     Message,
     Raise,
+    Runs,
     Send,
     SendPages,
     SetExpiry,
@@ -69,6 +73,8 @@ SLOT_BITS = 16
 _SLOT_MASK = (1 << SLOT_BITS) - 1
 #: Placeholder waiter for requests that no thread is waiting for.
 _NO_WAITER = 0xFFFF << SLOT_BITS
+#: The first of the waiters that stand for callbacks.
+_OWN_WAITERS = 0x8000 << SLOT_BITS
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
 #: Bounds for the size at which a spilling node starts a savepoint.
@@ -76,6 +82,19 @@ _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 
 #: ``handler(op, object, a, b, c, waiter, worker)`` handles a call that a worker's thread posted.
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
+
+
+class MemoryGate(Protocol):
+    """Delays the work that needs memory; see `ResidencyDriver`."""
+
+    def fault(self, region: int, page: int, write: bool, waiter: int, ip: int, thread: int) -> None:
+        """Call `PageDriver.fault` once there is room."""
+
+    def when_calm(self, then: Callable[[], None]) -> None:
+        """Call `then` once eviction has caught up."""
+
+    def observe(self, effects: list[Effect]) -> None:
+        """Account for effects."""
 
 
 class PageDriver:
@@ -136,9 +155,19 @@ class PageDriver:
         self._reclaim: set[int] = set()
         #: Frames of destroyed regions whose memory has not been freed yet.
         self._closing: list[Frames] = []
-        #: What to do once the workers have lost access to a destroyed region.  The key is the negated region
-        #: number.
+        #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
+        #: negative token.
         self._drops: dict[int, Callable[[], None]] = {}
+        self._numbers = itertools.count(1)
+        #: Set while the regions may exceed the memory limit.
+        self.gate: MemoryGate | None = None
+        #: ``on_region(number, exists)`` follows the creation and precedes the destruction of a region.
+        self.on_region: Callable[[int, bool], None]
+        #: See `Backing`.
+        self.may_lock: Callable[[int, int, int], bool]
+        self._refusals = 0
+        #: Waiter -> what to call with the status and result, instead of waking a thread.
+        self.instead_of_wake: dict[int, Callable[[int, int], None]] = {}
         self._performing = False
         #: Handlers of the workers' calls by operation.  Other parts of the manager add their own handlers.
         self.calls: dict[int, CallHandler] = {}
@@ -202,6 +231,7 @@ class PageDriver:
             if frames.source:
                 self.on_loaded(region.region, frames.source)
             self.perform()
+            self.on_region(region.region, True)
             name = region.options.name
             logger.info("region %d (%s): %d bytes", region.region, name or "anonymous", region.size)
 
@@ -211,6 +241,7 @@ class PageDriver:
         if frames is None:
             done()
             return
+        self.on_region(number, False)
         self._payloads.drop_region(number)
         self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].invalidations
@@ -226,9 +257,15 @@ class PageDriver:
             self._closing.append(frames)
             done()
 
-        token = -number
+        token = -next(self._numbers)
         self._drops[token] = free
         self.access.lower(number, 0, frames.region.pages, 0, token)
+
+    def unmap(self, region: int, runs: Runs, done: Callable[[], None]) -> None:
+        """Call `done()` when no worker can access these pages, whose sections are closed."""
+        token = -next(self._numbers)
+        self._drops[token] = done
+        self.access.unmap(region, runs, token)
 
     # -- events from workers -----------------------------------------------------------------------------
 
@@ -237,11 +274,17 @@ class PageDriver:
         for at in range(0, len(words), EVENT_WORDS):
             worker, slot, op, number, a, b, c, ip = words[at : at + EVENT_WORDS]
             if op in (OP_FAULT_READ, OP_FAULT_WRITE):
-                self.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, worker, ip)
+                if self.gate is None:
+                    self.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, worker, ip)
+                else:
+                    self.gate.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, ip, b)
             elif op == OP_DONE:
                 self.access.acknowledged(worker, a)
             elif op == OP_TOUCHED:
-                self._touched(number, a, worker)
+                if self.gate is None:
+                    self._touched(number, a, worker)
+                else:
+                    self.gate.when_calm(partial(self._touched, number, a, worker))
             elif op in self.calls:
                 self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
             elif not op & OP_NO_REPLY:  # workers can write to the board, so the operation may be any number
@@ -267,6 +310,12 @@ class PageDriver:
         self.engine.prefetch(region, page, count, True, _NO_WAITER, time.monotonic_ns())
         self.perform()
 
+    def own_waiter(self, then: Callable[[int, int], None]) -> int:
+        """Return a waiter for a request to the engine that ends with ``then(status, result)``."""
+        waiter = _OWN_WAITERS + next(self._numbers) % (1 << 30)
+        self.instead_of_wake[waiter] = then
+        return waiter
+
     def cancel(self, waiter: int) -> None:
         """Cancel the request of a thread that was interrupted while waiting."""
         self.engine.cancel(waiter, time.monotonic_ns())
@@ -275,6 +324,7 @@ class PageDriver:
     def remove_worker(self, worker: int) -> None:
         """Drop the pending requests, page holds and access rights of a worker that has exited."""
         self.on_success = {w: then for w, then in self.on_success.items() if w >> SLOT_BITS != worker}
+        self.instead_of_wake = {w: f for w, f in self.instead_of_wake.items() if w >> SLOT_BITS != worker}
         self.engine.worker_gone(lambda waiter: waiter >> SLOT_BITS == worker, worker, time.monotonic_ns())
         self.access.remove_worker(worker)
         self.perform()
@@ -296,7 +346,7 @@ class PageDriver:
                 self.on_diff(message, payload, frames)
             return
         if kind in (_FETCH, _INVALIDATE):
-            self._poll_applied()
+            self.poll_applied()
         self.engine.message(message, time.monotonic_ns())
         self.perform()
 
@@ -392,7 +442,7 @@ class PageDriver:
         engine = self.engine
         deadline = engine.deadline
         if deadline is not None and deadline <= now:
-            self._poll_applied()
+            self.poll_applied()
             engine.tick(now)
             self.perform()
             deadline = engine.deadline
@@ -404,7 +454,7 @@ class PageDriver:
                 return soon if deadline is None else min(deadline, soon)
         return deadline
 
-    def _poll_applied(self) -> None:
+    def poll_applied(self) -> None:
         """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
         unapplied = self.engine.unapplied
         if unapplied:
@@ -428,6 +478,8 @@ class PageDriver:
         self._performing = True
         try:
             while engine.effects:
+                if self.gate is not None:
+                    self.gate.observe(engine.effects)
                 for effect in engine.take():
                     perform[type(effect)](effect)
         finally:
@@ -496,6 +548,9 @@ class PageDriver:
         self.access.tables[effect.region].set_expiry(effect.page, effect.count, effect.expiry)
 
     def _wake(self, effect: Wake) -> None:
+        if effect.waiter in self.instead_of_wake:
+            self.instead_of_wake.pop(effect.waiter)(effect.status, effect.peer + 1)
+            return
         if self.on_success:
             then = self.on_success.pop(effect.waiter, None)
             if then is not None and effect.status == Status.OK:
@@ -505,6 +560,12 @@ class PageDriver:
     def wake(self, waiter: int, status: int, result: int = 0) -> None:
         """Wake a thread that is waiting in a page fault or a call."""
         self._board.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
+
+    def refuse(self, waiter: int, reason: str) -> None:
+        """End a fault or call with a `LimitError` that states `reason`."""
+        self._refusals = self._refusals % (1 << 16) + 1
+        self._board.set_refusal(self._refusals, reason)
+        self.wake(waiter, Status.LIMIT, self._refusals)
 
     def _discard(self, effect: Discard) -> None:
         if self.frames[effect.region].discard(effect.count):

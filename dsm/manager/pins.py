@@ -9,6 +9,7 @@ import time
 
 from dsm.errors import Status
 from dsm.manager.pages import PageDriver
+from dsm.manager.residency import ResidencyDriver
 from dsm.wire.calls import Op
 
 #: Region, first page, number of pages, and whether they are pinned for writing.
@@ -22,18 +23,21 @@ class RangeCalls:
     ----------
     pages
         Fetches the pages.
+    residency
+        Makes room for them.
     """
 
-    def __init__(self, pages: PageDriver) -> None:
+    def __init__(self, pages: PageDriver, residency: ResidencyDriver) -> None:
         self._pages = pages
+        self._residency = residency
         #: The pins of each worker, each with the monotonic time in nanoseconds at which it was granted.
         self.held: dict[int, list[tuple[Pin, int]]] = {}
         pages.calls.update(
             {
-                Op.PREFETCH: self._prefetch,
+                Op.PREFETCH: self._fetch,
                 Op.PIN: self._pin,
                 Op.UNPIN: self._unpin,
-                Op.REHOME: self._rehome,
+                Op.REHOME: self._fetch,
             }
         )
 
@@ -45,12 +49,45 @@ class RangeCalls:
         self._pages.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
         return True
 
-    def _prefetch(
-        self, op: int, region: int, page: int, count: int, write: int, waiter: int, worker: int
+    def _fetch(
+        self,
+        op: int,
+        region: int,
+        page: int,
+        count: int,
+        write: int,
+        waiter: int,
+        worker: int,
+        moved: int = 0,
     ) -> None:
-        if not self._refuse(region, page, count, waiter):
-            self._pages.engine.prefetch(region, page, count, bool(write), waiter, time.monotonic_ns())
-            self._pages.perform()
+        """Prefetch pages or move their homes here, in portions that fit into memory.
+
+        `moved` is the sum of the results of earlier portions.
+        """
+        if self._refuse(region, page, count, waiter):
+            return
+        pages, part = self._pages, self._residency.portion(region, page, count)
+
+        def fetched(status: int, result: int) -> None:
+            if status != Status.OK:
+                pages.wake(waiter, status, result)
+            elif part == count:
+                pages.wake(waiter, status, moved + result)
+            else:
+                self._fetch(op, region, page + part, count - part, write, waiter, worker, moved + result)
+
+        def begin() -> None:
+            if self._refuse(region, page, count, waiter):
+                return
+            if op == Op.PREFETCH:
+                pages.engine.prefetch(region, page, part, bool(write), waiter, time.monotonic_ns())
+            elif not pages.engine.rehome(region, page, part, waiter, time.monotonic_ns()):
+                pages.wake(waiter, Status.USAGE)
+                return
+            pages.instead_of_wake[waiter] = fetched
+            pages.perform()
+
+        self._residency.admit(region, page, part, bool(write), waiter, begin)
 
     def _pin(self, op: int, region: int, page: int, count: int, write: int, waiter: int, worker: int) -> None:
         if self._refuse(region, page, count, waiter):
@@ -60,9 +97,13 @@ class RangeCalls:
         def granted() -> None:
             self.held.setdefault(worker, []).append((pin, time.monotonic_ns()))
 
-        self._pages.on_success[waiter] = granted
-        self._pages.engine.pin(*pin, waiter, time.monotonic_ns())
-        self._pages.perform()
+        def begin() -> None:
+            if not self._refuse(region, page, count, waiter):
+                self._pages.on_success[waiter] = granted
+                self._pages.engine.pin(*pin, waiter, time.monotonic_ns())
+                self._pages.perform()
+
+        self._residency.admit(*pin, waiter, begin)
 
     def _unpin(
         self, op: int, region: int, page: int, count: int, write: int, waiter: int, worker: int
@@ -83,12 +124,3 @@ class RangeCalls:
         """Remove the pins of a worker that has exited."""
         for pin, _ in self.held.pop(worker, ()):
             self._end(pin)
-
-    def _rehome(self, op: int, region: int, page: int, count: int, c: int, waiter: int, worker: int) -> None:
-        """Move the homes of pages to this node."""
-        if self._refuse(region, page, count, waiter):
-            return
-        has_homes = self._pages.engine.rehome(region, page, count, waiter, time.monotonic_ns())
-        self._pages.perform()
-        if not has_homes:
-            self._pages.wake(waiter, Status.USAGE)

@@ -29,6 +29,7 @@ from dsm.wire.depot import ForwardKind
 from dsm.wire.handshake import VERSION
 from dsm.wire.loans import MAX_OFFER_BYTES, LoanKind
 from dsm.wire.membership import PAYLOAD_LIMITS
+from dsm.wire.offers import MAX_OFFERED_PAGES, OFFERED_RUN, RoomKind
 from dsm.wire.savepoints import REPORT_KIND
 
 #: ``b"DS"`` read as a little-endian integer.
@@ -52,6 +53,7 @@ class Family(IntEnum):
     SAVEPOINTS = 5
     DEPOT = 6
     LOANS = 7
+    ROOM = 8
 
 
 #: Calls that a worker's own node answers, and that are never sent to other nodes.
@@ -66,6 +68,8 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
     **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
+    **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
+    Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
     Family.SAVEPOINTS << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
 }
 

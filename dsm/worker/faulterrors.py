@@ -239,6 +239,8 @@ class Raiser:
         reason = _REASONS.get(known, f"the fault ended with status {status}").format(peer=node)
         if status == Status.CLOSED:
             reason += regionlabels.source_hint(error.region)
+        if known == Status.LIMIT and error.peer:
+            reason = _native.worker_refusal(error.peer)
         region = regionlabels.label(error.region)
         exception = error_for(status, f"page {error.page} of {region} (at {error.address:#x}): {reason}")
         if isinstance(exception, PeerError):

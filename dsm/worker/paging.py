@@ -164,6 +164,8 @@ def _fetch(
 
     def meaning(status: int, result: int) -> str | None:
         nonlocal peer
+        if result and status == Status.LIMIT:
+            return _native.worker_refusal(result)
         if not result or status not in _PAGE_ERRORS:
             return None
         peer = result - 1

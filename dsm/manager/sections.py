@@ -1,0 +1,132 @@
+"""The sections of one region on this node: which pages they contain, what they hold, and how to free them."""
+
+from __future__ import annotations
+
+import re
+import time
+
+import numpy as np
+
+from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.states import PENDING, State
+from dsm.manager.diskmap import SLAB_BYTES
+from dsm.manager.pages import PageDriver
+from dsm.memory.budget import EvictionCost, SectionKey
+
+#: The size of a section, unless a page or a slab of a spill file is larger.
+SECTION_BYTES = 1 << 20
+
+_INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
+_PENDING = bytes(PENDING)
+_INVALID_RUN = re.compile(rb"\x00+")
+
+
+class RegionSections:
+    """The sections of the region `number`, which `driver` manages."""
+
+    def __init__(self, driver: PageDriver, number: int) -> None:
+        self._driver = driver
+        self.number = number
+        self.frames = frames = driver.frames[number]
+        self.tables = driver.access.tables[number]
+        self.region = driver.engine.regions[number]
+        #: Number of pages in a section.
+        self.pages = max(1, max(SECTION_BYTES, SLAB_BYTES * frames.on_disk) // frames.page_size)
+        options = frames.region.options
+        #: Upper bound for the memory of frames, twins, and backups with their pending changes.
+        self.potential = frames.region.size * (
+            1 + (options.consistency == "release") + 2 * bool(options.replicas)
+        )
+        #: Number of pages at the start that an eager heap keeps in memory.
+        self.locked = 0
+
+    def keys(self, page: int, count: int) -> list[SectionKey]:
+        """Return the sections that contain these pages."""
+        end = min(page + count, self.region.table.pages)
+        indices = range(page // self.pages, (end - 1) // self.pages + 1) if page < end else ()
+        return [(self.number, index) for index in indices]
+
+    def run(self, index: int, count: int = 1) -> tuple[int, int]:
+        """Return the pages of consecutive sections as (page, count)."""
+        page = index * self.pages
+        return page, min(count * self.pages, self.region.table.pages - page)
+
+    def pins(self) -> list[tuple[int, int]]:
+        """Return the pinned and locked ranges as (page, count)."""
+        runs = [(page, end - page) for page, end, _ in self.region.pins]
+        return [*runs, (0, self.locked)] if self.locked else runs
+
+    def awaited(self) -> list[tuple[int, int]]:
+        """Return the ranges for which a fault, prefetch or pin is waiting."""
+        requester = self.region.requester
+        runs = [(page, 1) for page in requester.waiting]
+        for bulk in requester.bulks.active:
+            first = bulk.page if bulk.pin else bulk.cursor
+            runs.append((first, bulk.end - first))
+        return runs
+
+    def twin_bytes(self, page: int, count: int) -> int:
+        """Estimate the memory for twins that making these pages writable needs."""
+        region, info = self.region, self.frames.region
+        if not isinstance(region, ReleaseRegion):
+            return 0
+        pages = page + np.flatnonzero(region.table.states[page : page + count] != State.EXCLUSIVE)
+        if not info.options.replicas:
+            is_remote = region.placement.directories(pages) != region.node
+            pages = pages[is_remote | (region.table.copysets[pages] != 0)]
+        return len(pages) * self.frames.page_size
+
+    def receivers(self, page: int) -> int:
+        """Return one bit for each node that may have to store this node's writes to a page."""
+        if self.frames.region.options.replicas:
+            return -1
+        region = self.region
+        return 1 << region.placement.directory(page) if isinstance(region, ReleaseRegion) else 0
+
+    def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:
+        """Return the charge for a section that no worker has mapped, and the cost of evicting it."""
+        frames, size = self.frames, self.frames.page_size
+        page, count = self.run(index)
+        states = bytes(self.region.table.state[page : page + count])
+        valid = (count - states.count(_INVALID)) * size
+        twins = self._driver.twins.get(self.number)
+        is_dirty = twins is not None and twins.has_any(page, count)
+        frames.page_out(page, count)
+        held = frames.resident(page, count)
+        if not frames.on_disk:
+            held += (count - len(states.translate(None, _PENDING))) * size
+        elif not was_evicted:  # dropping copies saves writing them to the disk
+            held = max(held, states.count(_SHARED) * size)
+        if is_dirty or (frames.allocates_ahead and not frames.on_disk):
+            held = max(held, valid)
+        held = min(held, count * size)
+        if is_dirty:
+            return held, EvictionCost.DIRTY
+        return held, EvictionCost.CLEAN if _SHARED in states or held > valid else EvictionCost.SOLE
+
+    def movable(self, index: int) -> list[tuple[int, int]]:
+        """Return the runs to offer to another node.  Sending untouched frames would only allocate them."""
+        runs = self._driver.engine.sole_runs(self.number, *self.run(index), time.monotonic_ns())
+        return runs if self.frames.allocates_ahead else [part for run in runs for part in self._filled(*run)]
+
+    def _filled(self, page: int, count: int) -> list[tuple[int, int]]:
+        """Return the parts of a run of which at least half is in memory."""
+        held, half = self.frames.resident(page, count), count // 2
+        if not held:
+            return []
+        if not half or 2 * held >= count * self.frames.page_size:
+            return [(page, count)]
+        return self._filled(page, half) + self._filled(page + half, count - half)
+
+    def free(self, page: int, count: int) -> None:
+        """Free the obsolete frames in a range."""
+        frames, size = self.frames, self.frames.page_size
+        runs = [run.span() for run in _INVALID_RUN.finditer(self.region.table.unreachable(page, count).data)]
+        if not runs:
+            return
+        self._driver.loans.recall(frames, page, count)
+        for link in self._driver.links.values():
+            if link.sending:  # ordering rule 11
+                link.copy_queued(memoryview(frames.view(0, 0).obj)[page * size : (page + count) * size])
+        for low, high in runs:
+            frames.free(page + low, high - low)
