@@ -110,6 +110,11 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 
 #define SCAN_BYTES (UINT64_C(128) << 10) /* the shortest run that counts as a part of a scan */
 
+SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes) {
+  madvise(start, bytes, MADV_RANDOM);
+  madvise(start, bytes, MADV_NOHUGEPAGE);
+}
+
 /* Tell the kernel how pages in a spill file will be used, now that they have this level.  By default it reads only the
  * page that is accessed, because reading more makes random updates thrash.  A failure does no harm. */
 SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
@@ -117,9 +122,11 @@ SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, ui
   uint8_t *start = (uint8_t *)(region->address + offset);
   if (level == DSM_NONE) {
     madvise(start, bytes, MADV_DONTNEED); /* inaccessible pages would still count as this process's memory */
-    madvise(start, bytes, MADV_RANDOM);
+    dsm_advise_random(start, bytes);
   } else if (bytes >= SCAN_BYTES) {
-    if (page == 0 || level_of(region, page - 1) != DSM_NONE) madvise(start, bytes, MADV_SEQUENTIAL);
+    if (page && level_of(region, page - 1) == DSM_NONE) return;
+    madvise(start, bytes, MADV_SEQUENTIAL);
+    madvise(start, bytes, MADV_HUGEPAGE); /* the kernel then reads and maps 2 MiB at a time */
   } else if (offset % SCAN_BYTES == 0 && offset && page + count < region->pages && level_of(region, page + count)) {
     madvise(start - SCAN_BYTES, SCAN_BYTES, MADV_WILLNEED); /* a backward scan, which the kernel does not detect */
   }

@@ -88,7 +88,7 @@ static int map_helpers(struct dsm_region *region, int frames_fd, int wanted_fd, 
   void *shadow = mmap(NULL, bytes, PROT_NONE, MAP_SHARED | MAP_NORESERVE, frames_fd, 0);
   if (shadow == MAP_FAILED) return -errno;
   dsm_exclude(shadow, bytes);
-  if (region->on_disk) madvise(shadow, bytes, MADV_RANDOM);
+  if (region->on_disk) dsm_advise_random(shadow, bytes);
   region->shadow = (uint64_t)shadow;
   return 0;
 }
@@ -103,7 +103,7 @@ static int map_frames(const struct dsm_region *region, int frames_fd) {
     return -EEXIST;
   }
   dsm_exclude(map, bytes);
-  if (region->on_disk) madvise(map, bytes, MADV_RANDOM); /* see advise_disk in pages.c */
+  if (region->on_disk) dsm_advise_random(map, bytes);
   return 0;
 }
 

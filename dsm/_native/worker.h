@@ -183,6 +183,8 @@ SIGNAL_SAFE uint64_t dsm_lock_neighbours(struct dsm_region *region, uint64_t pag
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level);
+/* Give a map of a spill file its default advice: no read-ahead. */
+SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes);
 SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page); /* map a locked page's frame, without access */
 SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region,
                                uint64_t page); /* clear DSM_MARK; returns whether it was set */
