@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from dsm.errors import WireError
+from dsm.limits import BULK_WINDOW_BYTES
 from dsm.manager.link import Link
 from dsm.manager.pages import PageDriver
 from dsm.memory.budget import Budget, Demand, SectionKey
@@ -62,6 +63,8 @@ class PageOffers:
         self._paused: dict[tuple[int, bool], float] = {}
         #: The nodes that believe this one to be above its limit.
         self._warned: set[int] = set()
+        #: The nodes that know that this one can run short of memory, and therefore send diffs in batches.
+        self._informed: set[int] = set()
         self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
             RoomKind.OFFER: self._offered,
             RoomKind.TAKEN: self._answered,
@@ -165,6 +168,10 @@ class PageOffers:
 
     def warn_if_above(self, limit: int) -> None:
         """Tell other nodes when to stop and resume writing, because diffs and backups cannot be refused."""
+        if self._pages.gate:
+            for node in (self._pages.links.keys() & self._pages.engine.nodes) - self._informed:
+                self._informed.add(node)
+                self._send(node, RoomKind.OVERFULL, 0, node in self._warned)
         if self._budget.used > limit:
             for node in set(self._pages.engine.nodes) - self._warned:
                 self._warned.add(node)
@@ -174,4 +181,5 @@ class PageOffers:
                 self._send(self._warned.pop(), RoomKind.OVERFULL, 0, 0)
 
     def _overfull(self, node: int, fields: Fields, _payload: memoryview) -> None:
+        self._pages.engine.fence.limit_diffs(BULK_WINDOW_BYTES)
         self._budget.overfull = self._budget.overfull & ~(1 << node) | bool(fields[12]) << node

@@ -25,6 +25,8 @@ from dsm.units import show_bytes
 TICK_S = 0.02
 #: An eighth of the limit, up to this size, is kept for message buffers.  Reads may borrow from it.
 _MAX_RESERVE_BYTES = 32 << 20
+#: A release waits this many ticks for a node that is above its limit.  It cannot fail, so it then continues.
+_PAUSE_TICKS = 100
 #: An error names this many of the largest pins.
 _NAMED_PINS = 4
 
@@ -66,7 +68,9 @@ class ResidencyDriver:
         self._cycles = FaultCycles()
         #: Sections that were not open when the manager used their frames.
         self._stale: set[SectionKey] = set()
-        self._is_scheduled = self._is_ticking = False
+        self._is_scheduled = self._is_ticking = self._is_paused = False
+        #: Number of ticks for which other nodes have been above their limits.
+        self._overfull_ticks = 0
         self._observers: dict[type, Callable[[Any], None]] = {
             **dict.fromkeys((Raise, Fill, Discard, Twin), self._saw_range),
             **dict.fromkeys((Apply, SendDiff, ReadFrames), self._saw_runs),
@@ -279,13 +283,26 @@ class ResidencyDriver:
         self.evictor.collect()
         budget.set_overhead(self._overhead() if is_gated else 0)
         budget.step()
+        self._pace_releases()
         self.evictor.offers.warn_if_above(self._allowance.limit)
         # Backups grow without any effect, so they are polled.
-        if not self._is_ticking and (budget.needs_ticks or (is_gated and self._replicated)):
+        if not self._is_ticking and (
+            budget.needs_ticks or self._is_paused or (is_gated and self._replicated)
+        ):
             self._is_ticking = True
             self._call_later(TICK_S, self._tick)
 
+    def _pace_releases(self) -> None:
+        """Hold back large releases while another node is making room."""
+        if not self._budget.overfull:
+            self._overfull_ticks = 0
+        is_paused = bool(self._budget.overfull) and self._overfull_ticks < _PAUSE_TICKS
+        if is_paused != self._is_paused:
+            self._is_paused = is_paused
+            self._pages.run(partial(self._pages.engine.fence.pause_rounds, is_paused))
+
     def _tick(self) -> None:
+        self._overfull_ticks += 1
         self._is_ticking = False
         self._budget.tick()
         self._schedule()

@@ -170,3 +170,17 @@ def test_a_full_cluster_raises_an_error_and_keeps_its_data(nodes):
     with Cluster(nodes=nodes, workers=1, memory=LIMIT) as cluster:
         cluster.workers[0].call(_overflow)
         assert all(_frame_bytes(manager.process.pid) <= LIMIT for manager in cluster.managers)
+
+
+def test_a_node_writes_four_times_its_limit_in_one_interval(uneven):
+    large, small, manager = _fill_remotely(uneven, 64, consistency="release", home=0)
+    assert small.call(_add, manager) <= LIMIT
+    large.call(_check, manager, 2)
+
+
+def test_a_large_release_waits_for_a_small_home_to_make_room(uneven):
+    large, small, manager = uneven
+    for worker in (large, small):
+        worker.call(_create, 64, {"consistency": "release", "home": 1})
+    large.call(_add, manager)
+    assert small.call(_check, manager) <= LIMIT + 24 * MIB  # batches that were sent before the warning
