@@ -95,7 +95,8 @@ class Evictor:
         except LimitError as error:
             self.disk_error = str(error)
             return False
-        sections.tables.set_section(key[1], True)
+        sections.frames.restore(*sections.run(key[1]))
+        sections.tables.set_section(key[1], not sections.frames.failed)
         return True
 
     def close(self, batch: SectionBatch) -> None:

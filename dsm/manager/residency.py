@@ -114,13 +114,17 @@ class ResidencyDriver:
             pages.gate = self
             for sections in self._regions.values():
                 self._gate(sections, is_open=True)
-        elif pages.gate and not pages.spill and self._potential <= target * 3 // 4:
+        elif pages.gate and self._potential <= target * 3 // 4 and not self._needs_gate():
             pages.gate = None
             for number, sections in self._regions.items():
                 sections.tables.set_gate(0)
                 self.evictor.forget(number)
         if pages.gate:
             self._schedule()
+
+    def _needs_gate(self) -> bool:
+        """Return whether opening a section involves work: reserving disk space, or restoring shed frames."""
+        return bool(self._pages.spill) or any(frames.sheddings for frames in self._pages.frames.values())
 
     def _gate(self, sections: RegionSections, is_open: bool) -> None:
         self._gated[sections.number] = sections

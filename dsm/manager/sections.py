@@ -8,6 +8,7 @@ import time
 import numpy as np
 
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.release.runs import runs_of
 from dsm.coherence.states import PENDING, State
 from dsm.manager.diskmap import SLAB_BYTES
 from dsm.manager.pages import PageDriver
@@ -39,6 +40,7 @@ class RegionSections:
         )
         #: Number of pages at the start that an eager heap keeps in memory.
         self.locked = 0
+        self._can_shed = frames.source is not None and not frames.on_disk
 
     def keys(self, page: int, count: int) -> list[SectionKey]:
         """Return the sections that contain these pages."""
@@ -89,6 +91,9 @@ class RegionSections:
         page, count = self.run(index)
         states = bytes(self.region.table.state[page : page + count])
         valid = (count - states.count(_INVALID)) * size
+        if frames.sheddings:
+            is_shed = frames.is_shed[page : page + count]
+            valid -= int(np.count_nonzero(self.region.table.states[page : page + count][is_shed])) * size
         twins = self._driver.twins.get(self.number)
         is_dirty = twins is not None and twins.has_any(page, count)
         frames.page_out(page, count)
@@ -102,6 +107,8 @@ class RegionSections:
         held = min(held, count * size)
         if is_dirty:
             return held, EvictionCost.DIRTY
+        if self._can_shed:
+            return held, EvictionCost.CLEAN
         return held, EvictionCost.CLEAN if _SHARED in states or held > valid else EvictionCost.SOLE
 
     def movable(self, index: int) -> list[tuple[int, int]]:
@@ -119,10 +126,10 @@ class RegionSections:
         return self._filled(page, half) + self._filled(page + half, count - half)
 
     def free(self, page: int, count: int) -> None:
-        """Free the obsolete frames in a range."""
+        """Free the obsolete frames of whole sections, and those that a loaded file can provide again."""
         frames, size = self.frames, self.frames.page_size
         runs = [run.span() for run in _INVALID_RUN.finditer(self.region.table.unreachable(page, count).data)]
-        if not runs:
+        if not runs and not self._can_shed:
             return
         self._driver.loans.recall(frames, page, count)
         for link in self._driver.links.values():
@@ -130,3 +137,17 @@ class RegionSections:
                 link.copy_queued(memoryview(frames.view(0, 0).obj)[page * size : (page + count) * size])
         for low, high in runs:
             frames.free(page + low, high - low)
+        if self._can_shed:
+            for _, index in self.keys(page, count):
+                self._shed(*self.run(index))
+
+    def _shed(self, page: int, count: int) -> None:
+        twins = self._driver.twins.get(self.number)
+        if twins is not None and twins.has_any(page, count):
+            return
+        states = self.region.table.states[page : page + count]
+        held = ((states == _SHARED) | (states == State.EXCLUSIVE)) & ~self.frames.is_shed[page : page + count]
+        for run in runs_of(page + np.flatnonzero(held)).tolist():
+            self.frames.shed(*run)
+        if self.frames.sheddings:
+            self._driver.short.drop_region(self.number)  # C would send shed frames as zeros

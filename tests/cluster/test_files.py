@@ -240,3 +240,39 @@ def test_progress_is_shown_only_on_a_terminal(monkeypatch, capfd, is_terminal):
     monkeypatch.setattr(os, "isatty", lambda fd: is_terminal)
     progress.ProgressBar("saving", "data/a.npy", 4096).advance(1024)
     assert ("saving a.npy [#####  " in capfd.readouterr().err) == is_terminal
+
+
+def _sum(node, name):
+    node.acquire()
+    return int(node.open(name).sum())
+
+
+def _destroy(node, name):
+    node.destroy(name)
+
+
+@pytest.mark.parametrize("spills", [False, True])
+def test_a_file_above_the_memory_limit_is_scanned_changed_and_saved(path, spills):
+    values, index = np.arange(5 << 20), np.s_[:: 1 << 19]
+    np.save(path, values)
+    with Cluster(nodes=2, memory="16M", spill=os.path.dirname(path) if spills else None) as cluster:
+        first, second = cluster.workers
+        for options in MODELS[4:] if spills else MODELS[:4]:
+            first.call(_load, path, options)
+            assert first.call(_sum, path) == values.sum()
+            second.call(_negate, path, index)
+            values[index] *= -1
+            assert second.call(_sum, path) == values.sum()
+            second.call(_save, path)
+            assert np.array_equal(np.load(path), values)
+            first.call(_destroy, path)
+
+
+def test_dropped_pages_are_not_read_from_a_modified_file(path):
+    np.save(path, np.arange(3 << 20))
+    with Cluster(nodes=1, memory="16M") as cluster:
+        cluster.workers[0].call(_load, path)
+        cluster.workers[0].call(_sum, path)
+        os.utime(path, (1, 1))
+        with pytest.raises(dsm.ClosedError, match="is modified"):
+            cluster.workers[0].call(_sum, path)
