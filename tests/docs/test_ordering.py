@@ -5,6 +5,7 @@ import re
 import pytest
 
 from helpers import barriermutants, documentation
+from helpers.budgets import budgets
 from helpers.lockmutants import locks
 from helpers.takeovermutants import takeovers
 from simulator.runner import MODELS
@@ -18,6 +19,7 @@ RULES = {
 }
 MUTANTS = {name: model.mutants for name, model in MODELS.items()} | {"takeovers": takeovers, "locks": locks}
 MUTANTS["barriers"] = barriermutants.mutant
+MUTANTS["budgets"] = budgets
 every_rule = pytest.mark.parametrize("number", RULES)
 
 
