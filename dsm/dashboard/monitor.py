@@ -187,7 +187,7 @@ class ClusterMonitor:
                     node == newest.coordinator,
                     before.first_seen or date,
                     date,
-                    sum(part.resident.values()) + part.status.backup_bytes,
+                    part.status.memory.used,
                     part.counters,
                     {name: count / (now - self._heard[node]) for name, count in grown.items()},
                     part.latency_ns_log2,

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from itertools import zip_longest
 
 from dsm._native import Board
+from dsm.manager.evictor import Evictor
 from dsm.manager.membership import Membership
 from dsm.manager.pages import PageDriver
 from dsm.manager.session import Sessions, WorkerSession
@@ -25,8 +26,8 @@ class StatisticsRequests:
         This node's workers and their counters.
     members
         Counts messages.
-    pages
-        Counts pages.
+    pages, evictor
+        Count pages.
     memory
         Returns this node's memory use and limit.
     """
@@ -37,12 +38,14 @@ class StatisticsRequests:
         board: Board,
         members: Membership,
         pages: PageDriver,
+        evictor: Evictor,
         memory: Callable[[], MemoryStatus],
     ) -> None:
         self._sessions = sessions
         self._board = board
         self._members = members
         self._pages = pages
+        self._evictor = evictor
         self._memory = memory
         #: Sum of the counters of workers that have exited.
         self._past: Counters = ({}, [])
@@ -75,6 +78,9 @@ class StatisticsRequests:
             "invalidations": pages.invalidations,
             "short_faults": short.faults,
             "short_requests": short.requests,
+            "bytes_evicted": self._evictor.evicted_bytes,
+            "bytes_moved": self._evictor.moved_bytes,
+            "bytes_spilled": self._evictor.spilled_bytes,
         }
         live = [self._board.statistics(worker) for worker in self._sessions.workers]
         counters, latency = _sum([self._past, *live])

@@ -46,6 +46,10 @@ class Statistics:
         The part of `pages_in` that was copied directly from the memory of a node on the same host.
     memory_used, memory_limit
         The bytes that count towards the node's memory limit right now, and that limit (0 for none).
+    bytes_evicted, bytes_moved
+        Memory that eviction has freed, and the part of it whose pages moved to other nodes.
+    bytes_spilled
+        Memory that was freed by leaving pages to the spill files.
     """
 
     faults_read: int = 0
@@ -70,6 +74,9 @@ class Statistics:
     pages_direct: int = 0
     memory_used: int = 0
     memory_limit: int = 0
+    bytes_evicted: int = 0
+    bytes_moved: int = 0
+    bytes_spilled: int = 0
 
     @property
     def faults(self) -> int:

@@ -30,6 +30,18 @@ def test_the_default_follows_the_number_of_nodes_on_the_machine():
         wait_until(lambda: cluster.all(_limit) == [share(2, 1)] * 2)
 
 
+def _fill(node):
+    node.array("a", 32 * MIB, "u1")[:] = 1
+    return node.statistics()
+
+
+def test_statistics_show_the_use_and_the_evictions():
+    with Cluster(nodes=2, memory=["16M", 0], spill="") as cluster:
+        counts = cluster.workers[0].call(_fill)
+    assert 0 < counts.memory_used <= 16 * MIB <= min(counts.bytes_evicted, counts.bytes_moved)
+    assert counts.bytes_spilled == 0
+
+
 def test_the_tools_show_each_limit(monkeypatch):
     with Cluster(nodes=2, memory=["48M", 0]) as cluster:
         assert cluster.all(_limit) == [48 * MIB, 0]
