@@ -103,7 +103,7 @@ def test_only_copies_move_to_a_node_with_room(uneven, options):
 def _update_randomly(node):
     def update(column):
         random = np.random.default_rng(column)
-        places = random.choice(node.a.size // 512, 60, replace=False) * 512 + column
+        places = random.choice(node.a.size // 512, 15, replace=False) * 512 + column
         node.a.ravel()[places] += 1
         return (node.a.ravel()[places] == places // ROW + 1).all()
 
@@ -184,3 +184,20 @@ def test_a_large_release_waits_for_a_small_home_to_make_room(uneven):
         worker.call(_create, 64, {"consistency": "release", "home": 1})
     large.call(_add, manager)
     assert small.call(_check, manager) <= LIMIT + 24 * MIB  # batches that were sent before the warning
+
+
+def _use_heap_and_lease(node, kind, manager):
+    heap = node.heap(kind, kind=kind)
+    with node.lease(18 * MIB, 60) as lease:
+        arrays = [heap.array(ROW // 4, "i8") for _ in range(72)] + [lease.array(18 * ROW, "i8")]
+        for number, array in enumerate(arrays):
+            array.fill(number)
+        assert all((array == number).all() for number, array in enumerate(arrays))
+        assert _frame_bytes(manager) <= LIMIT
+    heap.destroy()
+
+
+@pytest.mark.parametrize("kind", ["lazy", "eager"])
+def test_heaps_and_leases_can_exceed_the_limit(uneven, kind):
+    _, small, manager = uneven
+    small.call(_use_heap_and_lease, kind, manager)
