@@ -17,7 +17,7 @@ from helpers.waiting import wait_until
 
 MIB = 1 << 20
 IS_FULL = bool(os.environ.get("DSM_LARGE"))
-LIMIT_MIB = 128 if IS_FULL else 16
+LIMIT_MIB, TIMEOUT_S = (128, 600) if IS_FULL else (16, 100)
 #: Room for the interpreters of a manager and its worker, and for that of the launcher.
 NODE_MIB, LAUNCHER_MIB = 64, 16
 WORKLOADS = Path(__file__).with_name("workloads.py")
@@ -45,7 +45,7 @@ def disk(tmp_path):
 
 
 def run(cgroup_mib, nodes, consistency, *words):
-    launcher = [sys.executable, "-m", "dsm", "run", "-n", nodes, "--nodes", nodes, "--timeout", 100]
+    launcher = [sys.executable, "-m", "dsm", "run", "-n", nodes, "--nodes", nodes, "--timeout", TIMEOUT_S]
     with MemoryCgroup(cgroup_mib * MIB) as cgroup:
         done = cgroup.run(["env", f"DSM_CONSISTENCY={consistency}", *launcher, *words])
     assert done.returncode == 0, done.stderr
