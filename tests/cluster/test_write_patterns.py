@@ -64,3 +64,19 @@ def initialize_half(node, increment):
 @pytest.mark.parametrize("increment", [False, True])
 def test_the_first_node_to_initialize_its_part_claims_no_other_part(two, increment):
     assert [worker.call(initialize_half, increment) for worker in two.workers] == [{0}, {1}]
+
+
+def write_from_a_moved_page(node):
+    """Let rank 1 write 128 pages repeatedly, having started earlier with the first; return their homes."""
+    pages = node.array("moved in part", (128, 512), consistency="release", home=0)
+    for step in range(1, 9):
+        if node.rank == 1:
+            pages[: 1 if step == 1 else 128] = step
+        node.barrier()
+        assert pages[0, 0] == step
+        node.barrier()
+    return set(node.home_of(pages).tolist())
+
+
+def test_homes_follow_a_writer_whose_first_page_has_already_moved(two):
+    assert two.all(write_from_a_moved_page)[1] == {1}

@@ -190,10 +190,11 @@ class ReleaseRequester(Requester):
         """Make a SHARED page writable together with its write group, or ask for their homes."""
         table = self.region.table
         first, end = self._patterns.write_group(page)
-        wanted = self._writer.wanted_homes(page, first, end)
-        for low, count in wanted:
+        for low, count in self._writer.wanted_homes(page, first, end):
             self.pull(low, count)
-        while first < end and not wanted:
+        if table.state[page] != _SHARED:
+            return
+        while first < end:
             stop = self._run_end(first, end)
             if table.state[first] == _SHARED:
                 self._open(first, stop - first)

@@ -132,14 +132,21 @@ class Writer:
     def wanted_homes(self, page: int, first: int, end: int) -> list[list[int]]:
         """Return the runs of a write group whose home this node, as their only writer, should become.
 
-        They are SHARED and have the same home as `page`.  The list is empty unless it includes `page`.
+        They are SHARED and have one home.  The faulting `page` need not be among them: it may have moved
+        before the rest of its group.
         """
         if self.streaks[page] < SOLE_WRITER_RELEASES:
             return []
         region = self.region
+        pages = first + np.flatnonzero(self.streaks[first:end] >= SOLE_WRITER_RELEASES)
+        pages = pages[(region.table.states[pages] == _SHARED) & ~region.placement.mine(pages)]
+        if not len(pages):
+            return []
+        if region.placement.is_mine(page):
+            page = pages.item(0)
         home = region.placement.directory(page)
         # The home must not move while a diff is in flight to it.
-        if self.flushes or region.placement.is_mine(page) or home in region.engine.dead:
+        if self.flushes or home in region.engine.dead:
             return []
         # Pages with several writers keep moving.  Alternating homes would split them into many messages.
         reach = region.placement.chunk_pages
@@ -147,10 +154,7 @@ class Writer:
         contested = (self._contested[near] > 0) & (self.streaks[near] < _CONTEST_MEMORY)
         if len(runs_of(np.flatnonzero(contested))) > _MAX_CONTESTED_RUNS:
             return []
-        pages = np.arange(first, end)
-        pages = pages[region.placement.directories(pages) == home]
-        alone = self.streaks[pages] >= SOLE_WRITER_RELEASES
-        runs: list[list[int]] = runs_of(pages[alone & (region.table.states[pages] == _SHARED)]).tolist()
+        runs: list[list[int]] = runs_of(pages[region.placement.directories(pages) == home]).tolist()
         return runs
 
     def made_writable(self, page: int, count: int) -> None:
