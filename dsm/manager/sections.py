@@ -97,6 +97,11 @@ class RegionSections:
         twins = self._driver.twins.get(self.number)
         is_dirty = twins is not None and twins.has_any(page, count)
         frames.page_out(page, count)
+        if not (is_dirty or frames.on_disk or self._can_shed):  # a scan need not ask the kernel
+            if not was_evicted and states.count(_SHARED) == count:
+                return valid, EvictionCost.CLEAN
+            if was_evicted and not valid and not frames.live:
+                return 0, EvictionCost.CLEAN
         held = frames.resident(page, count)
         if not frames.on_disk:
             held += (count - len(states.translate(None, _PENDING))) * size

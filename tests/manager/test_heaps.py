@@ -44,7 +44,7 @@ class _Node:
             self.members,
             lambda seconds, then: self.timers.append(then),
             SimpleNamespace(ask=self.found),
-            SimpleNamespace(frames={}, claim=None, replicator=Replicator(0, None, None)),
+            SimpleNamespace(frames={}, may_lock=None, claim=None, replicator=Replicator(0, None, None)),
         )
         self.session = SimpleNamespace(
             worker=0,
