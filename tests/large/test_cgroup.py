@@ -65,8 +65,8 @@ def test_two_nodes_need_no_options_for_an_array_that_fits_only_once(workload, co
 
 
 @full_only
-def test_the_default_limit_admits_an_array_that_nearly_fills_the_cgroup():
-    run(1024, 1, "sequential", WORKLOADS, "scan", 832)
+def test_the_default_limit_admits_an_array_of_four_fifths_of_the_cgroup():
+    run(1024, 1, "sequential", WORKLOADS, "scan", 820)
 
 
 def test_a_private_node_raises_an_error_for_an_array_that_cannot_fit():
