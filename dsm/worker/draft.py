@@ -8,6 +8,7 @@ import os
 from typing import Any
 
 from dsm.errors import UsageError
+from dsm.spill import write_all
 
 
 class Draft:
@@ -42,10 +43,7 @@ class Draft:
 
     def write(self, data: Any, offset: int) -> None:
         """Write all bytes of a buffer."""
-        rest = memoryview(data)
-        while rest:
-            written = os.pwrite(self.fd, rest, offset)
-            rest, offset = rest[written:], offset + written
+        write_all(self.fd, memoryview(data), offset)
 
     def share(self) -> None:
         """Make the writes so far visible to other hosts that can open the draft."""
