@@ -21,7 +21,7 @@ from dsm.wire.status import MemoryStatus
 UNLIMITED = 1 << 62
 #: Seconds between two samples of free memory and stalls.
 _SAMPLE_S = 1.0
-#: The node shrinks if processes wait for memory for more than this part of the time.
+#: The node shrinks if processes wait for memory for more than this fraction of the time.
 _STALLED = 0.1
 #: The nodes try to leave a twentieth of the memory free, but no more than this.
 _MAX_MARGIN = 1 << 30
@@ -45,7 +45,7 @@ class Allowance:
         self._nodes = self._workers = 1
         #: Bytes that this node used, and that all nodes could still take, at the last sample.
         self._sampled_use, self._spare = 0, UNLIMITED
-        #: The node's use when the stalls began, and how many eighths of it the node has to give back.
+        #: The node's use when the stalls began, and how many eighths of it the node has to free.
         self._stalled_use = self._eighths = 0
         self.limit = self.target = 0
         #: Called when `limit` or `target` has changed.
@@ -60,7 +60,7 @@ class Allowance:
         self._update()
 
     def observe(self, available: int, stalled: float) -> None:
-        """Adjust the target to the available bytes, and to the part of the time that was lost in stalls."""
+        """Adjust the target to the available bytes, and to the fraction of time lost in stalls."""
         total = self.capacity.total
         self._sampled_use, self._spare = self.used(), available - min(total // 20, _MAX_MARGIN)
         # With plenty of memory available, the stalls come from another cgroup or from reading files.

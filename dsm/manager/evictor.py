@@ -38,12 +38,12 @@ class Evictor:
         self.gated: dict[int, RegionSections] = {}
         self.budget = Budget(self, 0, patience)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)
-        #: Why a section could last not be opened.
+        #: The error from the last failed attempt to open a section.
         self.disk_error = ""
         self._tickets = itertools.count()
         #: Ticket -> the region of an eviction in the engine, and what follows it.
         self._evicting: dict[int, tuple[int, Callable[[], None]]] = {}
-        #: Bytes that were evicted, those of them that moved to other nodes, and bytes left to the disk.
+        #: Bytes evicted, evicted bytes that moved to other nodes, and bytes paged out to disk.
         self.evicted_bytes = self.moved_bytes = self.spilled_bytes = 0
         pages.effects[Evicted] = lambda effect: self._evicted(effect.ticket)
 
@@ -59,7 +59,7 @@ class Evictor:
                 self._evicted(ticket)
             self._changed()
 
-    # -- questions ---------------------------------------------------------------------------------------
+    # -- queries -----------------------------------------------------------------------------------------
 
     def size(self, key: SectionKey) -> int:
         """Return the size of a section in bytes."""
@@ -168,7 +168,7 @@ class Evictor:
 
 
 def _after(count: int, then: Callable[[], None]) -> Callable[[], None]:
-    """Return a function whose call number `count` calls `then`.  If `count` is 0, call `then` now."""
+    """Return a function that runs `then` after `count` calls.  If `count` is 0, run `then` now."""
     calls = itertools.count()
 
     def call() -> None:

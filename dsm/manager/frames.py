@@ -125,7 +125,7 @@ class Frames:
             ) from None
 
     def page_out(self, page: int, count: int) -> None:
-        """Leave frames to the disk, after workers have unmapped them.  This does not wait for the disk."""
+        """Page frames out to disk after workers have unmapped them.  This does not wait for the disk."""
         if self._disk_map:
             self._disk_map.page_out(*self._bytes(page, count))
 

@@ -197,7 +197,7 @@ class FrameLoans:
         return True
 
     def _is_eligible(self, frames: Frames) -> bool:
-        """Exclude frames that must be copied word by word, that a recovery may overwrite, or on a disk."""
+        """Exclude frames that are on disk, need word-by-word copying, or may be overwritten by recovery."""
         return self._enabled and not (frames.live or frames.region.options.replicas or frames.on_disk)
 
     def _offer(self, link: Link, frames: Frames, epoch: int) -> None:

@@ -1,4 +1,4 @@
-"""Moves pages whose only copy is here to nodes with free memory.
+"""Moves the last copies of pages from this node to nodes with free memory.
 
 An offer only asks the other node to make room, and then to fetch the pages as their new owner or home.  So
 the coherence protocol moves them, and a late or lost offer cannot harm any data.

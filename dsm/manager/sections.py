@@ -68,7 +68,7 @@ class RegionSections:
         return runs
 
     def twin_bytes(self, page: int, count: int) -> int:
-        """Estimate the memory for twins that making these pages writable needs."""
+        """Estimate how much memory the twins need if these pages become writable."""
         region, info = self.region, self.frames.region
         if not isinstance(region, ReleaseRegion):
             return 0

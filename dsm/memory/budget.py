@@ -53,7 +53,7 @@ class Demand:
     waiter: int = -1
     #: Identifies the faulting thread, if there is one.
     thread: tuple[int, int] | None = None
-    #: Further bytes that must be free.
+    #: Additional bytes that must be free.
     extra: int = 0
     #: Bytes by which the demand may exceed the limit if nothing can be evicted.
     slack: int = 0
@@ -294,7 +294,7 @@ class Budget:
             self._grant(self.guests.pop(0))
 
     def _overtake(self) -> None:
-        """Serve the demands that need no eviction, so that the pages that are here stay usable."""
+        """Serve the demands that need no eviction, so that resident pages stay usable."""
         for demand in list(self.demands):
             fits = self._lack(demand) <= demand.slack or not self.need(demand.keys) + demand.extra
             if fits and not demand.receivers & self.overfull:
@@ -320,7 +320,7 @@ class Budget:
         if any(cost != EvictionCost.SOLE for cost in active):
             return
         amount = min(lack, 4 * MAX_BATCH_BYTES) + self.batch_bytes
-        # Idle only copies must not squeeze out the pages that are in use.
+        # Idle last copies must not squeeze out the pages that are in use.
         floor = self.target // 4
         if not self._has_closed and not active:
             factor = 2 if self._open_bytes > self.target - floor else 1
@@ -418,14 +418,14 @@ class Budget:
 
 
 class FaultCycles:
-    """Recognizes instructions that need several sections at once, and keep losing one to get another."""
+    """Recognizes instructions that need several sections together, and keep losing one to get another."""
 
     #: A string instruction has two operands, each of which can span two sections.
     _SPAN = 4
     _MAX_THREADS = 4096
 
     def __init__(self) -> None:
-        #: Thread -> its instruction, and the pages on which that has found a closed section, oldest first.
+        #: Thread -> its instruction, and the pages on which it found a closed section, oldest first.
         self._recent: dict[tuple[int, int], tuple[int, list[tuple[SectionKey, int]]]] = {}
 
     def sections(self, thread: tuple[int, int], ip: int, key: SectionKey, page: int) -> set[SectionKey]:

@@ -49,7 +49,7 @@ class Statistics:
     bytes_evicted, bytes_moved
         Memory that eviction has freed, and the part of it whose pages moved to other nodes.
     bytes_spilled
-        Memory that was freed by leaving pages to the spill files.
+        Memory that was freed by paging out to the spill files.
     """
 
     faults_read: int = 0
