@@ -2,7 +2,8 @@
 
 Every manager keeps the file open, so deleting or replacing it is harmless.  To survive writes in place, the
 manager holds a kernel file lease where it can: a process that opens the file for writing then waits until the
-manager has made an unlinked copy.  Each read also checks the file's size and modification time.
+manager has made an unlinked copy.  Each read also checks the file's size and, unless the lease rules out
+writes, its modification time.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from dsm import proc
 from dsm.limits import MAX_PAGE_BYTES
@@ -52,6 +54,14 @@ def copy_bytes(source: int, start: int, target: int, offset: int, length: int) -
         start, length = start + copied, length - copied
 
 
+def _lease_break_seconds() -> int:
+    """Return a time for which the kernel is sure to keep a writer waiting for a lease."""
+    try:
+        return int(Path("/proc/sys/fs/lease-break-time").read_text()) - 1
+    except OSError:
+        return 0
+
+
 class SourceReader:
     """Reads `nbytes` of initial contents from a file.  Failures set `problem` instead of raising."""
 
@@ -60,6 +70,10 @@ class SourceReader:
         self._nbytes = nbytes
         self._fd = -1
         self._is_leased = self._is_copy = False
+        self._modified_ns = file.modified_ns
+        self._break_s = _lease_break_seconds()
+        #: The lease keeps writers out at least until this time, even if one is already waiting.
+        self._protected_until = 0.0
         #: Keeps the copying thread from exchanging `_fd` while it is in use.
         self._mutex = threading.Lock()
         #: Why this node cannot read the file; empty if it can.
@@ -94,18 +108,36 @@ class SourceReader:
             has_writer = error.errno == errno.EAGAIN and self.file.host
             if has_writer or abs(time.time_ns() - self.file.modified_ns) < _TIMESTAMP_NS:
                 raise OSError(errno.EBUSY, "the file may still be changing") from None
+        if not self._is_same(os.fstat(self._fd)):  # a write may have preceded the lease
+            raise OSError(errno.ESTALE, "the file was modified")
 
     def _is_same(self, status: os.stat_result) -> bool:
-        file = self.file
-        return (status.st_ino, status.st_size, status.st_mtime_ns) == (
-            file.inode,
-            file.size,
-            file.modified_ns,
-        )
+        expected = self.file.inode, self.file.size, self._modified_ns
+        return (status.st_ino, status.st_size, status.st_mtime_ns) == expected
 
     def _check(self) -> None:
-        if not self._is_copy and not self._is_same(os.fstat(self._fd)):
+        if self._is_copy:
+            return
+        status = os.fstat(self._fd)
+        if time.monotonic() < self._protected_until or self._is_lease_intact():
+            self._modified_ns = status.st_mtime_ns  # a new time can only come from `touch` or the like
+        if not self._is_same(status):
             raise OSError(errno.ESTALE, "the file was modified")
+
+    def _is_lease_intact(self) -> bool:
+        """Return True if no process has tried to open the file for writing, and extend the protection."""
+        now = time.monotonic()
+        if not self._is_leased or fcntl.fcntl(self._fd, fcntl.F_GETLEASE) != fcntl.F_RDLCK:
+            return False
+        self._protected_until = now + self._break_s
+        return True
+
+    def _end_lease(self, fd: int) -> None:
+        with self._mutex:
+            with contextlib.suppress(OSError):  # the next read reports it
+                self._check()
+            self._protected_until = 0.0
+        fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
 
     def read(self, start: int, length: int) -> memoryview:
         """Return a range of the region's initial contents.  The next read overwrites the result."""
@@ -134,7 +166,7 @@ class SourceReader:
 
     def watch(self) -> bool:
         """Start copying the file if a writer is waiting for it; return True if this must be called again."""
-        if self._is_leased and fcntl.fcntl(self._fd, fcntl.F_GETLEASE) != fcntl.F_RDLCK:
+        if self._is_leased and not self._is_lease_intact():
             self._is_leased = False
             threading.Thread(target=self._switch_to_copy, name="dsm-source", daemon=True).start()
         return self._is_leased
@@ -145,7 +177,7 @@ class SourceReader:
             with self._mutex:
                 original = os.dup(self._fd)
             stack.callback(os.close, original)
-            stack.callback(fcntl.fcntl, original, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+            stack.callback(self._end_lease, original)
             copy = stack.enter_context(tempfile.TemporaryFile(dir=os.path.dirname(self.file.path)))
             copy_bytes(original, 0, copy.fileno(), 0, self.file.size)
             with self._mutex:

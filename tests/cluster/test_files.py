@@ -7,6 +7,7 @@ import io
 import os
 import pickle
 import signal
+import subprocess
 from unittest import mock
 
 import numpy as np
@@ -15,18 +16,18 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 from dsm.worker import progress
+from helpers.file_programs import (
+    MODELS,
+    load_array,
+    modify_without_copy,
+    negate_array,
+    read_array,
+    save_array,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:Stored array in format")
 
 VALUES = np.arange(400_003)
-MODELS = [
-    {"consistency": "sequential"},
-    {"consistency": "release"},
-    {"consistency": "release", "home": "cyclic", "page_size": 1 << 19},
-    {"consistency": "bounded", "max_staleness": 0.05},
-    {"consistency": "sequential", "replicas": 1},
-    {"consistency": "release", "replicas": 1},
-]
 ARRAYS = {
     "fortran": np.asfortranarray(VALUES[3:].reshape(800, 500)),
     "big-endian": VALUES.astype(">f4"),
@@ -52,34 +53,10 @@ def path(tmp_path):
     return str(tmp_path / "a.npy")
 
 
-def _load(node, path, options=None):
-    """Load a file under its own name; return the number of pages that are now on this node."""
-    table = node.page_table(node.load(path, path, **options or {}), "here")
-    return int((table["permissions"] != "---").sum())
-
-
-def _read(node, name):
-    node.acquire()
-    return node.open(name).copy()
-
-
-def _negate(node, name, index):
-    node.open(name)[index] *= -1
-    node.release()
-
-
-def _save(node, path, index=...):
-    """Save the array with the file's name; return the number of bytes that this process wrote."""
-    node.acquire()
-    with mock.patch("os.pwrite", wraps=os.pwrite) as pwrite:
-        node.save(path, node.open(path)[index])
-    return sum(len(call.args[1]) for call in pwrite.call_args_list)
-
-
 def _negate_halves(workers, path, options=None):
-    workers[0].call(_load, path, options)
-    workers[0].call(_negate, path, np.s_[:200_000])
-    workers[1].call(_negate, path, np.s_[200_000:])
+    workers[0].call(load_array, path, options)
+    workers[0].call(negate_array, path, np.s_[:200_000])
+    workers[1].call(negate_array, path, np.s_[200_000:])
 
 
 @pytest.mark.parametrize("kind", ARRAYS)
@@ -87,9 +64,9 @@ def test_numpy_reads_back_what_it_wrote(workers, path, kind):
     array = ARRAYS[kind]
     with open(path, "wb") as file:
         np.lib.format.write_array(file, array, (2, 0) if kind == "version 2" else None)
-    workers[0].call(_load, path)
+    workers[0].call(load_array, path)
     os.unlink(path)
-    workers[1].call(_save, path)
+    workers[1].call(save_array, path)
     np.testing.assert_array_equal(np.load(path), array, strict=True)
     assert np.load(path).flags.fnc == array.flags.fnc
 
@@ -97,7 +74,7 @@ def test_numpy_reads_back_what_it_wrote(workers, path, kind):
 @pytest.mark.parametrize("index", [np.s_[70_001:-5], np.s_[::-1], np.s_[None, ::2], np.s_[5:5]], ids=str)
 def test_views_are_saved(workers, path, index):
     _negate_halves(workers, path)
-    workers[0].call(_save, path, index)
+    workers[0].call(save_array, path, index)
     assert np.array_equal(np.load(path), -VALUES[index])
 
 
@@ -109,12 +86,12 @@ def _sparse(node, path, options):
 @pytest.mark.parametrize("options", MODELS[:4], ids=str)
 def test_untouched_zeros_are_not_written(workers, path, options):
     workers[1].call(_sparse, path, options)
-    assert workers[0].call(_save, path) < 4 << 20
+    assert workers[0].call(save_array, path) < 4 << 20
     assert np.flatnonzero(np.load(path)).tolist() == [1 << 21]
 
 
 def test_every_rank_can_load_and_save_at_once(workers, path):
-    for step in (_load, _save):
+    for step in (load_array, save_array):
         for future in [worker.start(step, path) for worker in workers]:
             future.result()
     assert np.array_equal(np.load(path), VALUES)
@@ -141,20 +118,27 @@ REFUSED = {
 def test_other_files_are_refused(workers, tmp_path, reason):
     (tmp_path / "a").write_bytes(REFUSED[reason])
     with pytest.raises(dsm.UsageError, match=reason):
-        workers[0].call(_load, str(tmp_path / "a"))
+        workers[0].call(load_array, str(tmp_path / "a"))
 
 
 def test_overwriting_the_file_in_place_does_not_change_the_array(workers, path):
-    workers[0].call(_load, path)
+    workers[0].call(load_array, path)
     np.save(path, -VALUES)
-    assert np.array_equal(workers[1].call(_read, path), VALUES)
+    assert np.array_equal(workers[1].call(read_array, path), VALUES)
+
+
+@pytest.mark.parametrize("options", [["--no-create"], []], ids=["only the time", "opened for writing"])
+def test_touching_the_file_does_not_change_the_array(workers, path, options):
+    workers[0].call(load_array, path)
+    subprocess.run(["touch", *options, path], check=True)
+    assert np.array_equal(workers[1].call(read_array, path), VALUES)
 
 
 def test_a_file_that_is_open_for_writing_is_copied(workers, path):
     mapped = np.load(path, mmap_mode="r+")
-    workers[0].call(_load, path)
+    workers[0].call(load_array, path)
     mapped[:] = 0
-    assert np.array_equal(workers[1].call(_read, path), VALUES)
+    assert np.array_equal(workers[1].call(read_array, path), VALUES)
 
 
 def _patched(node, patch, function, *arguments):
@@ -184,52 +168,52 @@ def _killed_before_commit():
 
 
 def test_nodes_need_no_common_file_system(workers, path):
-    assert workers[0].call(_patched, _another_host, _load, path) > 0
+    assert workers[0].call(_patched, _another_host, load_array, path) > 0
     _negate_halves(workers, path)
-    assert workers[0].call(_patched, _invisible_files, _save, path) > VALUES.nbytes
+    assert workers[0].call(_patched, _invisible_files, save_array, path) > VALUES.nbytes
     assert np.array_equal(np.load(path), -VALUES)
 
 
 def test_nodes_write_to_a_named_draft_on_a_network_file_system(workers, path):
     _negate_halves(workers, path)
-    assert workers[0].call(_patched, _no_unnamed_files, _patched, _another_host, _save, path) < 1 << 20
+    assert workers[0].call(_patched, _no_unnamed_files, _patched, _another_host, save_array, path) < 1 << 20
     assert np.array_equal(np.load(path), -VALUES)
 
 
 def test_a_failed_save_leaves_only_the_old_file(workers, path):
     _negate_halves(workers, path)
     with pytest.raises(OSError, match=r"No space.*a\.npy"):
-        workers[0].call(_patched, _no_unnamed_files, _patched, _full_disk, _save, path)
+        workers[0].call(_patched, _no_unnamed_files, _patched, _full_disk, save_array, path)
     assert np.array_equal(np.load(path), VALUES)
     assert os.listdir(os.path.dirname(path)) == ["a.npy"]
 
 
 @pytest.mark.parametrize("options", MODELS, ids=str)
 def test_stores_reach_the_file_only_when_the_nodes_save_them(workers, path, options):
-    assert workers[0].call(_load, path, options) == 0
+    assert workers[0].call(load_array, path, options) == 0
     _negate_halves(workers, path, options)
     assert np.array_equal(np.load(path), VALUES)
-    assert workers[0].call(_save, path) < 1 << 20
+    assert workers[0].call(save_array, path) < 1 << 20
     assert np.array_equal(np.load(path), -VALUES)
 
 
 @pytest.mark.parametrize("options", MODELS, ids=str)
 def test_a_modification_without_warning_is_an_error(workers, path, options):
-    workers[0].call(_load, path, options)
-    os.utime(path, (1, 1))
+    workers[0].call(load_array, path, options)
+    modify_without_copy(path)
     with pytest.raises(dsm.ClosedError, match="is modified"):
-        workers[1].call(_read, path)
+        workers[1].call(read_array, path)
 
 
 def test_deaths_leave_a_complete_file(path):
     with Cluster(nodes=3) as cluster:
         first, second, last = cluster.workers
-        first.call(_load, path, {"consistency": "release", "replicas": 1})
-        last.call(_negate, path, np.s_[::1000])
+        first.call(load_array, path, {"consistency": "release", "replicas": 1})
+        last.call(negate_array, path, np.s_[::1000])
         cluster.managers[2].process.kill()
-        first.call(_save, path)
+        first.call(save_array, path)
         with pytest.raises(dsm.NodeLostError):
-            second.call(_patched, _killed_before_commit, _save, path, np.s_[1:])
+            second.call(_patched, _killed_before_commit, save_array, path, np.s_[1:])
     assert np.array_equal(np.load(path), np.where(VALUES % 1000, VALUES, -VALUES))
     assert os.listdir(os.path.dirname(path)) == ["a.npy"]
 
@@ -240,39 +224,3 @@ def test_progress_is_shown_only_on_a_terminal(monkeypatch, capfd, is_terminal):
     monkeypatch.setattr(os, "isatty", lambda fd: is_terminal)
     progress.ProgressBar("saving", "data/a.npy", 4096).advance(1024)
     assert ("saving a.npy [#####  " in capfd.readouterr().err) == is_terminal
-
-
-def _sum(node, name):
-    node.acquire()
-    return int(node.open(name).sum())
-
-
-def _destroy(node, name):
-    node.destroy(name)
-
-
-@pytest.mark.parametrize("spills", [False, True])
-def test_a_file_above_the_memory_limit_is_scanned_changed_and_saved(path, spills):
-    values, index = np.arange(5 << 20), np.s_[:: 1 << 19]
-    np.save(path, values)
-    with Cluster(nodes=2, memory="16M", spill=os.path.dirname(path) if spills else None) as cluster:
-        first, second = cluster.workers
-        for options in MODELS[4:] if spills else MODELS[:4]:
-            first.call(_load, path, options)
-            assert first.call(_sum, path) == values.sum()
-            second.call(_negate, path, index)
-            values[index] *= -1
-            assert second.call(_sum, path) == values.sum()
-            second.call(_save, path)
-            assert np.array_equal(np.load(path), values)
-            first.call(_destroy, path)
-
-
-def test_dropped_pages_are_not_read_from_a_modified_file(path):
-    np.save(path, np.arange(3 << 20))
-    with Cluster(nodes=1, memory="16M") as cluster:
-        cluster.workers[0].call(_load, path)
-        cluster.workers[0].call(_sum, path)
-        os.utime(path, (1, 1))
-        with pytest.raises(dsm.ClosedError, match="is modified"):
-            cluster.workers[0].call(_sum, path)
