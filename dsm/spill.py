@@ -53,6 +53,14 @@ def allocate(fd: int, low: int, high: int) -> None:
     _fallocate(fd, _FALLOC_FL_KEEP_SIZE, low, high)
 
 
+def is_hole(fd: int, offset: int, length: int) -> bool:
+    """Return True if a file is known to have no data in this range.  This moves the file's position."""
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA) >= offset + length
+    except OSError as error:
+        return error.errno == errno.ENXIO
+
+
 def punch(fd: int, low: int, high: int) -> None:
     """Free a range of bytes, which then reads as zeros."""
     _fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high)

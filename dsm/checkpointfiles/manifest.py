@@ -56,6 +56,8 @@ class SavedRegion(msgspec.Struct):
     #: Length of the data file's header, and the checksum of the data after it.
     offset: int = 0
     checksum: int = 0
+    #: True if its pages came from a file on demand, so that it may not fit into memory.
+    on_demand: bool = False
 
 
 class SavedHeap(msgspec.Struct):

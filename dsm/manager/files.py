@@ -32,6 +32,7 @@ from dsm.manager.pages import PageDriver
 from dsm.manager.rpc import CoordinatorClient, Fanout
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.manager.source import SourceReader, copy_bytes, open_regular
+from dsm.spill import is_hole
 from dsm.wire import control, files
 from dsm.wire.files import FileAnswer, Stripe
 from dsm.wire.membership import MetaKind
@@ -148,6 +149,10 @@ class FileRequests:
         starts = np.arange(0, end - page, step)
         stripes = np.zeros(len(starts), np.uint8)
         stripes[np.logical_and.reduceat(self._current(frames, page, end), starts)] = Stripe.HERE
+        size = step * frames.page_size
+        for index in np.flatnonzero(stripes).tolist():  # a lone node owns even its untouched pages
+            if is_hole(frames.frames_fd, (question.first + index) * size, size):
+                stripes[index] = Stripe.ZEROS
         options = frames.region.options
         # A directory that is being rebuilt also has pages without an owner.
         if not stripes.all() and options.starts_as_zeros and not options.replicas and not engine.dead:

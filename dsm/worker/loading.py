@@ -73,6 +73,14 @@ def load_region(
         os.close(fd)
 
 
+def source_for(regions: RegionTable, path: str, offset: int) -> SourceFile | None:
+    """Return a file as the source for a new region; None unless every node can read it on demand."""
+    with open(path, "rb") as file:
+        source = _describe(path, file.fileno(), os.fstat(file.fileno()), offset)
+    source = replace(source, alias=source.path)
+    return source if _all_can_read(regions, source) else None
+
+
 def _describe(path: str, fd: int, status: os.stat_result, offset: int) -> SourceFile:
     real = os.fsencode(os.path.realpath(path))
     # On a network file system, replacing a file takes it away from the other hosts that have it open.

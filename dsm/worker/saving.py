@@ -142,6 +142,11 @@ def _delegate(
     return sorted((start - base, stop - base) for start, stop in remaining)
 
 
+def written_ranges(region: Region, low: int, high: int) -> list[tuple[int, int]]:
+    """Return the parts (start, stop) of a range of bytes that may not be zero, without touching a page."""
+    return sorted(part for node, parts in _plan(region, low, high).items() if node != _HOLE for part in parts)
+
+
 def _plan(region: Region, low: int, high: int) -> dict[int, list[tuple[int, int]]]:
     """Divide a range of a region's bytes into parts (start, stop), by the node that writes them."""
     size = max(files.STRIPE_BYTES, region.page_size)

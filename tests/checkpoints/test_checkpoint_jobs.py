@@ -109,6 +109,53 @@ def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
     assert np.array_equal(np.load(tmp_path / "saved/dsm-000001/region-0.npy"), np.ones(600_000))
 
 
+def test_sparse_and_loaded_arrays_need_not_fit_into_memory(python, tmp_path):
+    np.save(tmp_path / "input.npy", np.ones(5_000_001))
+    program = """
+        node = dsm.attach()
+        sparse, loaded = node.array("sparse", 2**28 + 1, "u1"), node.load("input.npy", "loaded")
+        filled = node.array("filled", 600_000, "u1", fill=7)
+        if node.rank == 0:
+            sparse[:: 2**25] += 1
+            loaded[-1] += 1
+        node.step += 1
+        if node.rank == 0:
+            print(sparse[:: 2**24].sum(), loaded.sum(), filled.min())
+    """
+    assert python(*RUN, "--memory", "16M", program=program).stdout == "9 5000002.0 7\n"
+    assert python(*TWO_NODES, "--memory", "16M", program=program).stdout == "18 5000003.0 7\n"
+
+
+def test_missing_and_overlapping_assignments_are_reported_while_the_job_runs(python):
+    program = """
+        import threading
+        from dsm.worker.checkpoints import schedule
+
+        def watch():
+            print(next(line for line in messages if "waiting" in line))
+            try:
+                node.step = 2
+            except dsm.UsageError as error:
+                print(error)
+            node.barrier("elsewhere")
+
+        schedule._REMINDER_S = 0
+        reader, writer = os.pipe()
+        os.dup2(writer, 2)
+        node, messages = dsm.attach(), open(reader)
+        if node.rank == 0:
+            print(next(line for line in messages if "due" in line))
+            threading.Thread(target=watch).start()
+        else:
+            node.barrier("elsewhere")
+        node.step = 1
+    """
+    output = python(*RUN, "-n", "2", program=program).stdout
+    assert "rank 0 has not assigned node.step yet" in output
+    assert "node.step = 1 is still waiting for other ranks" in output
+    assert "another assignment is in progress" in output
+
+
 def test_the_example_is_killed_and_resumed_on_more_nodes(python, tmp_path):
     pytest.importorskip("matplotlib")
     example = ("--memory", "16M", "--spill", ".", TESTS.parent / "examples/factorize.py", "--window", "7")

@@ -23,6 +23,7 @@ from dsm.wire import heaps
 from dsm.worker.checkpoints import datafiles
 from dsm.worker.checkpoints.team import Team
 from dsm.worker.heap import Heap
+from dsm.worker.loading import source_for
 from dsm.worker.synchronization import Atomic
 
 
@@ -96,7 +97,12 @@ class _Resumption:
             abs(it.address - self._team.region.address) if it.address else math.inf for it in regions
         ]
         for index, saved in sorted(enumerate(regions), key=lambda it: distances[it[0]]):
-            region, _ = self._context.regions.create(self._options(saved, live), address=saved.address)
+            options = self._options(saved, live)
+            if saved.on_demand:
+                path = str(data_path(self._checkpoint, index))
+                source = source_for(self._context.regions, path, saved.offset)
+                options = msgspec.structs.replace(options, source=source)
+            region, _ = self._context.regions.create(options, address=saved.address)
             numbers[index] = region.number
             if saved.heap and saved.use == "block":
                 self._heaps[saved.heap]._memory.cache.count(1, 0, 0, 0)

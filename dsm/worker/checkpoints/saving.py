@@ -82,6 +82,7 @@ def _describe(team: Team, manifest: Manifest) -> list[int]:
             continue
         if saved.heap or saved.replicas == (default_replicas(os.environ) or 0):
             saved.replicas = None
+        saved.on_demand = region.options.source is not None
         manifest.regions.append(saved)
         numbers.append(region.region)
     return numbers

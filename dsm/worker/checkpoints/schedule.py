@@ -7,18 +7,24 @@ barriers can be in the middle of a step, so they take no part in checkpoints.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
+import threading
 import time
 import warnings
 
 from dsm.checkpointfiles.directory import CheckpointDirectory
 from dsm.checkpointfiles.manifest import read_manifest
 from dsm.config import CheckpointSettings
-from dsm.errors import ClosedError, UsageError
+from dsm.errors import BrokenBarrierError, ClosedError, UsageError
 from dsm.worker.checkpoints.resuming import resume
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
+
+#: Seconds before a rank reports that the first assignment is overdue, here or on other ranks.
+_REMINDER_S = 10.0
+_ADVICE = "Assign node.step on every rank after each step; node.barrier() saves nothing"
 
 
 class CheckpointSchedule:
@@ -33,6 +39,8 @@ class CheckpointSchedule:
         #: When the next checkpoint is due.  Only the lowest rank's clock counts.
         self._due = 0.0
         self._has_steps = False
+        self._assigning = threading.Lock()
+        self._reminder: threading.Timer | None = None
 
     def start(self) -> int:
         """Lock the directory and resume if there is a checkpoint; return the step to continue with."""
@@ -48,6 +56,9 @@ class CheckpointSchedule:
         if not name:
             atexit.register(self._report_unused)
         self._due = time.monotonic() + self._settings.every_s
+        if self._team.position == 0:
+            delay_s = self._settings.every_s + _REMINDER_S
+            self._remind(delay_s, "a checkpoint is due, but rank 0 has not assigned node.step yet")
         return step
 
     def _open(self) -> str | None:
@@ -66,16 +77,33 @@ class CheckpointSchedule:
         """Wait until all ranks have reached `step`, and save a checkpoint if one is due."""
         if os.getpid() != self._pid:
             return
-        team, self._has_steps = self._team, True
+        if self._assigning.locked():
+            raise UsageError(
+                "cannot set node.step: another assignment is in progress in this process. Assign it in one "
+                "thread, and not in a signal handler"
+            )
+        with self._assigning:
+            self._reach(step)
+
+    def _reach(self, step: int) -> None:
+        team = self._team
         if team.context.attachment.closed:
             raise ClosedError(
                 "cannot set node.step: checkpoints ended when this process closed its node. Keep the first "
                 "node open until the last step"
             )
+        if not self._has_steps:
+            self._has_steps = True
+            self._remind(_REMINDER_S, f"node.step = {step} is still waiting for other ranks")
         try:
             steps, due = zip(*team.each(lambda: (step, time.monotonic() >= self._due)), strict=True)
         except TeamError:  # a rank has died, so its part of this step may be missing
             return
+        except BrokenBarrierError as error:
+            error.args = (f"cannot set node.step, which every rank must assign: {error}",)
+            raise
+        finally:
+            self._cancel_reminder()
         if min(steps) != max(steps):
             raise UsageError(
                 f"cannot set node.step: rank {team.ranks[steps.index(min(steps))]} assigned {min(steps)}, "
@@ -92,9 +120,22 @@ class CheckpointSchedule:
                     f"cannot save step {step} in {self._directory.path}: {failure}. Any earlier checkpoint "
                     "is intact, and the job continues",
                     RuntimeWarning,
-                    stacklevel=3,
+                    stacklevel=4,
                 )
         self._due = time.monotonic() + self._settings.every_s
+
+    def _remind(self, delay_s: float, problem: str) -> None:
+        """Report a problem after a delay.  It is not an error, because the first step may just be slow."""
+        self._cancel_reminder()
+        self._reminder = threading.Timer(delay_s, os.write, (2, f"dsm: {problem}. {_ADVICE}\n".encode()))
+        self._reminder.daemon = True
+        with contextlib.suppress(RuntimeError):  # atexit handlers cannot start threads
+            self._reminder.start()
+
+    def _cancel_reminder(self) -> None:
+        if self._reminder:
+            self._reminder.cancel()
+            self._reminder = None
 
     def _report_unused(self) -> None:
         if not self._has_steps and os.getpid() == self._pid and not hasattr(sys, "last_value"):
