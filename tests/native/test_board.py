@@ -154,7 +154,7 @@ def test_invalid_arguments_raise_an_error(run):
         fails(errno.EINVAL, board.add, 1, fake.memfd("short", 100), node.nudges[0])
         fails(errno.EINVAL, _native.Board, fake.memfd("short", 10), node.bell_fd)
         fails(errno.EBADF, board.wait, 999, 0, 0)
-        tables = _native.Tables(board, 1, 8, fake.memfd("wanted", 8))
+        tables = _native.Tables(board, 1, 8, fake.memfd("wanted", _native.wanted_bytes(8, False)))
         fails(errno.EINVAL, tables.lower, 4, 5, 0)
         tables.add(0, fake.memfd("applied", 8))
         fails(errno.EEXIST, tables.add, 0, fake.memfd("applied", 8))
@@ -172,7 +172,7 @@ def test_raising_and_lowering_change_only_their_pages(run):
     run(
         ALONE
         + """
-        fd = fake.memfd("wanted", 16)
+        fd = fake.memfd("wanted", _native.wanted_bytes(16, False))
         tables = _native.Tables(board, 1, 16, fd)
         wanted = lambda: list(os.pread(fd, 16, 0))
         tables.raise_(2, 6, _native.READ, 4)

@@ -33,6 +33,7 @@ from dsm._native import (
     Board,
     Tables,
     node_board_bytes,
+    wanted_bytes,
     worker_board_bytes,
 )
 from dsm.errors import Status
@@ -68,7 +69,7 @@ class Held:
             pattern = region.options.fill * (region.size // len(region.options.fill) + 1)
             os.pwrite(self.frames, pattern[: region.size], 0)
         self.wanted = os.memfd_create("fake-wanted")
-        os.ftruncate(self.wanted, region.pages)
+        os.ftruncate(self.wanted, wanted_bytes(region.pages, False))
         self.tables = Tables(board, region.region, region.pages, self.wanted)
         name = region.options.name or ""
         found = re.match(r"status-(\d+)", name)
