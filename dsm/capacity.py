@@ -25,10 +25,12 @@ class Capacity(NamedTuple):
     cgroup: str = ""
     #: The mount point of the proc file system.
     proc: str = "/proc"
+    #: The machine's swap space; 0 if a cgroup sets `total`.
+    swap: int = 0
 
     def share(self, nodes: int, workers: int) -> int:
         """Return the default limit for each of `nodes` nodes that have `workers` workers each."""
-        part = self.total // nodes
+        part = (self.total + self.swap) // nodes
         # Forked workers share most of their memory, so the estimate must not use up the whole part.
         return max(part * 9 // 10 - (1 + workers) * PROCESS_BYTES, part // 4)
 
@@ -65,7 +67,8 @@ def find_capacity(proc: str = "/proc") -> Capacity:
             limits.append(inherited)
         if limits and min(limits) <= total:
             total, cgroup = min(limits), directory
-    return Capacity(total, cgroup, proc)
+    swap = 0 if cgroup else _numbers(f"{proc}/meminfo").get("SwapTotal", 0) << 10
+    return Capacity(total, cgroup, proc, swap)
 
 
 def memory_cgroups(proc: str = "/proc") -> Iterator[str]:

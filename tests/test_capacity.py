@@ -65,3 +65,9 @@ def test_the_stalls_of_the_cgroup_take_precedence(tmp_path):
 @pytest.mark.parametrize(("nodes", "workers", "mib"), [(1, 1, 1376), (2, 1, 656), (2, 4, 560), (1, 60, 400)])
 def test_a_share_leaves_room_for_the_processes(nodes, workers, mib):
     assert Capacity(1600 * MIB).share(nodes, workers) == mib * MIB
+
+
+def test_the_default_limit_lets_programs_use_the_machines_swap(tmp_path):
+    (tmp_path / "meminfo").write_text(f"SwapTotal: {1 << 40} kB\n")
+    capacity = find_capacity(str(tmp_path))
+    assert capacity.share(1, 1) > capacity.total

@@ -22,7 +22,7 @@ from dsm.worker import npy, paging
 from dsm.worker.progress import ProgressBar
 from dsm.worker.regions import Region, RegionTable
 
-#: Size of one read.  A file whose data fits into one is copied at once.
+#: Size of one read.  A file whose data fits into one is copied immediately.
 _READ_BYTES = 1 << 20
 
 
