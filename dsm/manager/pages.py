@@ -515,7 +515,8 @@ class PageDriver:
     def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
         """Send a `DATA` message, unless the link to `node` has closed."""
         link = self.links.get(node)
-        if link is None or self.frames[message.region].failed:
+        frames = self.frames.get(message.region)  # pages that waited for a savepoint can outlive their region
+        if link is None or frames is None or frames.failed:
             return
         link.send(pack_coherence(message, self.epoch, len(payload)), payload)
         link.flush()
