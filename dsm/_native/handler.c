@@ -118,8 +118,9 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
     return NOT_WANTED;
   }
   uint64_t end = level == DSM_NONE ? page + 1 : dsm_lock_neighbours(region, page, level, now);
+  uint64_t first = dsm_lock_backwards(region, page, level, now);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
-  if (dsm_change_access(region, page, end, level, -1) < 0) return NO_MAPS;
+  if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
   return MAPPED;
 }

@@ -12,6 +12,7 @@
 
 #define NEIGHBOUR_PAGES 1024                     /* a fault maps at most this many pages of the same level ... */
 #define NEIGHBOUR_BYTES (UINT64_C(4) << 20)      /* ... and this many bytes, in one mprotect */
+#define SLAB_BYTES (UINT64_C(2) << 20)           /* as in diskmap.py */
 #define RUN_PAGES 4096                           /* pages that dsm_lock_run locks in one call */
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
 
@@ -78,6 +79,14 @@ SIGNAL_SAFE uint64_t dsm_lock_neighbours(struct dsm_region *region, uint64_t pag
   return end;
 }
 
+SIGNAL_SAFE uint64_t dsm_lock_backwards(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now) {
+  if (!region->on_disk || page + 1 == region->pages) return page;
+  if ((load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) < level) return page;
+  uint64_t first = page;
+  while ((first << region->page_shift) % SLAB_BYTES && try_join(region, first - 1, level, now)) first--;
+  return first;
+}
+
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now) {
   if (end - page > RUN_PAGES) end = page + RUN_PAGES;
@@ -120,15 +129,16 @@ SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes) {
 SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   uint64_t offset = page << region->page_shift, bytes = count << region->page_shift;
   uint8_t *start = (uint8_t *)(region->address + offset);
+  bool is_next_mapped = page + count < region->pages && level_of(region, page + count);
   if (level == DSM_NONE) {
     madvise(start, bytes, MADV_DONTNEED); /* inaccessible pages would still count as this process's memory */
     dsm_advise_random(start, bytes);
-  } else if (bytes >= SCAN_BYTES) {
-    if (page && level_of(region, page - 1) == DSM_NONE) return;
+  } else if (bytes >= SCAN_BYTES && (!page || level_of(region, page - 1))) {
     madvise(start, bytes, MADV_SEQUENTIAL);
-    madvise(start, bytes, MADV_HUGEPAGE); /* the kernel then reads and maps 2 MiB at a time */
-  } else if (offset % SCAN_BYTES == 0 && offset && page + count < region->pages && level_of(region, page + count)) {
-    madvise(start - SCAN_BYTES, SCAN_BYTES, MADV_WILLNEED); /* a backward scan, which the kernel does not detect */
+    madvise(start, bytes, MADV_HUGEPAGE);                  /* the kernel then reads and maps 2 MiB at a time */
+  } else if (is_next_mapped && offset % SCAN_BYTES == 0) { /* a backward scan, which the kernel does not detect */
+    if (bytes == SLAB_BYTES && madvise(start, bytes, MADV_HUGEPAGE) == 0) return;
+    madvise(start, bytes, MADV_WILLNEED);
   }
 }
 

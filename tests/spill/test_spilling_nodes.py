@@ -51,6 +51,21 @@ def test_processes_map_no_more_than_the_limit(directory):
         assert mapped_bytes(second.pid, directory) > 0
 
 
+def count_backward_faults(node):
+    array = node.open("a")
+    before = node.statistics().faults_local
+    assert array.ravel()[::-512].tolist() == [row for row in range(len(array), 0, -1) for _ in range(256)]
+    return node.statistics().faults_local - before
+
+
+def test_a_backward_scan_does_not_fault_on_every_page(directory):
+    with Cluster(1, memory="16M", spill=directory) as cluster:
+        [worker] = cluster.workers
+        worker.call(create, "a", 32)
+        worker.call(write, "a", range(32))
+        assert worker.call(count_backward_faults) < 100
+
+
 def test_a_full_disk_fails_only_the_access_that_needs_space(small_disk):
     with Cluster(1, memory="16M", spill=small_disk.path) as cluster:
         [worker] = cluster.workers
