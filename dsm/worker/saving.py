@@ -8,8 +8,8 @@ are split among nodes, and the stripes of nodes that cannot open the draft.
 from __future__ import annotations
 
 import os
-import queue
 import threading
+from _queue import SimpleQueue  # the program may have its own queue.py
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -107,7 +107,7 @@ def _delegate(
     plan = _plan(region, base, base + nbytes)
     remaining = plan.pop(_CALLER, [])
     bar.advance(sum(stop - start for start, stop in plan.pop(_HOLE, [])))
-    results: queue.SimpleQueue[tuple[int, int, bool] | Exception] = queue.SimpleQueue()
+    results: SimpleQueue[tuple[int, int, bool] | Exception] = SimpleQueue()
     ended = threading.Event()
 
     def drive(node: int) -> None:
