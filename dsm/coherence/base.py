@@ -51,8 +51,8 @@ class EngineBase(abc.ABC):
         self.leader: Callable[[int], int] = lambda company: company
         #: Returns whether a company has lost all its copies.  The driver sets it to `Replicator.is_lost`.
         self.is_lost: Callable[[int], bool] = lambda company: False
-        #: ``has_room(region, page, count)`` reserves memory for read-ahead, or returns False.
-        self.has_room: Callable[[int, int, int], bool] = lambda region, page, count: True
+        #: ``has_room(region, page, count, write)`` reserves memory for read-ahead, or returns False.
+        self.has_room: Callable[[int, int, int, bool], bool] = lambda region, page, count, write: True
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
         #: Messages from one role of this node to another.

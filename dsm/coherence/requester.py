@@ -193,7 +193,7 @@ class Requester:
         region = self.region
         table = region.table
         end = start + count
-        if not region.engine.has_room(region.number, start, count):
+        if not region.engine.has_room(region.number, start, count, write):
             return
         if write:
             # Ownership is never speculative, so send ordinary requests, although no thread is waiting for

@@ -140,12 +140,15 @@ class PageOffers:
         def fetched(status: int, _result: int) -> None:
             statuses.append(status)
             if len(statuses) == len(runs):
+                budget.arriving -= 1
+                self._changed()
                 answer(RoomKind.DECLINED if any(statuses) else RoomKind.TAKEN)
 
         def fetch() -> None:
             if region not in pages.frames:
                 answer(RoomKind.DECLINED)
                 return
+            budget.arriving += 1
             for offset, length in runs:
                 waiter = pages.own_waiter(fetched)
                 pages.engine.take_over(region, first + offset, length, waiter, time.monotonic_ns())

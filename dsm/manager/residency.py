@@ -179,7 +179,7 @@ class ResidencyDriver:
         else:
             then()
 
-    def _has_room(self, region: int, page: int, count: int) -> bool:
+    def _has_room(self, region: int, page: int, count: int, write: bool) -> bool:
         sections, budget = self._gated.get(region), self._budget
         if sections is None:
             return True
@@ -190,7 +190,8 @@ class ResidencyDriver:
         if count * sections.frames.page_size < READ_AHEAD_MIN_BYTES:  # a stride uses little of each section
             self._stale.update(keys)
             return budget.used <= budget.limit
-        return budget.try_open(keys, self._reserve // 2)
+        # Written pages become last copies, which a full cluster cannot evict to restore the reserve.
+        return budget.try_open(keys, 0 if write and not self._pages.spill else self._reserve // 2)
 
     def _may_lock(self, region: int, page: int, count: int) -> bool:
         """Keep the next pages of an eager heap in memory, unless that would leave too little for the rest."""

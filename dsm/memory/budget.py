@@ -136,6 +136,8 @@ class Budget:
         #: The demands of this node's workers, and those for pages that other nodes offer.
         self.demands: list[Demand] = []
         self.guests: list[Demand] = []
+        #: Number of accepted offers in flight.  Their sections may be sparse, and leave room once closed.
+        self.arriving = 0
         #: One bit for each other node that is above its limit.
         self.overfull = 0
         #: Thread -> the tick at which its guard ends, and the sections that stay open until then.
@@ -190,12 +192,16 @@ class Budget:
     def finished(self, batch: SectionBatch) -> None:
         """Measure the sections of a complete batch (ordering rule 69)."""
         self.batches.remove(batch)
+        before = self.used
         for key in sorted(batch.keys):
             nbytes, cost = self._store.measure(key, batch.cost is not None)
             if batch.cost is not None:
                 has_failed = batch.cost == EvictionCost.SOLE and key not in batch.declined
                 cost = EvictionCost.STUCK if has_failed else EvictionCost.SOLE
             self._file(key, nbytes, cost)
+        if batch.cost == EvictionCost.SOLE and self.used < before:  # slow progress is not a stall
+            for demand in self.demands:
+                demand.stalled = 0
 
     def forget(self, region: int) -> None:
         """Forget the sections of a region.  Demands for them no longer need any memory."""
@@ -335,7 +341,8 @@ class Budget:
             is_needed = is_urgent or any(guest.is_urgent for guest in self.guests)
             if self._close(amount, 0 if is_needed else floor):
                 return
-        self._refuse_guests()
+        if first or not self.arriving:
+            self._refuse_guests()
         if not active:
             self._has_grown = False
             self._is_exhausted = is_urgent

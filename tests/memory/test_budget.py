@@ -68,6 +68,18 @@ def test_only_the_limit_refuses_a_demand():
     assert [demand.keys for demand in store.refused] == [[(1, 16)]]
 
 
+def test_an_offer_is_not_declined_while_earlier_ones_are_arriving():
+    store = ModelStore()
+    store.budget.set_overhead(16 * MIB)
+    store.budget.guests.append(Demand([(1, 0)], pytest.fail, store.refused.append))
+    store.budget.arriving = 1
+    store.budget.step()
+    assert not store.refused
+    store.budget.arriving = 0
+    store.budget.step()
+    assert store.refused
+
+
 def test_a_demand_times_out_if_a_worker_never_unmaps():
     store = ModelStore(patience=300)
     store.budget.open([(1, index) for index in range(16)])
