@@ -33,6 +33,7 @@ FLOORS = {
     "dsm.sync": 1,
     "dsm.memory": 1,
     "dsm.depot": 1,
+    "dsm.interfaces": 2,
     "dsm.sockets": 2,
     "dsm.spill": 2,
     "dsm._native": 2,

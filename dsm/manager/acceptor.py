@@ -162,6 +162,10 @@ class PeerAcceptor:
     def _shake_hands(self, half: _HalfOpen) -> None:
         try:
             data = half.sock.recv(4096)
+            if not data and half.silent:  # a host is looking for a route; see `dsm.interfaces`
+                self._drop(half)
+                half.sock.close()
+                return
             if not data:
                 self._refuse(half, "it closed the connection before it was authenticated")
                 return
