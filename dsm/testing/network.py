@@ -31,13 +31,15 @@ def why_not() -> str:
     return ""
 
 
-def _ip(*words: str) -> None:
+def ip(*words: str) -> str:
+    """Run iproute2's ``ip`` and return its output."""
     done = subprocess.run(["ip", *words], capture_output=True, text=True)
     if done.returncode:
         raise LimitError(
             f"`ip {' '.join(words)}` failed: {done.stderr.strip()}. Run this where network namespaces are "
             "allowed, for example outside a container"
         )
+    return done.stdout
 
 
 def _remove_left_behind() -> None:
@@ -65,7 +67,7 @@ class Network:
     def __init__(self, nodes: int) -> None:
         _remove_left_behind()
         name = f"dsm-{os.getpid()}-{uuid.uuid4().hex[:6]}"
-        self._switch = f"{name}-switch"
+        self.switch = f"{name}-switch"
         self.hosts = [f"{name}-{node}" for node in range(nodes)]
         self._isolated: set[int] = set()
         try:
@@ -75,20 +77,20 @@ class Network:
             raise
 
     def _create(self) -> None:
-        switch = self._switch
-        _ip("netns", "add", switch)
-        _ip("-n", switch, "link", "add", "switch", "type", "bridge", "forward_delay", "0")
-        _ip("-n", switch, "link", "set", "switch", "up")
+        switch = self.switch
+        ip("netns", "add", switch)
+        ip("-n", switch, "link", "add", "switch", "type", "bridge", "forward_delay", "0")
+        ip("-n", switch, "link", "set", "switch", "up")
         for node, host in enumerate(self.hosts):
-            _ip("netns", "add", host)
+            ip("netns", "add", host)
             port = f"port{node}"
             ends = (port, "netns", switch, "type", "veth", "peer", "name", "net0", "netns", host)
-            _ip("link", "add", *ends)
-            _ip("-n", switch, "link", "set", port, "master", "switch")
-            _ip("-n", switch, "link", "set", port, "up")
-            _ip("-n", host, "link", "set", "lo", "up")
-            _ip("-n", host, "addr", "add", f"{self.address(node)}/24", "dev", "net0")
-            _ip("-n", host, "link", "set", "net0", "up")
+            ip("link", "add", *ends)
+            ip("-n", switch, "link", "set", port, "master", "switch")
+            ip("-n", switch, "link", "set", port, "up")
+            ip("-n", host, "link", "set", "lo", "up")
+            ip("-n", host, "addr", "add", f"{self.address(node)}/24", "dev", "net0")
+            ip("-n", host, "link", "set", "net0", "up")
 
     @staticmethod
     def address(node: int) -> str:
@@ -114,17 +116,17 @@ class Network:
 
     def _isolate(self, node: int, on: bool) -> None:
         port = (f"port{node}", "type", "bridge_slave", "isolated", "on" if on else "off")
-        _ip("-n", self._switch, "link", "set", *port)
+        ip("-n", self.switch, "link", "set", *port)
         (self._isolated.add if on else self._isolated.discard)(node)
 
     def close(self) -> None:
         """Remove the hosts and the switch."""
-        for name in (*self.hosts, self._switch):
+        for name in (*self.hosts, self.switch):
             subprocess.run(["ip", "netns", "del", name], capture_output=True)
 
     def remains(self) -> list[str]:
         """Return the names of this network's namespaces that still exist."""
-        return [name for name in (*self.hosts, self._switch) if os.path.exists(f"{_NAMESPACES}/{name}")]
+        return [name for name in (*self.hosts, self.switch) if os.path.exists(f"{_NAMESPACES}/{name}")]
 
     def __enter__(self) -> Self:
         return self

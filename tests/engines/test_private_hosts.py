@@ -1,0 +1,37 @@
+"""The simulated hosts behave as the tests of the engines assume."""
+
+import subprocess
+import sys
+
+from helpers.hosts import private_hosts
+
+KNOCK = """
+import socket, sys, time
+start = time.monotonic()
+try:
+    socket.create_connection(("beta", 9), float(sys.argv[1]))
+except OSError as error:
+    print(type(error).__name__, time.monotonic() - start)
+"""
+
+
+def output(*command):
+    return subprocess.check_output(command, text=True, timeout=60).split()
+
+
+def test_the_remote_shell_logs_in_to_a_host_without_a_route_out(hosts, monkeypatch):
+    monkeypatch.setenv("LOCAL", "1")
+    script = "hostname; pwd; echo $LOCAL; ip route | cut -d' ' -f1"
+    said = output(*hosts.command(0), hosts.remote_shell, "-x", "-o", "BatchMode=yes", "beta", script)
+    assert said == ["beta", str(hosts.home), "10.213.8.0/24"]
+
+
+def test_packets_are_delayed():
+    with private_hosts(latency_s=0.05) as hosts:
+        error, seconds = output(*hosts.command(0), sys.executable, "-c", KNOCK, "30")
+    assert error == "ConnectionRefusedError" and float(seconds) >= 0.1
+
+
+def test_packets_are_dropped():
+    with private_hosts(loss=1) as hosts:
+        assert output(*hosts.command(0), sys.executable, "-c", KNOCK, "0.3")[0] == "TimeoutError"
