@@ -41,7 +41,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries matrix lint simulate chaos histories large dashboard fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries engines matrix lint simulate chaos histories large dashboard fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -92,6 +92,15 @@ libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (i
 
 $(VENV)/.libraries: $(VENV)/.shim
 	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'
+	@touch $@
+
+engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on simulated hosts (needs root)
+	@DSM_ENGINES=1 $(BIN)/python -m pytest tests/engines $(PYTEST_ARGS)
+
+# MPICH gets its own prefix, because its programs have the same names as Open MPI's.
+$(VENV)/.engines: $(VENV)/.packages
+	@$(BIN)/python -m pip install -qq --prefix $(VENV)/mpich mpich
+	@$(BIN)/python -m pip install -qq --no-compile distributed ray
 	@touch $@
 
 matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options

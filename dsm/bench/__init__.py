@@ -27,6 +27,7 @@ the same run.
 `objects`     a one-sided get, against a TCP stream
 `direct`      copies between the frames of nodes on one host; all other rows use TCP
 `starting`    the start of a worker, against the import of numpy
+`hosts`       the start of 64 workers on two simulated hosts, against the import of numpy
 `programs`    the examples on several nodes, each run under `tally`
 `barriers`    a barrier within one node, against multiprocessing
 `rows`        combines repeated measurements into a row, and prints rows
@@ -69,6 +70,7 @@ ROWS = {
     "limit": "limited",
     "spill": "spill",
     "start": "starting",
+    "start-hosts": "hosts",
     **dict.fromkeys(("blocks", "leases", "clients"), "memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "programs"),
 }
@@ -79,7 +81,7 @@ GROUPS = {
     "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients", "npy-save", "npy-load", "limit", "spill"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
-    "all": list(ROWS),
+    "all": [row for row in ROWS if row != "start-hosts" or os.geteuid() == 0],  # namespaces need root
 }
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dsm import bench
-from dsm.bench import GROUPS, ROWS, jacobi, noise, programs
+from dsm.bench import GROUPS, ROWS, hosts, jacobi, noise, programs
 from dsm.bench.rows import BenchRow, combine, format_table
 from dsm.bench.steps import Activity, Moment, divide
 from dsm.errors import UsageError
@@ -163,6 +163,8 @@ from dsm.bench import limited
 limited._BYTES = 4 << 20
 from dsm.bench import spill
 spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
+from dsm.bench import hosts
+hosts._WORKERS = 2
 from dsm.bench import access
 access._ROW_COUNT = 16
 watched._SECONDS = 0.05
@@ -201,6 +203,8 @@ def unbuilt_clone(tmp_path):
 def test_every_row_can_be_measured_in_an_unbuilt_clone(name, unbuilt_clone, tmp_path):
     if name == "dashboard":
         pytest.importorskip("aiohttp")
+    if name == "start-hosts" and hosts.missing():
+        pytest.skip(hosts.missing())
     script = tmp_path / "small.py"
     script.write_text(SMALL)
     # By default, only one row starts its clusters without the fork server.
