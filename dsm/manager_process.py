@@ -18,6 +18,7 @@ Managers are started by launchers, by workers without a node (`start_private`) a
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import socket
@@ -67,6 +68,19 @@ class Ready(NamedTuple):
     listen: str
 
 
+class ManagerStart(NamedTuple):
+    """How to start a manager that is not a child of this process."""
+
+    #: Options that say when the manager exits, such as ``--private --owner PID``.  Without them, it runs
+    #: until it gets SIGTERM or its cluster ends.
+    options: Sequence[str] = ()
+    #: The manager's socket, which `start_detached` closes.  By default, the manager picks a random address.
+    listener: socket.socket | None = None
+    #: Further descriptors that the manager inherits.
+    descriptors: Sequence[int] = ()
+    timeout_s: float | None = None
+
+
 def cluster_address(cluster: str) -> str:
     """Return the socket alias through which local processes can find a manager of `cluster`."""
     return f"@dsm.cluster-{cluster}"
@@ -82,6 +96,16 @@ def listen_at(address: str) -> socket.socket:
         listener.close()
         raise
     return listener
+
+
+def claim_address(address: str) -> socket.socket | None:
+    """Listen at `address`; return None if another process has bound it."""
+    try:
+        return listen_at(address)
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return None
 
 
 def peer_of(connection: socket.socket) -> tuple[int, int]:
@@ -185,9 +209,6 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
 def start_private(listener: socket.socket | None = None, owner: int | None = None, ranks: int = 0) -> str:
     """Start a manager that exits when its last worker leaves; return the address of its socket.
 
-    The manager is not a child of this process, so the program's ``os.wait`` never returns it.  It has its own
-    session, so Ctrl-C does not reach it.
-
     Parameters
     ----------
     listener
@@ -204,10 +225,20 @@ def start_private(listener: socket.socket | None = None, owner: int | None = Non
     DSMError
         The error that the manager reported.  Either exception includes the manager's error output.
     """
-    command = [*manager_command(), "--private", "--ranks", str(ranks)]
-    passed = []
+    options = ["--private", "--ranks", str(ranks)]
     if owner is not None:
-        command += ["--owner", str(owner)]
+        options += ["--owner", str(owner)]
+    return start_detached(ManagerStart(options, listener), [], manager_environment()).socket
+
+
+def start_detached(start: ManagerStart, network: Sequence[str], environment: dict[str, str]) -> Ready:
+    """Start a manager with the further options in `network`, and wait until it is ready.
+
+    The manager is not a child of this process, so the program's ``os.wait`` never returns it.  It has its own
+    session, so Ctrl-C does not reach it.  The errors are those of `start_private`.
+    """
+    command = [*manager_command(), *start.options, *network]
+    listener, passed = start.listener, list(start.descriptors)
     if listener is not None:
         command += ["--socket-fd", str(listener.fileno())]
         passed.append(listener.fileno())
@@ -215,25 +246,26 @@ def start_private(listener: socket.socket | None = None, owner: int | None = Non
     errors = os.memfd_create("dsm-manager-errors", os.MFD_CLOEXEC)
     try:
         try:
-            _start_detached([*command, "--ready-fd", str(ready_write)], [*passed, ready_write], errors)
+            _spawn([*command, "--ready-fd", str(ready_write)], environment, [*passed, ready_write], errors)
         finally:
             os.close(ready_write)
             if listener is not None:
                 listener.close()  # a fork during the wait must not inherit it
-        return wait_ready(ready, START_TIMEOUT_S).socket
+        return wait_ready(ready, start.timeout_s or START_TIMEOUT_S)
     except DSMError as error:
-        raise type(error)(f"cannot start the manager of a private node: {error}{_quote(errors)}") from None
+        node = f"host {socket.gethostname()} ({' '.join(network)})" if network else "a private node"
+        raise type(error)(f"cannot start the manager of {node}: {error}{_quote(errors)}") from None
     finally:
         os.close(ready)
         os.close(errors)
 
 
-def _start_detached(command: list[str], passed: list[int], errors: int) -> None:
+def _spawn(command: list[str], environment: dict[str, str], passed: list[int], errors: int) -> None:
     """Start a command through a shell that exits immediately, so that init becomes its parent."""
     subprocess.run(
         ["/bin/sh", "-c", '"$@" &', "dsm", *command],
         stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=passed,
-        start_new_session=True, env=manager_environment(), cwd="/", check=True,
+        start_new_session=True, env=environment, cwd="/", check=True,
     )  # fmt: skip
 
 

@@ -1,0 +1,98 @@
+"""Starts the nodes of a job that spans hosts.
+
+One host calls `start_first` and gets an `Invitation`.  The job's engine carries it to the other hosts, which
+call `start_invited` or `ensure_node`.  An invitation contains the cluster's secret, so its text must never
+appear in a command line, a log or a file that other users can read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Sequence
+
+import msgspec
+
+from dsm import proc
+from dsm.errors import UsageError
+from dsm.interfaces import Route, candidate_hosts, find_route
+from dsm.manager_process import ManagerStart, claim_address, manager_environment, start_detached
+from dsm.wire.address import parse_address, show_address
+from dsm.wire.secret import make_secret
+
+#: Seconds within which `ensure_node` must reach the first node.
+_REACH_S = 20.0
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """Everything that a host needs to join a cluster."""
+
+    #: Name of the first node's host, for messages.
+    host: str
+    #: The first node's ``host:port`` on each of its networks.
+    addresses: tuple[str, ...]
+    secret: str
+
+    def __repr__(self) -> str:
+        return f"<Invitation from {self.host}>"
+
+    def __rich_repr__(self) -> list[str]:  # the inherited method would show the secret in tracebacks
+        return [self.host]
+
+    def encode(self) -> str:
+        """Return the invitation as one line of text."""
+        return msgspec.json.encode(self).decode()
+
+    @classmethod
+    def decode(cls, text: str | bytes) -> Invitation:
+        """Parse the result of `encode`, or raise `UsageError`."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except (msgspec.MsgspecError, UnicodeError):
+            raise UsageError(
+                "cannot join the cluster: its invitation is malformed. Install the same version of dsm on "
+                "all hosts"
+            ) from None
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment for a manager of this cluster."""
+        return manager_environment(self.secret)
+
+    def local_address(self) -> str:
+        """Return the default local socket of this cluster's node on any host, as a value for DSM_NODE."""
+        digest = hashlib.blake2s(self.secret.encode(), digest_size=8, person=b"socket").hexdigest()
+        return f"@dsm-{proc.outer_user()}-job-{digest}"
+
+
+def start_first(start: ManagerStart) -> Invitation:
+    """Start the first node of a new cluster.  Its socket defaults to `Invitation.local_address`."""
+    hosts = candidate_hosts(os.environ)
+    draft = Invitation(socket.gethostname(), (), make_secret())
+    start = start._replace(listener=start.listener or claim_address(draft.local_address()))
+    ready = start_detached(start, ["--listen", show_address(_covering(hosts), 0)], draft.environment())
+    _, port = parse_address(ready.listen)
+    return msgspec.structs.replace(draft, addresses=tuple(show_address(host, port) for host in hosts))
+
+
+def _covering(hosts: Sequence[str]) -> str:
+    """Return the address at which one socket accepts connections to all of `hosts`."""
+    if len(hosts) == 1:
+        return hosts[0]
+    return "::" if any(":" in host for host in hosts) else "0.0.0.0"
+
+
+def start_invited(invitation: Invitation, route: Route, start: ManagerStart) -> None:
+    """Start a node, and wait until it has joined the cluster."""
+    options = ["--listen", show_address(route.local_host, 0), "--join", route.peer]
+    start_detached(start, options, invitation.environment())
+
+
+def ensure_node(invitation: Invitation, start: ManagerStart) -> str:
+    """Start this host's node unless it is running or starting; return its local socket."""
+    address = invitation.local_address()
+    if listener := claim_address(address):
+        with listener:
+            route = find_route(list(invitation.addresses), os.environ, _REACH_S)
+            start_invited(invitation, route, start._replace(listener=listener))
+    return address
