@@ -7,6 +7,7 @@
 ``DSM_MEMORY``                       memory limit of each node; 0: no limit
 ``DSM_SPILL``                        directory for pages that do not fit in memory
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
+``DSM_JOIN_TIMEOUT``                 how many seconds a rank waits for the other hosts of its job
 ``DSM_REPLICAS``                     default number of backups of each page
 ``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
@@ -45,6 +46,8 @@ from dsm.units import bytes_of, milliseconds_of
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
 #: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.
 MIN_MEMORY_BYTES = 16 << 20
+#: The default of DSM_JOIN_TIMEOUT, and its maximum, after which other jobs delete the invitation's file.
+_HOSTS_JOIN_S, _LONGEST_JOIN_S = 25.0, 24 * 3600.0
 
 
 def address_range(environ: Mapping[str, str]) -> tuple[int, int]:
@@ -73,6 +76,17 @@ def page_timeout(environ: Mapping[str, str]) -> float:
         DSM_PAGE_TIMEOUT is not a number of seconds.
     """
     return _seconds(environ, "DSM_PAGE_TIMEOUT", PAGE_TIMEOUT_S)
+
+
+def join_timeout(environ: Mapping[str, str]) -> float:
+    """Return how many seconds a rank waits for all hosts of its job to join.
+
+    Raises
+    ------
+    UsageError
+        DSM_JOIN_TIMEOUT is not a number of seconds.
+    """
+    return min(_seconds(environ, "DSM_JOIN_TIMEOUT", _HOSTS_JOIN_S) or math.inf, _LONGEST_JOIN_S)
 
 
 def host_failure_grace(environ: Mapping[str, str]) -> float:

@@ -81,6 +81,21 @@ class ManagerStart(NamedTuple):
     timeout_s: float | None = None
 
 
+class HostPlan(NamedTuple):
+    """The value of ``--host-plan``, in JSON: this host's part in a job of srun, mpirun or mpiexec."""
+
+    #: Process id of the launcher's daemon.
+    daemon: int
+    #: The node waits for the daemon's children that have this variable; if empty, for the daemon itself.
+    task_variable: str
+    #: Number of ranks on this host.
+    local_size: int
+    #: The `time.monotonic` by which all hosts must have joined.
+    deadline: float
+    #: A file to delete by then, if any.
+    invitation_file: str
+
+
 def cluster_address(cluster: str) -> str:
     """Return the socket alias through which local processes can find a manager of `cluster`."""
     return f"@dsm.cluster-{cluster}"

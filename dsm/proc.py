@@ -142,6 +142,16 @@ def processes_marked(name: str, value: str) -> list[int]:
     return [pid for pid in processes() if wanted in _read(pid, "environ").split(b"\0") and is_alive(pid)]
 
 
+def children(pid: int) -> list[Origin]:
+    """Return the children of a process."""
+    return [each for each in map(origin, processes()) if each and each.parent == pid]
+
+
+def environment(pid: int) -> dict[str, str]:
+    """Return the variables with which a process was started; none if they cannot be read."""
+    return dict(entry.partition("=")[::2] for entry in os.fsdecode(_read(pid, "environ")).split("\0"))
+
+
 def command_line(pid: int) -> list[str]:
     """Return the command line of a process, or an empty list if there is no such process."""
     text = _read(pid, "cmdline").decode("utf-8", "replace")

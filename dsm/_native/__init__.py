@@ -424,6 +424,11 @@ def worker_stop() -> None:
     check(lib.dsm_worker_stop(), "stop the worker")
 
 
+def linger_at_exit(fd: int) -> None:
+    """When this process exits with status 0, send a byte to a socket and wait until its peer closes it."""
+    check(lib.dsm_linger_at_exit(fd), "register an exit function")
+
+
 def worker_lost() -> bool:
     """Return whether the manager has died."""
     return bool(lib.dsm_worker_lost())

@@ -319,6 +319,8 @@ struct dsm_worker_options {
 int dsm_worker_start(const struct dsm_worker_options *options);
 /* Close every region and end the service thread.  The handler stays installed. */
 int dsm_worker_stop(void);
+/* When this process exits with status 0, send a byte to the socket `fd` and wait until its peer closes it. */
+int dsm_linger_at_exit(int fd);
 /* 1 if the manager has died.  Every wait then ends with the status `lost`. */
 int dsm_worker_lost(void);
 /* The text of dsm_set_refusal; empty if the worker has stopped. */

@@ -24,9 +24,8 @@ if __name__ == "__main__":
 from dsm import config, log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
-from dsm.manager.rankscripts import RankScripts
 from dsm.manager.resources import shortage
-from dsm.manager_process import DRAINED_STATUS, Ready, RosterReport, error_line, ready_line
+from dsm.manager_process import DRAINED_STATUS, HostPlan, Ready, RosterReport, error_line, ready_line
 from dsm.parent import continue_on_parent_death
 from dsm.wire.companies import NO_LEADER
 from dsm.wire.secret import load_secret
@@ -49,6 +48,9 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
+    parser.add_argument(
+        "--host-plan", type=lambda text: HostPlan(*json.loads(text)), help="exit when this job has ended"
+    )
     return parser.parse_args(argv)
 
 
@@ -133,8 +135,6 @@ def _end_with_workers(manager: Manager, owner: int | None) -> None:
             pidfd = os.pidfd_open(owner)
             manager.owner = owner
             manager.loop.watch(pidfd, owner_exited)
-        with contextlib.suppress(OSError):  # the rank that started this process may be bound to one core
-            os.sched_setaffinity(0, os.sched_getaffinity(owner))
     manager.on_empty = check
     manager.loop.call_later(_PRIVATE_WAIT_S, check)
 
@@ -168,6 +168,10 @@ def main(argv: list[str]) -> int:
         listener = socket.socket(fileno=options.socket_fd)
         name = "@" + listener.getsockname()[1:].decode()
     _allow_descriptors()
+    owner = options.host_plan.daemon if options.host_plan else options.owner
+    if owner:
+        with contextlib.suppress(OSError):  # the rank that started this process may be bound to one core
+            os.sched_setaffinity(0, os.sched_getaffinity(owner))
     try:
         has_secret = options.listen or options.join or os.environ.get("DSM_SECRET")
         secret = load_secret(os.environ) if has_secret else None
@@ -185,8 +189,8 @@ def main(argv: list[str]) -> int:
         _report_rosters(manager, options.report_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
-    if options.ranks and options.owner and manager.office.coordinator:
-        manager.scripts = RankScripts(manager.loop, manager.office.coordinator.ranks, options.owner)
+    if options.ranks and owner:
+        manager.follow_job(owner, options.host_plan)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.freeze()

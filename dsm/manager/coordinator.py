@@ -27,6 +27,7 @@ from dsm.manager.leaseservers import WorkerId
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.ranks import JobRanks
+from dsm.manager.rollcall import RollCall
 from dsm.manager.rpc import Announcer
 from dsm.memory.leasetoken import show_id
 from dsm.types import RegionInfo, RegionOptions
@@ -78,6 +79,7 @@ class Coordinator:
         self._announcer = Announcer(members, store)
         self._answers = AnswerBook(store)
         self.ranks = JobRanks(store, self._announcer, ranks)
+        self._roll_call = RollCall(self.ranks, ranks, store.nodes)
         #: Regions that at least one node has yet to add.
         self._announcing = store.records("announcing", dict[int, bool])
         #: Region that is not filled yet -> the worker that created it and is filling it.
@@ -106,6 +108,8 @@ class Coordinator:
             meta.TakeRank: self._take_rank,
             meta.ReleaseRank: self._release_rank,
             meta.RankDied: self._rank_died,
+            meta.ReserveRank: self._reserve_rank,
+            meta.HostReport: self._roll_call.report,
             meta.WorkerGone: self._worker_gone,
             meta.BackupsFilled: self._backups_filled,
             administration.AddBackup: self._add_backup,
@@ -230,7 +234,11 @@ class Coordinator:
 
     def _rank_died(self, _worker: WorkerId, body: meta.RankDied, answer: Answer) -> None:
         if body.rank not in self.ranks.missing:
-            self.ranks.cancel_reservation(body.rank, body.node, finished=False)
+            self.ranks.cancel_reservation(body.rank, body.node, body.finished)
+        answer(meta.Finished())
+
+    def _reserve_rank(self, worker: WorkerId, body: meta.ReserveRank, answer: Answer) -> None:
+        self.ranks.reserve(body.rank, worker)
         answer(meta.Finished())
 
     def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
@@ -385,6 +393,7 @@ class Coordinator:
         self._workers_lost(lambda each: each[0] == node)
         self.ranks.remove_node(node)
         self._answers.remove_node(node)
+        self._roll_call.remove_node(node)
 
     def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
         """Destroy the regions that lost workers were filling, and the extents that they owned."""

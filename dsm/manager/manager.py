@@ -36,6 +36,7 @@ from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
+from dsm.manager.jobhost import JobHost
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
 from dsm.manager.link import Inbox
@@ -61,7 +62,7 @@ from dsm.manager.statistics import StatisticsRequests
 from dsm.manager.status import StatusRequests
 from dsm.manager.sync import Sync
 from dsm.manager.tracing import trace
-from dsm.manager_process import cluster_address
+from dsm.manager_process import HostPlan, cluster_address
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import control
 from dsm.wire import membership as meta
@@ -126,6 +127,8 @@ class Manager:
         self.owner: int | None = None
         #: Set under mpirun, mpiexec and srun.
         self.scripts: RankScripts | None = None
+        #: Set if such a job spans several hosts.
+        self._host: JobHost | None = None
 
     def start(self, listen: str | None, join: str | None) -> None:
         """Join the cluster at `join` or create a new cluster, then start accepting workers and nodes."""
@@ -288,10 +291,18 @@ class Manager:
         self.sessions.on_ended = self._worker_gone
         self.sessions.on(control.Attach, self._attach)
         self.sessions.on(control.Retire, self._retire)
+        self.sessions.on(control.Linger, self._linger)
         self.sessions.on(control.FindAncestor, self._find_ancestor)
         self.sessions.on(control.OpenSync, self._open_object)
         self.sessions.on(control.ListNodes, self._list_nodes)
         self.sessions.on(control.CountWorkers, self._count_workers)
+
+    def follow_job(self, daemon: int, plan: HostPlan | None = None) -> None:
+        """Watch the ranks that a launcher's daemon has started.  With a `plan`, stop when the job ends."""
+        self.scripts = RankScripts(self.loop, self._client, self.members.node, daemon)
+        if plan is not None:
+            self._host = JobHost(plan, self.loop, self.sessions, self.members, self._client, self._finish)
+            self.on_empty = self._host.review
 
     def run(self) -> None:
         """Serve until `stop`."""
@@ -302,6 +313,8 @@ class Manager:
         try:
             self.loop.run()
         finally:
+            if self._host is not None:
+                self._host.remove_invitation()
             self.members.close()
             self._acceptor.close()
             self.sessions.close()
@@ -418,7 +431,10 @@ class Manager:
                 depot_key=self._depot_key,
             )
             fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
-            session.answer(number, attached, fds)
+            if self._host is None:
+                session.answer(number, attached, fds)
+            else:
+                self._host.admit(session, number, partial(session.answer, number, attached, fds))
 
         self._client.ask(session.worker, meta.TakeRank(0 if is_main else body.rank, body.forked), taken)
 
@@ -470,11 +486,26 @@ class Manager:
         self._client.ask(-1, meta.RankDied(rank, node), lambda reply: None)
 
     def _retire(self, session: WorkerSession, number: int, body: control.Retire) -> None:
+        self._release_rank(session, body.unlock)
+        session.answer(number, control.Done())
+
+    def _linger(self, session: WorkerSession, number: int, _body: control.Linger) -> None:
+        if self._host is None:
+            session.fail(number, Status.USAGE, "only the ranks of a job on several hosts can linger")
+        else:
+            self._host.allow_lingering(session, number)
+
+    def _finish(self, session: WorkerSession) -> None:
+        """Release everything that other workers may wait for, because this one is exiting normally."""
+        session.left = True
+        self._release_rank(session, unlock=True)
+        self._pins.remove_worker(session.worker)
+
+    def _release_rank(self, session: WorkerSession, unlock: bool) -> None:
         self.loop.dispatch_posted()  # the worker's last releases come first
         self._client.ask(session.worker, meta.ReleaseRank(session.left), lambda reply: None)
-        if body.unlock:
+        if unlock:
             self.sync.remove_worker(session.worker, session.rank, died=not session.left)
-        session.answer(number, control.Done())
 
     def _worker_gone(self, session: WorkerSession) -> None:
         log.logger.info("worker %d (rank %d, process %d) left", session.worker, session.rank, session.pid)

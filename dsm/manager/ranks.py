@@ -41,6 +41,8 @@ class JobRanks:
         self.missing = store.records("missing-ranks", dict[int, int])
         #: Missing rank -> whether its program ended normally, on a node that is still alive.
         self._finished = store.records("finished-ranks", dict[int, bool])
+        #: Rank -> the node of its latest holder.
+        self._nodes = store.records("rank-nodes", dict[int, int])
 
     def dead(self) -> tuple[int, ...]:
         """Return the ranks whose process or node has died."""
@@ -69,7 +71,7 @@ class JobRanks:
         is_of_job = rank < self._count if self._count else wanted is not None
         if is_of_job and not forked and (rank not in self._holders or rank in self.missing):
             is_new_job = not self._count and not self._holders
-            self._holders[rank] = worker
+            self._holders[rank], self._nodes[rank] = worker, worker[0]
             present = [each for each in self.missing if is_new_job or each == rank]
             for each in present:
                 del self.missing[each]
@@ -93,6 +95,16 @@ class JobRanks:
             if self.missing.pop(rank, None) is not None:
                 self.announce(lambda: None)
 
+    def reserve_all(self, ranks: list[int], done: Callable[[], None]) -> None:
+        """Keep `ranks` for later processes, and call `done` once every node knows."""
+        for rank in ranks:
+            self._holders.pop(rank, None)
+            self.missing.pop(rank, None)
+        if ranks:
+            self.announce(done)
+        else:
+            done()
+
     def cancel_reservation(self, rank: int, node: int, finished: bool = True) -> None:
         """Announce that `rank` is missing, unless a worker holds it."""
         if rank < self._count and rank not in self._holders:
@@ -101,6 +113,9 @@ class JobRanks:
 
     def remove_node(self, node: int) -> None:
         """Remove a dead node's workers.  Its finished ranks may have lost writes, so they count as dead."""
+        for rank, where in self._nodes.items():
+            if where == node and rank not in self.missing:
+                self.cancel_reservation(rank, node, finished=False)
         exited = [rank for rank, where in self.missing.items() if where == node]
         for rank in exited:
             self._finished[rank] = False

@@ -12,19 +12,18 @@ import os
 
 from dsm import proc
 from dsm.loop import Loop
-from dsm.manager.ranks import JobRanks
+from dsm.manager.rpc import CoordinatorClient
 from dsm.manager.session import WorkerSession
-
-#: Such a job has only one node.
-_NODE = 0
+from dsm.wire import membership as meta
 
 
 class RankScripts:
     """Watches the scripts that a launcher started.  A script is watched once its descendant attaches."""
 
-    def __init__(self, loop: Loop, ranks: JobRanks, daemon: int) -> None:
+    def __init__(self, loop: Loop, client: CoordinatorClient, node: int, daemon: int) -> None:
         self._loop = loop
-        self._ranks = ranks
+        self._client = client
+        self._node = node
         self._daemon = daemon
         #: Rank -> pidfd of its running script.
         self._running: dict[int, int] = {}
@@ -41,10 +40,10 @@ class RankScripts:
     def remove_worker(self, session: WorkerSession) -> None:
         """Reserve the rank of a worker that has left normally, if its script is still running."""
         if session.left and session.rank in self._running:
-            self._ranks.reserve(session.rank, (_NODE, session.worker))
+            self._client.ask(session.worker, meta.ReserveRank(session.rank), lambda _: None)
 
     def _exited(self, rank: int) -> None:
         pidfd = self._running.pop(rank)
         self._loop.unwatch(pidfd)
         os.close(pidfd)
-        self._ranks.cancel_reservation(rank, _NODE)
+        self._client.ask(-1, meta.RankDied(rank, self._node, finished=True), lambda _: None)

@@ -47,6 +47,10 @@ class Retire(msgspec.Struct, frozen=True, tag=True):
     unlock: bool
 
 
+class Linger(msgspec.Struct, frozen=True, tag=True):
+    """Ask for a socket on which this rank waits for the others when it exits.  Answer: `Done`."""
+
+
 class Attached(msgspec.Struct, frozen=True, tag=True):
     """The identity of the worker and of its cluster."""
 
@@ -289,7 +293,7 @@ Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
     | LocateNode | Retire | ListInventory | mappedleases.Request | heaps.WorkerRequest
-    | Observe | Administer | AskAboutFile
+    | Observe | Administer | AskAboutFile | Linger
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply

@@ -4,7 +4,7 @@ Their payloads are encoded with MessagePack.
 """
 
 from enum import IntEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -186,6 +186,24 @@ class RankDied(msgspec.Struct, frozen=True, tag=True):
 
     rank: Annotated[int, msgspec.Meta(ge=0)]
     node: Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)]
+    #: True if the rank has ended normally instead.
+    finished: bool = False
+
+
+class ReserveRank(msgspec.Struct, frozen=True, tag=True):
+    """The worker has left, but its script may start another program.  Keep its rank for that program."""
+
+    rank: Annotated[int, msgspec.Meta(ge=0)]
+
+
+class HostReport(msgspec.Struct, frozen=True, tag=True):
+    """A host has reached a stage of its job.  The answer follows when the other hosts have reached it."""
+
+    stage: Literal["joined", "lingering", "exited"]
+    #: With "joined": the number of ranks on the host.
+    local_size: Annotated[int, msgspec.Meta(ge=0)] = 0
+    #: With "lingering": the ranks whose scripts may start another program.
+    scripts: tuple[int, ...] = ()
 
 
 class WorkerGone(msgspec.Struct, frozen=True, tag=True):
@@ -248,6 +266,7 @@ Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
+    | ReserveRank | HostReport
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress

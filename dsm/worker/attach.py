@@ -45,9 +45,10 @@ def attach() -> Node:
     Raises
     ------
     NodeLostError
-        The manager of the node that DSM_NODE names has ended, or a private manager did not start.
+        The manager of the node that DSM_NODE names has ended, a manager did not start, or the hosts of the
+        job did not find each other in time.
     UsageError
-        An environment variable is malformed, the job spans several hosts and DSM_NODE is not set, or the
+        An environment variable is malformed, the directory in DSM_RENDEZVOUS is unusable, or the
         node is in another network namespace.  With checkpoints: the directory or its checkpoint is unusable.
     AuthenticationError
         The manager belongs to another user.

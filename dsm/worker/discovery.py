@@ -4,7 +4,7 @@ The first matching rule selects the node:
 
 1. ``DSM_PRIVATE=1``: a separate private node for this program.
 2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended.
-3. Under mpirun, mpiexec or srun (`launchers`): the job's node.
+3. Under mpirun, mpiexec or srun (`launchers`): the job's node on this host (`rendezvous`).
 4. The node of this program or of the nearest ancestor that has one (`relatives`).
 5. A new private node for this program.
 
@@ -17,7 +17,6 @@ process connects to an address derived from the cluster id in the reference.
 
 from __future__ import annotations
 
-import errno
 import os
 import socket
 import time
@@ -26,11 +25,12 @@ from collections.abc import Callable, Iterable, Iterator
 
 from dsm import proc
 from dsm.errors import NodeLostError, UsageError
-from dsm.manager_process import START_TIMEOUT_S, cluster_address, listen_at, start_private
+from dsm.manager_process import START_TIMEOUT_S, claim_address, cluster_address, start_private
 from dsm.worker import current, launchers, relatives
 from dsm.worker.attachment import Attachment
 from dsm.worker.faulterrors import Raiser
 from dsm.worker.relatives import Place
+from dsm.worker.rendezvous import Rendezvous
 
 #: Seconds between attempts while another process has bound an address but is not listening on it.
 _BOUND_PAUSE_S = 0.002
@@ -138,9 +138,7 @@ class _NodeSearch:
         return Place(address, rank=job.rank, size=job.size, guest=len(self._program) > 1)
 
     def _of_job(self, job: launchers.LaunchedJob) -> Attachment:
-        if not job.is_on_one_host:
-            reason = "the job runs on several hosts, and dsm cannot connect them by itself"
-        elif job.daemon is None or not self._has_own_ids:
+        if job.daemon is None or not self._has_own_ids:
             if found := self._first(self._of_relatives()):
                 return found
             reason = "this process cannot see the launcher, because it is detached or in a PID namespace"
@@ -148,6 +146,8 @@ class _NodeSearch:
             reason = "the launcher is in another network namespace"
         else:
             place = self._place_in(job)
+            if not job.is_on_one_host:
+                return Rendezvous(job, place).attach(self._raiser)
 
             def start(listener: socket.socket) -> None:
                 start_private(listener, job.daemon, job.size)
@@ -202,11 +202,8 @@ class _NodeSearch:
                     f"cannot attach: no manager answered at {address} within {START_TIMEOUT_S:g} s. "
                     "Use `ss -xap` to find the process that holds this address, or use `dsm run`"
                 )
-            try:
-                listener = listen_at(address)
-            except OSError as error:
-                if error.errno != errno.EADDRINUSE:
-                    raise
+            listener = claim_address(address)
+            if listener is None:
                 time.sleep(_BOUND_PAUSE_S)
                 continue
             with listener:

@@ -7,6 +7,7 @@ job of the nearest daemon in the process tree.
 
 from __future__ import annotations
 
+import itertools
 import os
 from typing import NamedTuple
 
@@ -51,6 +52,7 @@ class LaunchedJob(NamedTuple):
     daemon: int | None
     #: Distinguishes this job from others of the same daemon.
     identity: str
+    rank_variable: str
 
 
 def find_job(lineage: list[proc.Origin]) -> LaunchedJob | None:
@@ -83,7 +85,62 @@ def _describe(names: _Convention, daemon: int | None) -> LaunchedJob | None:
     if rank is None or size is None or size == 1:
         return None
     identity = " ".join([names.command, *(os.environ.get(name, "") for name in names.identity)])
-    return LaunchedJob(names.command, rank, size, os.environ[names.local_size] == str(size), daemon, identity)
+    is_on_one_host = os.environ[names.local_size] == str(size)
+    return LaunchedJob(names.command, rank, size, is_on_one_host, daemon, identity, names.rank)
+
+
+def local_size(job: LaunchedJob) -> int:
+    """Return the number of the job's ranks on this host."""
+    if job.command == "srun":
+        return len(_slurm_ranks())
+    return next(_number(each.local_size, 1) or 1 for each in _CONVENTIONS if each.command == job.command)
+
+
+def is_first_host(job: LaunchedJob) -> bool:
+    """Return whether rank 0 runs on this host."""
+    if job.command == "srun":
+        return "0" in _slurm_ranks()
+    if job.command == "mpiexec":
+        return _hydra_option(job, "--proxy-id") == "0"
+    assert job.daemon is not None
+    wanted = {job.rank_variable: "0", "PMIX_NAMESPACE": _required("PMIX_NAMESPACE")}
+    # The first test needs no process, but recognizes only consecutive ranks.
+    return job.rank == _number("OMPI_COMM_WORLD_LOCAL_RANK", 0) or any(
+        wanted.items() <= proc.environment(child.pid).items() for child in proc.children(job.daemon)
+    )
+
+
+def cluster_wide_name(job: LaunchedJob) -> str:
+    """Return a name that is the same on all hosts of the job, and that no other running job has."""
+    if job.command == "srun":
+        parts = [_required("SLURM_JOB_ID"), _required("SLURM_STEP_ID")]
+        optional = ["SLURM_CLUSTER_NAME", "SLURM_RESTART_COUNT", "SLURM_SRUN_COMM_PORT"]
+    elif job.command == "mpiexec":
+        parts, optional = [_hydra_option(job, "--control-port"), _hydra_option(job, "--pgid")], []
+    else:
+        parts, optional = [_required("PMIX_NAMESPACE")], ["OMPI_MCA_orte_hnp_uri"]
+    return " ".join([job.command, *parts, *(os.environ.get(name, "") for name in optional)])
+
+
+def _slurm_ranks() -> list[str]:
+    return _required("SLURM_GTIDS").split(",")
+
+
+def _required(variable: str) -> str:
+    if value := os.environ.get(variable):
+        return value
+    raise UsageError(f"{variable} is not set. Pass the launcher's variables on to the program")
+
+
+def _hydra_option(job: LaunchedJob, option: str) -> str:
+    """Read an option of Hydra's daemon.  Hydra sets no variable that identifies a job."""
+    assert job.daemon is not None
+    if value := dict(itertools.pairwise(proc.command_line(job.daemon))).get(option):
+        return value
+    raise UsageError(
+        f"this variant of mpiexec is not supported, because its daemon has no option {option}. Import "
+        "mpi4py.MPI before attaching and unset DSM_RENDEZVOUS, or use srun"
+    )
 
 
 def rank_and_size(rank_name: str, size_name: str) -> tuple[int | None, int | None]:

@@ -257,8 +257,8 @@ def test_a_rank_finds_the_arrays_of_one_that_has_exited(run, launcher):
 @pytest.mark.parametrize(
     ("variables", "message"),
     [
-        (STEP | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}, "several hosts"),
-        ({"PMI_RANK": "0", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2"}, "several hosts"),
+        (STEP | {"SLURM_STEP_TASKS_PER_NODE": "1(x2)"}, "cannot see the launcher"),
+        ({"PMI_RANK": "0", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2"}, "cannot see the launcher"),
         (STEP, "cannot see the launcher"),
         (STEP | {"SLURM_PROCID": "2"}, "SLURM_PROCID is 2"),
         ({"DSM_PRIVATE": "please"}, "DSM_PRIVATE is 'please'"),

@@ -1,0 +1,53 @@
+"""The coordinator's barrier for the hosts of a job of srun, mpirun or mpiexec.
+
+Its only state is the unanswered reports, which the nodes repeat if the coordinator changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from dsm.manager.answers import Answer
+from dsm.manager.leaseservers import WorkerId
+from dsm.manager.ranks import JobRanks
+from dsm.wire import membership as meta
+
+
+class RollCall:
+    """Answers each `HostReport` when the other hosts have come as far."""
+
+    def __init__(self, ranks: JobRanks, size: int, live_nodes: Callable[[], Iterable[int]]) -> None:
+        self._ranks = ranks
+        self._size = size
+        self._live_nodes = live_nodes
+        self._waiting: dict[int, tuple[meta.HostReport, Answer]] = {}
+
+    def report(self, worker: WorkerId, body: meta.HostReport, answer: Answer) -> None:
+        """Record a node's report, which replaces its previous one."""
+        self._waiting[worker[0]] = body, answer
+        self._review()
+
+    def remove_node(self, node: int) -> None:
+        """Stop waiting for a dead node."""
+        self._waiting.pop(node, None)
+        self._review()
+
+    def _review(self) -> None:
+        if joined := self._at("joined"):
+            if sum(report.local_size for report in joined.values()) >= self._size:
+                self._release(joined)
+        elif self._waiting and self._waiting.keys() >= set(self._live_nodes()):
+            self._release(self._at("lingering") or self._at("exited"))
+
+    def _at(self, stage: str) -> dict[int, meta.HostReport]:
+        return {node: report for node, (report, _) in self._waiting.items() if report.stage == stage}
+
+    def _release(self, reports: dict[int, meta.HostReport]) -> None:
+        # The coordinator has the lowest number.  It comes last, because the answer may shut it down.
+        answers = [self._waiting.pop(node)[1] for node in sorted(reports, reverse=True)]
+
+        def answer_all() -> None:
+            for answer in answers:
+                answer(meta.Finished())
+
+        self._ranks.reserve_all([rank for report in reports.values() for rank in report.scripts], answer_all)

@@ -1,0 +1,190 @@
+"""Attaches a rank of a job that srun, mpirun or mpiexec runs on several hosts.
+
+On each host, the first rank to bind the node's address starts the node.  The host of rank 0 starts the first
+node.  Its invitation reaches the other hosts by a broadcast if the program has initialized mpi4py, and
+otherwise through a file.  `dsm.manager.jobhost` takes over from there.
+
+Only the ranks that start a node or broadcast import the modules for invitations, so the others start faster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from dsm import _native, config
+from dsm.errors import DSMError, NodeLostError, error_for, status_of
+from dsm.limits import MAX_CONTROL_BYTES
+from dsm.manager_process import HostPlan, ManagerStart, claim_address, peer_of
+from dsm.wire import control
+from dsm.worker import launchers
+from dsm.worker.attachment import Attachment
+from dsm.worker.faulterrors import Raiser
+from dsm.worker.relatives import Place
+
+if TYPE_CHECKING:
+    from dsm.invitation import Invitation
+
+#: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
+#: before the other hosts fail and the launcher kills the job.
+_REACH_SHARE = 0.8
+_BROADCAST_BYTES = 1 << 14
+_SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
+#: Seconds for one attempt to reach the addresses in a file, which may be stale.
+_ATTEMPT_S = 4.0
+#: Seconds that one step may take even after the deadline.
+_GRACE_S = 1.0
+
+
+class Rendezvous:
+    """One rank's search for the other hosts of its job."""
+
+    def __init__(self, job: launchers.LaunchedJob, place: Place) -> None:
+        self._job = job
+        self._place = place
+        self._began, timeout_s = time.monotonic(), config.join_timeout(os.environ)
+        self._deadline = self._began + timeout_s
+        self._reach_deadline = self._began + timeout_s * _REACH_SHARE
+
+    def attach(self, raiser: Raiser) -> Attachment:
+        """Attach to this host's node, once all hosts have joined."""
+        job = self._job
+        try:
+            world = self._mpi_world()
+            found = self._meet(raiser, None if world is None else self._broadcast(world))
+        except DSMError as error:
+            who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
+            raise error_for(status_of(error), f"cannot attach {who}: {error}") from None
+        if job.command == "srun" and not self._place.guest:
+            try:
+                _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
+            except BaseException:
+                found.close(failed=True)
+                raise
+        return found
+
+    def _meet(self, raiser: Raiser, invitation: Invitation | None) -> Attachment:
+        for _ in self._attempts(self._deadline):
+            if listener := claim_address(self._place.address):
+                with _sharing_errors(listener):
+                    self._start_node(listener, invitation)
+            with contextlib.suppress(ConnectionRefusedError):  # the address is bound, but not listening yet
+                return Attachment(self._place, raiser)
+        raise NodeLostError(f"no manager answered at {self._place.address}. See the errors of other ranks")
+
+    def _attempts(self, deadline: float) -> Iterator[None]:
+        """Yield at least once, and then after growing pauses until `deadline`."""
+        yield
+        while (now := time.monotonic()) < deadline:
+            time.sleep(min(_SHORTEST_PAUSE_S + (now - self._began) / 50, _LONGEST_PAUSE_S))
+            yield
+
+    def _start_node(self, listener: socket.socket, received: Invitation | None) -> None:
+        from dsm.interfaces import find_route
+        from dsm.invitation import start_first, start_invited
+        from dsm.worker import invitationfile
+
+        path = "" if received else invitationfile.path_for(launchers.cluster_wide_name(self._job))
+        if received is None and launchers.is_first_host(self._job):
+            with self._manager(listener, path) as start:
+                invitationfile.write(path, start_first(start))
+            return
+        failure: DSMError = NodeLostError(
+            f"the host of rank 0 did not create {path} in time. {invitationfile.ADVICE}. If that host "
+            "attaches much later, set DSM_JOIN_TIMEOUT"
+        )
+        for _ in self._attempts(self._reach_deadline):
+            if invitation := received or invitationfile.read(path):
+                seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
+                try:
+                    route = find_route(list(invitation.addresses), os.environ, seconds)
+                except NodeLostError as error:
+                    failure = NodeLostError(f"{error} (the first node is on {invitation.host})")
+                    continue
+                with self._manager(listener) as start:
+                    start_invited(invitation, route, start)
+                return
+        raise failure
+
+    @contextlib.contextmanager
+    def _manager(self, listener: socket.socket, invitation_file: str = "") -> Iterator[ManagerStart]:
+        job = self._job
+        assert job.daemon is not None
+        # Only Open MPI's daemon outlives the ranks of all hosts, so only there can the node wait for it.
+        variable = "" if job.command == "mpirun" else job.rank_variable
+        plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, invitation_file)
+        options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
+        with listener.dup() as copy, open(os.dup(2), "wb") as output:
+            # Hydra's daemon runs as long as a rank's output is open, which keeps Slurm from killing the node.
+            held = [output.fileno()] if job.command == "mpiexec" else []
+            yield ManagerStart(options, copy, held, _left(self._deadline))
+
+    def _mpi_world(self) -> Any:
+        """Return mpi4py's communicator of all ranks if the invitation travels through it, otherwise None."""
+        mpi = sys.modules.get("mpi4py.MPI")
+        if mpi is None or self._place.guest or os.environ.get("DSM_RENDEZVOUS"):
+            return None
+        if not mpi.Is_initialized() or mpi.Is_finalized():
+            return None
+        may_call = mpi.Is_thread_main() or mpi.Query_thread() == mpi.THREAD_MULTIPLE
+        return mpi.COMM_WORLD if may_call and mpi.COMM_WORLD.Get_size() == self._job.size else None
+
+    def _broadcast(self, world: Any) -> Invitation | None:
+        """Let rank 0 start the first node and invite the others; return None if the node already runs."""
+        from dsm.invitation import Invitation, start_first
+
+        buffer = bytearray(_BROADCAST_BYTES)
+        if self._job.rank == 0 and (listener := claim_address(self._place.address)):
+            with _sharing_errors(listener), self._manager(listener) as start:
+                text = start_first(start).encode().encode()
+            memoryview(buffer)[: len(text)] = text
+        request = world.Ibcast(buffer, root=0)
+        _broadcasts.append((request, buffer))
+        while not request.Test():  # MPI makes progress only inside its calls
+            if time.monotonic() > self._deadline:
+                raise NodeLostError(
+                    "the MPI broadcast from rank 0 did not complete in time. With mpi4py, all ranks must "
+                    "call dsm.attach() together. Otherwise, set DSM_RENDEZVOUS to a directory that all hosts "
+                    "share. To wait longer, set DSM_JOIN_TIMEOUT"
+                )
+            time.sleep(_SHORTEST_PAUSE_S)
+        _broadcasts.pop()
+        return Invitation.decode(bytes(buffer).rstrip(b"\0")) if buffer[0] else None
+
+
+#: Unfinished broadcasts.  MPI cannot cancel them, and may still write to their buffers.
+_broadcasts: list[tuple[object, bytearray]] = []
+
+
+def _left(deadline: float) -> float:
+    return max(round(deadline - time.monotonic(), 1), _GRACE_S)
+
+
+@contextlib.contextmanager
+def _sharing_errors(listener: socket.socket) -> Iterator[None]:
+    """Close `listener` after the block.  If the block fails, send its error to the ranks that wait there."""
+    with listener:
+        try:
+            yield
+        except DSMError as error:
+            listener.setblocking(False)
+            with contextlib.suppress(OSError):
+                while True:
+                    _refuse(listener.accept()[0], error)
+            raise
+
+
+def _refuse(connection: socket.socket, error: DSMError) -> None:
+    with connection, contextlib.suppress(OSError):
+        if peer_of(connection)[1] == os.geteuid():
+            connection.settimeout(_GRACE_S)
+            if (number := control.number_of(connection.recv(MAX_CONTROL_BYTES))) is not None:
+                failed = control.Failed(status_of(error), str(error))
+                connection.send(control.encode(control.Answer(number, failed)))

@@ -1,0 +1,196 @@
+"""The hosts of a launcher's job find each other, fail together, and keep their pages until all finish."""
+
+import importlib.util
+import os
+import textwrap
+
+import pytest
+
+from dsm.testing.network import ip
+from helpers.hosts import assert_idle, engines_only
+from helpers.launchers import mpich, openmpi, slurm
+
+every_engine = pytest.mark.parametrize("engine", [slurm, openmpi, mpich])
+needs_mpi4py = pytest.mark.skipif(not importlib.util.find_spec("mpi4py"), reason="mpi4py is not installed")
+PRELUDE = """
+import contextlib, os, select, signal, sys, dsm
+signal.alarm(40)
+rank = int(next(filter(None, map(os.environ.get, ["OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"]))))
+def say(text):
+    os.write(1, f"{text}\\n".encode())
+"""
+REFUSED = """
+    try:
+        dsm.attach()
+    except dsm.DSMError as error:
+        say(error)
+"""
+
+
+@pytest.fixture
+def run(engine, hosts):
+    """Run a program, check that it leaves nothing behind, and return its sorted lines."""
+    with engine(hosts) as launcher:
+
+        def run(program, *wrapper, size=2, status=0):
+            done = launcher.run(*launcher.python(size, *wrapper), "-c", PRELUDE + textwrap.dedent(program))
+            assert done.returncode == status, done.stdout + done.stderr
+            assert_idle(hosts, launcher.daemons)
+            assert not list(hosts.home.glob(".dsm*"))
+            return sorted(done.stdout.splitlines())
+
+        yield run
+
+
+@pytest.mark.parametrize("engine", [slurm, *(pytest.param(e, marks=engines_only) for e in (openmpi, mpich))])
+@pytest.mark.parametrize("early", [0, pytest.param(1, marks=engines_only)])
+def test_a_host_that_finishes_early_keeps_its_pages(run, early):
+    program = f"""
+        with dsm.attach() as node:
+            assert len(node._attachment.nodes()) == 2
+            pids = node.array("pids", 1, "i8")
+            data = node.array("data", 100_000)
+            if rank == {early}:
+                data[:], pids[0] = 1, os.getpid()
+            node.barrier()
+            if rank != {early}:
+                with contextlib.suppress(dsm.BrokenBarrierError):
+                    node.barrier()
+                if "SLURM_PROCID" in os.environ:  # Slurm may kill the node once that rank has exited
+                    assert not select.select([os.pidfd_open(pids[0])], [], [], 0.5)[0]
+                else:
+                    with contextlib.suppress(ProcessLookupError):
+                        select.select([os.pidfd_open(pids[0])], [], [])
+                say(data.sum())
+    """
+    assert run(program) == ["100000.0"]
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_a_lingering_rank_releases_its_locks_and_breaks_the_barrier(run):
+    program = """
+        node = dsm.attach()
+        data, lock = node.array("data", 1, consistency="release"), node.lock("lock")
+        if rank == 1:
+            lock.acquire()
+        node.barrier()
+        if rank == 1:
+            data[0] = 7
+        else:
+            with contextlib.suppress(dsm.DSMError):
+                lock.acquire()
+            try:
+                node.barrier()
+            except dsm.BrokenBarrierError:
+                say(data[0])
+    """
+    assert run(program) == ["7.0"]
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_a_rank_with_an_error_status_does_not_linger(run):
+    program = """
+        node = dsm.attach()
+        pids = node.array("pids", 2, "i8")
+        pids[rank] = os.getpid()
+        node.barrier()
+        other = os.pidfd_open(pids[1])
+        node.barrier()
+        if rank == 1:
+            sys.exit(3)
+        select.select([other], [], [])
+        say("exited")
+    """
+    assert run(program, status=3) == ["exited"]
+
+
+@engines_only
+@every_engine
+def test_the_programs_of_a_script_share_the_cluster(run):
+    program = """
+        node = dsm.attach()
+        counts = node.array("counts", node.size)
+        counts[rank] += 1
+        node.barrier()
+        say(counts.sum())
+        node.barrier()
+    """
+    assert run(program, "sh", "-c", '"$@" && "$@" && true', "sh", size=4) == ["4.0"] * 4 + ["8.0"] * 4
+
+
+@engines_only
+@every_engine
+def test_a_manager_is_not_bound_to_the_core_of_its_rank(run):
+    program = """
+        os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+        say(len(os.sched_getaffinity(dsm.attach()._attachment.attached.manager_pid)))
+    """
+    assert run(program) == [str(len(os.sched_getaffinity(0)))] * 2
+
+
+@engines_only
+@every_engine
+@pytest.mark.parametrize("victim", [0, 1])
+def test_a_killed_manager_fails_the_barrier_on_all_hosts(run, victim):
+    program = f"""
+        try:
+            node = dsm.attach()
+            node.barrier()
+            if rank == {victim}:
+                os.kill(node._attachment.attached.manager_pid, signal.SIGKILL)
+            while True:
+                node.barrier()
+        except dsm.DSMError:
+            say("failed")
+    """
+    assert run(program) == ["failed"] * 2
+
+
+@engines_only
+@needs_mpi4py
+@pytest.mark.parametrize("engine", [openmpi])
+@pytest.mark.parametrize("before", ["os.environ['HOME'] = '/nonexistent'", "dsm.attach()"])
+def test_mpi4py_replaces_the_shared_directory_or_starts_later(run, before):
+    program = f"""
+        {before}
+        from mpi4py import MPI
+        say(len(set(MPI.COMM_WORLD.allgather(dsm.attach()._attachment.cluster))))
+    """
+    assert run(program, size=4) == ["1"] * 4
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_every_rank_names_the_remedy_if_no_directory_is_shared(run, tmp_path):
+    program = f"    if rank > 1: os.environ['DSM_RENDEZVOUS'] = '{tmp_path}'" + REFUSED
+    lines = run(program, "env", "DSM_JOIN_TIMEOUT=6", size=4)
+    assert ["DSM_RENDEZVOUS" in line for line in lines] == [True] * 4
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [openmpi])
+def test_the_error_names_the_host_and_the_unreachable_address(run, hosts):
+    ip("-n", hosts.network.hosts[0], "addr", "add", "192.0.2.1/32", "dev", "net0")
+    program = "    if rank < 2: os.environ['DSM_INTERFACE'] = '192.0.2.1'" + REFUSED
+    lines = run(program, "env", "DSM_JOIN_TIMEOUT=6", size=4)
+    assert ["192.0.2.1:" in line for line in lines] == [True] * 4
+    assert all("host beta cannot reach" in line for line in lines[2:])
+
+
+@engines_only
+@every_engine
+def test_a_stale_file_is_replaced(run):
+    program = """
+        from dsm.invitation import Invitation
+        from dsm.worker import invitationfile, launchers, relatives
+        job = launchers.find_job(relatives.own_lineage())
+        path = invitationfile.path_for(launchers.cluster_wide_name(job))
+        if rank == 1:
+            invitationfile.write(path, Invitation("old", ("127.0.0.1:1",), "0" * 64))
+        while not os.path.exists(path):
+            os.sched_yield()
+        say(dsm.attach()._attachment.node_id == rank)
+    """
+    assert run(program) == ["True"] * 2
