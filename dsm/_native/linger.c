@@ -11,32 +11,26 @@
 #include <sys/stat.h>
 
 static struct {
-    pid_t pid;
-    int fd;
-    ino_t inode; /* the program may close the descriptor and reuse its number */
+  pid_t pid;
+  int fd;
+  ino_t inode; /* the program may close the descriptor and reuse its number */
 } lingering;
 
-static void linger(int status, void *unused)
-{
-    struct stat file;
-    char byte = 0;
-    if (status != 0 || getpid() != lingering.pid || fstat(lingering.fd, &file) || file.st_ino != lingering.inode)
-        return;
-    fflush(stdout);
-    if (send(lingering.fd, &byte, 1, MSG_NOSIGNAL) == 1)
-        while (recv(lingering.fd, &byte, 1, 0) < 0 && errno == EINTR)
-            continue;
+static void linger(int status, void *unused) {
+  struct stat file;
+  char byte = 0;
+  if (status != 0 || getpid() != lingering.pid || fstat(lingering.fd, &file) || file.st_ino != lingering.inode) return;
+  fflush(stdout);
+  if (send(lingering.fd, &byte, 1, MSG_NOSIGNAL) == 1)
+    while (recv(lingering.fd, &byte, 1, 0) < 0 && errno == EINTR) continue;
 }
 
-int dsm_linger_at_exit(int fd)
-{
-    struct stat file;
-    if (fstat(fd, &file))
-        return -errno;
-    if (!lingering.pid && on_exit(linger, NULL))
-        return -ENOMEM;
-    lingering.pid = getpid();
-    lingering.fd = fd;
-    lingering.inode = file.st_ino;
-    return 0;
+int dsm_linger_at_exit(int fd) {
+  struct stat file;
+  if (fstat(fd, &file)) return -errno;
+  if (!lingering.pid && on_exit(linger, NULL)) return -ENOMEM;
+  lingering.pid = getpid();
+  lingering.fd = fd;
+  lingering.inode = file.st_ino;
+  return 0;
 }

@@ -194,3 +194,19 @@ def test_a_stale_file_is_replaced(run):
         say(dsm.attach()._attachment.node_id == rank)
     """
     assert run(program) == ["True"] * 2
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [openmpi, mpich])
+def test_the_launcher_still_ends_the_job_when_a_rank_is_killed(engine, hosts):
+    program = """
+dsm.attach().barrier()
+if rank == 1:
+    os.kill(os.getpid(), signal.SIGKILL)
+select.select([], [], [], 15)
+say("survived")
+"""
+    with engine(hosts) as launcher:
+        done = launcher.run(*launcher.python(2), "-c", PRELUDE + program)
+    assert done.returncode != 0
+    assert "survived" not in done.stdout
