@@ -29,7 +29,7 @@ import gc
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from dsm import backports
+from dsm import backports, compatibility
 from dsm.errors import (
     AddressRangeError,
     AuthenticationError,
@@ -89,7 +89,7 @@ if TYPE_CHECKING:
     from dsm.worker.statistics import Statistics
     from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 
-__version__ = "0.1.0"
+__version__ = compatibility.RELEASE
 
 _HOMES = {
     "AsyncLeaseClient": "dsm.client",

@@ -70,12 +70,12 @@ def start_first(start: ManagerStart) -> Invitation:
     hosts = candidate_hosts(os.environ)
     draft = Invitation(socket.gethostname(), (), make_secret())
     start = start._replace(listener=start.listener or claim_address(draft.local_address()))
-    ready = start_detached(start, ["--listen", show_address(_covering(hosts), 0)], draft.environment())
+    ready = start_detached(start, ["--listen", show_address(covering_host(hosts), 0)], draft.environment())
     _, port = parse_address(ready.listen)
     return msgspec.structs.replace(draft, addresses=tuple(show_address(host, port) for host in hosts))
 
 
-def _covering(hosts: Sequence[str]) -> str:
+def covering_host(hosts: Sequence[str]) -> str:
     """Return the address at which one socket accepts connections to all of `hosts`."""
     if len(hosts) == 1:
         return hosts[0]

@@ -18,6 +18,7 @@ FLOORS = {
     "dsm.types": 0,
     "dsm.limits": 0,
     "dsm.config": 0,
+    "dsm.compatibility": 0,
     "dsm.interpreter": 0,
     "dsm.proc": 0,
     "dsm.capacity": 0,

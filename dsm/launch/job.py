@@ -23,6 +23,8 @@ stdout or stderr closed  SIGTERM, SIGKILL after `STOP_S`             141
 
 With replicas, the loss of a node ends only that node's processes (`dsm.launch.losses`).  A worker's failure
 may be the first sign of such a loss, so it ends the job only if its node is still alive a little later.
+
+The same rules apply to processes on other hosts (`dsm.launch.remote`).  A lost host counts as a dead manager.
 """
 
 from __future__ import annotations
@@ -31,37 +33,36 @@ import errno
 import itertools
 import os
 import signal
-import stat
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from dsm import log, proc
+from dsm import log
 from dsm.config import host_failure_grace
 from dsm.launch import processes, tracebacks
 from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import READY_S, LaunchedManager, ManagerGroup
-from dsm.launch.processes import LaunchedWorker, worker_environment
+from dsm.launch.processes import STOP_S, LaunchedWorker, worker_environment
+from dsm.launch.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.launch.signals import Signals
 from dsm.launch.streams import Cursor, Keyboard, Relay, Sink
 from dsm.loop import Loop
 from dsm.manager_process import DRAINED_STATUS, RosterReport, manager_command
 
-#: How many seconds a worker has to exit after SIGTERM before it is killed.
-STOP_S = 1.0
 #: How many seconds workers have to exit on their own after Ctrl-C.
 INTERRUPT_S = 5.0
 #: If a worker blames another process for its failure, the launcher waits this many seconds for another worker
 #: to fail.  If none does, it reports the first worker as the cause.
 BLAME_S = 0.5
-#: Seconds between searches for descendants other than workers and managers.
-_SEARCH_S = 0.01
 
 _ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _FORWARDED = (signal.SIGWINCH, signal.SIGUSR1, signal.SIGUSR2)
 _HANDLED = (signal.SIGINT, signal.SIGTSTP, signal.SIGCONT, *_ENDING, *_FORWARDED)
+
+_AnyWorker = LaunchedWorker | RemoteWorker
+_AnyManager = LaunchedManager | RemoteNode
 
 
 class JobOptions(NamedTuple):
@@ -79,6 +80,10 @@ class JobOptions(NamedTuple):
     prefix: str = "auto"
     #: The cluster's secret; None for a random one.
     secret: str | None = None
+    #: Host name -> its ranks; None to run all nodes on this machine.
+    hosts: Mapping[str, range] | None = None
+    #: Names of additional variables to set on the hosts.
+    exported: Sequence[str] = ()
 
 
 def run(options: JobOptions) -> int:
@@ -103,20 +108,11 @@ class _ProgramRun:
         )
         self._signals = Signals(self._loop, _HANDLED, self._signalled)
         log.redirect(lambda line: self._stderr.write(self, line.encode("utf-8", "backslashreplace")))
-        command = [*manager_command(), "--ranks", str(options.ranks)]
-        self._managers = ManagerGroup(
-            self._loop,
-            self._stderr,
-            command,
-            options.nodes,
-            self._manager_failed,
-            self._reported,
-            options.secret,
-        )
+        self._managers = self._create_group()
         self._losses = NodeLosses(deal_ranks(options.ranks, options.nodes))
         #: Failed workers whose node may be about to die.
-        self._doubtful: list[LaunchedWorker] = []
-        self._workers: list[LaunchedWorker] = []
+        self._doubtful: list[_AnyWorker] = []
+        self._workers: list[_AnyWorker] = []
         self._relays: list[Relay] = []
         #: The relay for each rank's standard error.
         self._errors: dict[int, Relay] = {}
@@ -128,9 +124,9 @@ class _ProgramRun:
         #: The exit status if the launcher itself ended the run.  If None, use that of `_first_failed`, or 0.
         self._status: int | None = None
         #: The process that failed first.
-        self._first_failed: LaunchedWorker | LaunchedManager | None = None
+        self._first_failed: _AnyWorker | _AnyManager | None = None
         #: The first worker that failed and blamed another process.
-        self._blaming: LaunchedWorker | None = None
+        self._blaming: _AnyWorker | None = None
 
     def run(self) -> int:
         processes.become_subreaper(True)
@@ -154,13 +150,21 @@ class _ProgramRun:
 
     # -- start -------------------------------------------------------------------------------------------
 
+    def _create_group(self) -> ManagerGroup | HostGroup:
+        options = self._options
+        common = (self._manager_failed, self._reported, options.secret)
+        if options.hosts:
+            return HostGroup(self._loop, self._stderr, options.hosts, options.exported, *common)
+        command = [*manager_command(), "--ranks", str(options.ranks)]
+        return ManagerGroup(self._loop, self._stderr, command, options.nodes, *common)
+
     def _start_managers(self) -> None:
         for start in (self._managers.start_first, self._managers.start_others):
             if self._ending:
                 return
             start()
-            if not self._loop.run_until(lambda: self._ending or self._managers.ready, READY_S):
-                late = [str(n) for n, manager in enumerate(self._managers) if not manager.socket]
+            if not self._loop.run_until(lambda: self._ending or not self._managers.late, READY_S):
+                late = self._managers.late
                 self._fail(f"the manager of node {', '.join(late)} was not ready after {READY_S:.0f} s")
         if self._options.replicas and not self._loop.run_until(
             lambda: self._ending or self._losses.is_protected, READY_S
@@ -168,40 +172,62 @@ class _ProgramRun:
             self._fail(f"the backups were not ready after {READY_S:.0f} s. Run with DSM_LOG=info for details")
 
     def _start_workers(self) -> None:
-        # Tell every manager about a worker's process group before the worker can start other processes.
-        before_exec = processes.before_exec(self._managers.guard)
-        for manager, ranks in zip(
-            self._managers, deal_ranks(self._options.ranks, self._options.nodes), strict=False
-        ):
+        if isinstance(self._managers, HostGroup) and not self._ending:  # hosts join in any order
+            self._losses.ranks = [node.ranks for node in self._managers]
+        managers: list[_AnyManager] = [*self._managers]
+        for manager, ranks in zip(managers, self._losses.ranks, strict=False):
             for rank in ranks:
                 if self._ending:
                     return
                 try:
-                    self._start_worker(rank, manager, before_exec)
+                    self._start_worker(rank, manager)
                 except OSError as error:
                     self._fail(f"cannot start rank {rank}: {error.strerror}")
 
-    def _start_worker(self, rank: int, manager: LaunchedManager, before_exec: Callable[[], None]) -> None:
-        environment = worker_environment(manager.socket, rank, self._options.ranks)
+    def _start_worker(self, rank: int, manager: _AnyManager) -> None:
         stdin, keyboard_pipe = self._open_input() if rank == 0 else (subprocess.DEVNULL, -1)
         try:
-            worker = LaunchedWorker(
-                rank, manager.node, self._options.command, environment, stdin, before_exec
-            )
+            if isinstance(manager, RemoteNode):
+                relays = self._add_relays(rank, -1, -1)
+                self._workers.append(
+                    manager.start_worker(rank, self._options.command, stdin, relays, self._worker_ended)
+                )
+            else:
+                self._workers.append(self._start_local_worker(rank, manager, stdin))
         finally:
             if keyboard_pipe >= 0:
                 os.close(stdin)
-        log.logger.info("rank %d is process %d on node %d", rank, worker.pid, manager.node)
         if keyboard_pipe >= 0:
             self._keyboard = Keyboard(self._loop, 0, keyboard_pipe)
-        self._workers.append(worker)
-        out, err = (
+
+    def _start_local_worker(self, rank: int, manager: LaunchedManager, stdin: int) -> LaunchedWorker:
+        managers, size = self._managers, self._options.ranks
+        assert isinstance(managers, ManagerGroup)
+        # Tell every manager about a worker's process group before the worker can start other processes.
+        before_exec = processes.before_exec(managers.guard)
+        environment = worker_environment(manager.socket, rank, size, size)
+        worker = LaunchedWorker(rank, manager.node, self._options.command, environment, stdin, before_exec)
+        log.logger.info("rank %d is process %d on node %d", rank, worker.pid, manager.node)
+        relays = self._add_relays(rank, worker.stdout_fd, worker.stderr_fd)
+
+        def ended(_: int) -> None:
+            if worker.has_ended():
+                self._loop.unwatch(worker.pidfd)
+                for relay in relays:
+                    relay.drain()
+                self._worker_ended(worker)
+
+        self._loop.watch(worker.pidfd, ended)
+        return worker
+
+    def _add_relays(self, rank: int, stdout_fd: int, stderr_fd: int) -> list[Relay]:
+        relays = [
             Relay(self._loop, fd, sink, self._prefix(rank, sink))
-            for fd, sink in ((worker.stdout_fd, self._stdout), (worker.stderr_fd, self._stderr))
-        )
-        self._relays += [out, err]
-        self._errors[rank] = err
-        self._loop.watch(worker.pidfd, lambda _: self._worker_ended(worker, (out, err)))
+            for fd, sink in ((stdout_fd, self._stdout), (stderr_fd, self._stderr))
+        ]
+        self._relays += relays
+        self._errors[rank] = relays[1]
+        return relays
 
     def _open_input(self) -> tuple[int, int]:
         """Open rank 0's standard input.
@@ -209,11 +235,9 @@ class _ProgramRun:
         Returns the descriptor for rank 0 and the write end of a pipe to rank 0.  The pipe is needed only for
         input from a terminal; without it, the second value is -1.
         """
-        try:
-            status = os.fstat(0)
-        except OSError:
+        if sys.stdin is None:  # it was closed, and descriptor 0 now has another use
             return subprocess.DEVNULL, -1
-        if stat.S_ISCHR(status.st_mode) and os.isatty(0):
+        if os.isatty(0):
             return os.pipe2(os.O_CLOEXEC)
         return 0, -1
 
@@ -225,13 +249,14 @@ class _ProgramRun:
 
     # -- failures ----------------------------------------------------------------------------------------
 
-    def _manager_failed(self, manager: LaunchedManager | None, message: str) -> None:
+    def _manager_failed(self, manager: _AnyManager | None, message: str) -> None:
         if self._ending:
             return
         if manager is None or not manager.socket:
             self._fail(message)
             return
-        self._managers.read_reports()
+        if isinstance(self._managers, ManagerGroup):
+            self._managers.read_reports()
         if self._losses.has_replicas and self._workers:
             self._node_lost(manager)
             return
@@ -248,17 +273,18 @@ class _ProgramRun:
             if manager.node in report.dead and self._workers:
                 self._node_lost(manager)
 
-    def _node_lost(self, manager: LaunchedManager) -> None:
+    def _node_lost(self, manager: _AnyManager) -> None:
         """With replicas, end the processes of a node that died or was declared dead."""
         node, losses = manager.node, self._losses
         workers = [worker for worker in self._workers if worker.node == node]
         if node in losses.lost or self._ending:
             return
-        manager.await_exit()
+        if isinstance(manager, LaunchedManager):
+            manager.await_exit()
         if has_ended := manager.has_ended():
             has_left = manager.status == DRAINED_STATUS
         else:  # this runs again when it exits
-            has_left = node in losses.drained and proc.process_state(manager.pid).letter.upper() != "T"
+            has_left = node in losses.drained and not manager.is_stopped
         if has_left and all(worker.status in (None, 0) for worker in workers):
             return
         losses.unfinished += sum(worker.status != 0 for worker in workers)
@@ -277,7 +303,7 @@ class _ProgramRun:
             self._rank_died(worker)
             self._loop.call_later(STOP_S, partial(worker.signal_group, signal.SIGKILL))
 
-    def _rank_died(self, worker: LaunchedWorker) -> None:
+    def _rank_died(self, worker: _AnyWorker) -> None:
         """Tell every manager, because any of them may be about to die too."""
         for manager in self._managers:
             manager.rank_died(worker.rank, worker.node)
@@ -285,18 +311,15 @@ class _ProgramRun:
     def _workers_ended(self) -> bool:
         return all(worker.status is not None for worker in self._workers)
 
-    def _worker_ended(self, worker: LaunchedWorker, relays: tuple[Relay, Relay]) -> None:
-        if not worker.has_ended():
-            return
+    def _worker_ended(self, worker: _AnyWorker) -> None:
         log.logger.info("%s ended with %s", self._name(worker), worker.describe_end())
-        self._loop.unwatch(worker.pidfd)
-        for relay in relays:
-            relay.drain()
         if worker.status == 0 or self._ending or self._interrupted:
             return
-        self._managers.read_reports()
+        if isinstance(self._managers, ManagerGroup):  # on another host, the agent has done this
+            self._managers.read_reports()
+            if not self._losses.has_replicas:
+                self._managers.report_ends()
         if not self._losses.has_replicas:
-            self._managers.report_ends()
             self._worker_failed(worker)
             return
         self._reported(self._losses.report)  # a drained node counts as lost if its rank still needed it
@@ -306,14 +329,14 @@ class _ProgramRun:
             delay = host_failure_grace(os.environ) if is_victim else BLAME_S
             self._loop.call_later(delay, partial(self._settle, worker))
 
-    def _settle(self, worker: LaunchedWorker) -> None:
+    def _settle(self, worker: _AnyWorker) -> None:
         """Count a worker's failure, unless its node has been lost since."""
         if worker in self._doubtful:
             self._doubtful.remove(worker)
             if not self._ending:
                 self._worker_failed(worker)
 
-    def _worker_failed(self, worker: LaunchedWorker) -> None:
+    def _worker_failed(self, worker: _AnyWorker) -> None:
         if self._options.on_failure == "continue" and self._options.ranks > 1:
             self._rank_died(worker)
             self._print(f"{self._name(worker)} failed with {worker.describe_end()}; the others continue")
@@ -323,7 +346,7 @@ class _ProgramRun:
             self._blaming = worker
             self._loop.call_later(BLAME_S, lambda: self._set_first_failed(worker))
 
-    def _set_first_failed(self, worker: LaunchedWorker) -> None:
+    def _set_first_failed(self, worker: _AnyWorker) -> None:
         """Record `worker` as the cause of the failure, unless the cause is already known."""
         if self._first_failed is None and not self._ending and not self._interrupted:
             self._first_failed = worker
@@ -416,7 +439,7 @@ class _ProgramRun:
             self._stop(signal.SIGTERM)
         self._ending = True
         self._loop.run_until(self._workers_ended)
-        self._end_descendants()
+        processes.end_descendants(self._loop, self._managers.pids, STOP_S, self._killed)
         if self._keyboard:
             self._keyboard.close()
         self._managers.end()
@@ -424,32 +447,15 @@ class _ProgramRun:
             relay.drain()
             relay.close()
         for worker in self._workers:
-            self._loop.unwatch(worker.pidfd)
-            worker.reap()
+            if isinstance(worker, LaunchedWorker):
+                self._loop.unwatch(worker.pidfd)
+                worker.reap()
         processes.reap_all()
-
-    def _end_descendants(self) -> None:
-        """Stop all processes that the workers left behind, whatever session they are in."""
-        managers = self._managers.pids
-
-        def none_left(number: int, signalled: set[int]) -> bool:
-            left = set(processes.descendants(without=managers))
-            for pid in left - signalled:
-                processes.signal_process(pid, number)
-            signalled |= left
-            if left:
-                self._loop.call_later(_SEARCH_S, lambda: None)  # wake the loop, which searches again
-            return not left
-
-        asked: set[int] = set()
-        killed: set[int] = set()
-        if self._killed or not self._loop.run_until(lambda: none_left(signal.SIGTERM, asked), STOP_S):
-            self._loop.run_until(lambda: none_left(signal.SIGKILL, killed), STOP_S)
 
     def _report(self) -> None:
         """Repeat the error of the worker that failed first, so that it is the last thing on the screen."""
         worker = self._first_failed
-        if not isinstance(worker, LaunchedWorker) or (self._options.ranks == 1 and not worker.killed_by):
+        if not isinstance(worker, _AnyWorker) or (self._options.ranks == 1 and not worker.killed_by):
             return
         error = tracebacks.last_traceback(bytes(self._errors[worker.rank].tail))
         text = f"{self._name(worker)} failed first, with {worker.describe_end()}. "
@@ -472,7 +478,9 @@ class _ProgramRun:
             return self._losses.exit_status()
         return self._first_failed.status or 1
 
-    def _name(self, worker: LaunchedWorker) -> str:
+    def _name(self, worker: _AnyWorker) -> str:
+        if isinstance(worker, RemoteWorker):
+            return f"rank {worker.rank} (on {worker.host.name})"
         return f"rank {worker.rank}" + (f" (node {worker.node})" if self._options.nodes > 1 else "")
 
     def _print(self, message: str) -> None:

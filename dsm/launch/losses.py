@@ -15,7 +15,7 @@ class NodeLosses:
     """The launcher's view of the companies; `ranks` lists the ranks of each node."""
 
     def __init__(self, ranks: Sequence[range]) -> None:
-        self._ranks = ranks
+        self.ranks = ranks
         self._has_etcd = os.environ.get("DSM_METADATA", "").strip().startswith("etcd")
         #: The newest report from any manager.  Its epoch is 0 until the cluster has replicas.
         self.report = RosterReport()
@@ -34,7 +34,7 @@ class NodeLosses:
     @property
     def is_protected(self) -> bool:
         """Whether all nodes have joined and their backups are complete."""
-        return self.report.complete >= len(self._ranks)
+        return self.report.complete >= len(self.ranks)
 
     @property
     def is_fatal(self) -> bool:
@@ -48,13 +48,13 @@ class NodeLosses:
 
     def exit_status(self) -> int:
         """Return the job's status if no rank on a living node has failed."""
-        if self.is_fatal or self.report.lost or len(self.lost) == len(self._ranks):
+        if self.is_fatal or self.report.lost or len(self.lost) == len(self.ranks):
             return 1
         return SURVIVED_STATUS if self.lost else 0
 
     def describe(self, node: int) -> str:
         """Describe the loss of one node."""
-        ranks = self._ranks[node]
+        ranks = self.ranks[node]
         which = f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {ranks[0]} to {ranks[-1]}"
         return f"lost node {node} with {which}: {self.lost[node]}"
 
@@ -70,6 +70,6 @@ class NodeLosses:
         if self.exit_status() == 1:
             yield "data was lost, because a node died with all its complete backups. Raise --replicas"
         elif self.lost and has_finished:
-            size = self._ranks[-1].stop
+            size = sum(map(len, self.ranks))
             left = size - self.unfinished
             yield f"{left} of {size} ranks finished; exit status {SURVIVED_STATUS} reports the loss"

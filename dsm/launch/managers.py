@@ -115,6 +115,11 @@ class LaunchedManager(ChildProcess):
         with contextlib.suppress(BrokenPipeError):  # the manager has exited
             os.write(self._guard_fd, b"group %d\n" % group)
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal or a debugger has stopped the process."""
+        return proc.process_state(self.pid).letter.upper() == "T"
+
     def await_exit(self) -> None:
         """If the process has begun to exit, wait until it has finished."""
         if proc.is_exiting(self.pid):
@@ -202,18 +207,24 @@ class ManagerGroup:
         return [manager.pid for manager in self._managers] + ([self._etcd.keeper_pid] if self._etcd else [])
 
     @property
-    def ready(self) -> bool:
-        """True when every started manager is ready."""
-        return all(manager.socket for manager in self._managers)
+    def late(self) -> list[str]:
+        """The nodes whose managers were started but are not ready."""
+        return [str(number) for number, manager in enumerate(self._managers) if not manager.socket]
 
-    def start_first(self) -> None:
-        """Start node 0, after a private etcd if it needs one."""
+    def start_first(
+        self, options: Sequence[str] = ("--listen", _LOCAL), environment: Mapping[str, str] | None = None
+    ) -> None:
+        """Start this host's first node, after a private etcd if it needs one.
+
+        `options` and `environment` tell the manager how to meet the other nodes, if there are any.
+        """
+        self._environment.update(environment or {})
         try:
             self._etcd = provide_etcd(self._environment)
         except DSMError as error:
             self._failed(None, str(error))
             return
-        self._start(["--listen", _LOCAL] if self._nodes > 1 else [])
+        self._start(list(options) if self._nodes > 1 else [])
 
     def start_others(self) -> None:
         """Start the other nodes, which join node 0.  Node 0 must be ready."""
@@ -246,7 +257,7 @@ class ManagerGroup:
             for relay, source in self._relays.items():
                 if source is manager:  # nodes may join in another order than they were started
                     relay.prefix = _PREFIX % manager.node
-            if self.ready:
+            if not self.late:
                 self._managers.sort(key=lambda manager: manager.node)
             return
         for relay in self._relays:  # print the manager's traceback before the launcher's message
@@ -295,16 +306,16 @@ class ManagerGroup:
         for manager in self._managers:
             manager.signal_group(number)
 
-    def end(self) -> None:
-        """Shut down all managers and reap them.
-
-        The coordinator shuts down last.  From this point on, the managers' output is
-        discarded, because they would only report that the other managers have exited.
-        """
-        self._ending = True
+    def mute(self) -> None:
+        """Discard the managers' further output, which would only report that other managers have exited."""
         for relay in self._relays:
             relay.drain()
             relay.mute()
+
+    def end(self) -> None:
+        """Shut down all managers and reap them.  The coordinator shuts down last."""
+        self._ending = True
+        self.mute()
         running = [manager for manager in self._managers if not manager.has_ended()]
         for managers in (running[1:], running[:1]):
             for manager in managers:

@@ -40,8 +40,13 @@ def add_shared_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
-    """Check the options, and pass them on to the managers as environment variables."""
+def apply_shared_options(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, is_local: bool = True
+) -> None:
+    """Check the options, and pass them on to the managers as environment variables.
+
+    `is_local` is False if the managers run on other hosts, which check their own directories.
+    """
     if options.page_timeout is not None:
         if not options.page_timeout >= 0:
             parser.error(
@@ -57,7 +62,7 @@ def apply_shared_options(parser: argparse.ArgumentParser, options: argparse.Name
     try:
         config.metadata(os.environ)
         config.memory_limit(os.environ)
-        if directory := config.spill_directory(os.environ):
+        if is_local and (directory := config.spill_directory(os.environ)):
             check_directory(directory)
     except UsageError as error:
         parser.error(str(error))

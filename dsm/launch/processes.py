@@ -14,13 +14,39 @@ import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dsm import proc
+from dsm.loop import Loop
 from dsm.parent import kill_on_parent_death
 
+#: How many seconds a worker has to exit after SIGTERM before it is killed.
+STOP_S = 1.0
+#: Seconds between searches for descendants other than workers and managers.
+_SEARCH_S = 0.01
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_GET_CHILD_SUBREAPER = 37
 
 
-class ChildProcess:
+class ExitRecord:
+    """How a process ended, on this host or another."""
+
+    #: Exit status as a shell reports it (128 + N if signal N killed the process); None if it is running.
+    status: int | None = None
+    #: The signal that killed the process; otherwise 0.
+    killed_by = 0
+    #: What ended the process, if its real status is unknown.
+    cause = ""
+
+    def has_ended(self) -> bool:
+        """Return whether the process has exited."""
+        return self.status is not None
+
+    def describe_end(self) -> str:
+        """Describe how the process ended, as in ``status 3`` or ``signal 9 (SIGKILL)``."""
+        if self.killed_by:
+            return f"signal {self.killed_by} ({signal_name(self.killed_by)})"
+        return self.cause or f"status {self.status}"
+
+
+class ChildProcess(ExitRecord):
     """A child process with its own process group.  After it exits, it stays a zombie until `reap` is called.
 
     Parameters
@@ -34,10 +60,6 @@ class ChildProcess:
         self.pid = popen.pid
         #: A descriptor that becomes readable when the process exits.
         self.pidfd = os.pidfd_open(popen.pid)
-        #: Exit status as a shell reports it (128 + N if signal N killed the process); None if it is running.
-        self.status: int | None = None
-        #: The signal that killed the process; otherwise 0.
-        self.killed_by = 0
 
     def has_ended(self) -> bool:
         """Return whether the process has exited; if so, set `status` and `killed_by`."""
@@ -51,12 +73,6 @@ class ChildProcess:
                 self.killed_by = ended.si_status
                 self.status = 128 + ended.si_status
         return True
-
-    def describe_end(self) -> str:
-        """Describe how the process ended, as in ``status 3`` or ``signal 9 (SIGKILL)``."""
-        if self.killed_by:
-            return f"signal {self.killed_by} ({signal_name(self.killed_by)})"
-        return f"status {self.status}"
 
     def signal_group(self, number: int) -> None:
         """Send a signal to the process group, which can have members even after the process has exited."""
@@ -118,8 +134,8 @@ class LaunchedWorker(ChildProcess):
         self.stderr_fd = detach(popen.stderr)
 
 
-def worker_environment(socket: str, rank: int, size: int) -> dict[str, str]:
-    """Return the environment of a worker.
+def worker_environment(socket: str, rank: int, size: int, local_size: int) -> dict[str, str]:
+    """Return the environment of a worker; `local_size` of the `size` ranks run on this host.
 
     ====================  ====================================================================
     ``DSM_NODE``          local socket of the node's manager
@@ -143,7 +159,7 @@ def worker_environment(socket: str, rank: int, size: int) -> dict[str, str]:
     environment["DSM_PROGRESS"] = os.environ.get("DSM_PROGRESS") or ("on" if os.isatty(2) else "off")
     if size > 1:
         processors = len(os.sched_getaffinity(0))
-        environment.setdefault("OMP_NUM_THREADS", str(max(1, processors // size)))
+        environment.setdefault("OMP_NUM_THREADS", str(max(1, processors // local_size)))
     environment.setdefault("PYTHONUNBUFFERED", "1")
     return environment
 
@@ -211,6 +227,24 @@ def descendants(without: Iterable[int] = ()) -> list[int]:
                 if child in living:
                     found.append(child)
     return found
+
+
+def end_descendants(loop: Loop, without: Sequence[int], grace_s: float, kill: bool) -> None:
+    """Stop all `descendants`, whatever session they are in.  Unless `kill` is set, try SIGTERM first."""
+
+    def none_left(number: int, signalled: set[int]) -> bool:
+        left = set(descendants(without))
+        for pid in left - signalled:
+            signal_process(pid, number)
+        signalled |= left
+        if left:
+            loop.call_later(_SEARCH_S, lambda: None)  # wake the loop, which searches again
+        return not left
+
+    asked: set[int] = set()
+    killed: set[int] = set()
+    if kill or not loop.run_until(lambda: none_left(signal.SIGTERM, asked), grace_s):
+        loop.run_until(lambda: none_left(signal.SIGKILL, killed), grace_s)
 
 
 def signal_process(pid: int, number: int) -> None:

@@ -9,13 +9,14 @@ from collections.abc import Sequence
 
 from dsm import config, limits, log
 from dsm.errors import UsageError
-from dsm.launch import job
+from dsm.launch import job, ssh
 from dsm.launch.options import add_shared_options, apply_shared_options
 from dsm.wire.secret import create_secret_file, load_secret
 
 _EPILOG = """\
 examples:
   dsm run -n 4 program.py input.dat
+  dsm run --hosts alpha:4,beta:4 program.py
   dsm run -n 8 --nodes 2 -m package.module --its-option
   dsm run -n 4 --timeout 60 --on-failure continue program.py
 
@@ -34,16 +35,36 @@ succeed.
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="dsm run",
-        usage="dsm run [-n N] [--nodes M] [options] (script.py | -m module) [args ...]",
-        description="Run a Python program with N workers that share memory, on this machine.",
+        usage="dsm run [-n N] [--hosts LIST | --nodes M] [options] (script.py | -m module) [args ...]",
+        description="Run a Python program with N workers that share memory, on this machine or over ssh.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     parser.add_argument(
-        "-n", "--ranks", type=int, default=1, metavar="N", help="number of workers (default: 1)"
+        "-n",
+        "--workers",
+        "--ranks",
+        dest="ranks",
+        type=int,
+        metavar="N",
+        help="number of workers (default: 1)",
     )
-    parser.add_argument("--nodes", type=int, default=1, metavar="M", help="number of nodes (default: 1)")
+    place = parser.add_mutually_exclusive_group()
+    place.add_argument(
+        "--hosts", metavar="LIST", help="run over ssh on these hosts: [USER@]HOST[:WORKERS],..."
+    )
+    place.add_argument(
+        "--nodes", type=int, default=1, metavar="M", help="number of nodes on this machine (default: 1)"
+    )
+    parser.add_argument(
+        "-x",
+        "--export",
+        action="append",
+        default=[],
+        metavar="NAME[=VALUE]",
+        help="set this variable on every host; can be repeated",
+    )
     parser.add_argument(
         "--timeout", type=float, metavar="S", help="stop everything after S seconds and exit with 124"
     )
@@ -79,6 +100,53 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+def _place_ranks(text: str, size: int | None) -> dict[str, range]:
+    """Return the ranks of each host in --hosts.  Hosts without a number share the rest of `size`."""
+    counts = ssh.parse_hosts(text)
+    if len(counts) > limits.MAX_NODES:
+        raise UsageError(f"--hosts lists {len(counts)} hosts: pass at most {limits.MAX_NODES}")
+    fixed = sum(count or 0 for count in counts.values())
+    flexible = sum(count is None for count in counts.values())
+    rest = flexible if size is None else size - fixed
+    if rest < flexible or (rest and not flexible):
+        raise UsageError(f"-n is {size}, but --hosts asks for {fixed + flexible} workers. Change or omit -n")
+    shares = iter(job.deal_ranks(rest, flexible or 1))
+    hosts, first = {}, 0
+    for name, given in counts.items():
+        count = len(next(shares)) if given is None else given
+        if not 1 <= count <= limits.MAX_WORKERS_PER_NODE:
+            raise UsageError(
+                f"cannot run {count} workers on {name}: pass a number from 1 to "
+                f"{limits.MAX_WORKERS_PER_NODE}. To choose ssh's port, use DSM_SSH"
+            )
+        hosts[name] = range(first, first + count)
+        first += count
+    return hosts
+
+
+def _export(text: str) -> str:
+    """Apply one --export to this process; return the variable's name."""
+    name, has_value, value = text.partition("=")
+    if name and has_value:
+        os.environ[name] = value
+    elif name not in os.environ:
+        raise UsageError(f"cannot export {name!r}: it is not set. Write -x NAME=VALUE")
+    return name
+
+
+def _apply_hosts(options: argparse.Namespace) -> None:
+    if options.hosts is None:
+        options.ranks = 1 if options.ranks is None else options.ranks
+        return
+    options.hosts = _place_ranks(options.hosts, options.ranks)
+    options.nodes, options.ranks = len(options.hosts), sum(map(len, options.hosts.values()))
+    ssh.remote_shell()  # refuse a malformed command before anything starts
+    if options.nodes > 1 and (options.metadata or config.metadata(os.environ)) == "etcd":
+        raise UsageError(
+            "cannot use a private etcd with --hosts: other hosts cannot reach it. Pass --metadata etcd://HOST:PORT"
+        )
+
+
 def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     most = options.nodes * limits.MAX_WORKERS_PER_NODE
     if not 1 <= options.nodes <= limits.MAX_NODES:
@@ -95,7 +163,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
         )
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         parser.error(f"--timeout is {options.timeout}: pass a positive number of seconds")
-    apply_shared_options(parser, options)
+    apply_shared_options(parser, options, is_local=not options.hosts)
     _check_replicas(parser, options)
     if not options.program:
         parser.error("no program: pass a script, or -m and a module")
@@ -114,6 +182,11 @@ def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace
         options.replicas = config.default_replicas(os.environ) or 0
     except UsageError as error:
         parser.error(str(error))
+    if options.hosts and options.replicas >= options.nodes:
+        parser.error(
+            f"{source} is {options.replicas}, but each backup needs another host. "
+            f"List {options.replicas + 1} or more hosts"
+        )
     if options.replicas >= options.nodes:
         parser.error(
             f"{source} is {options.replicas}, but --nodes is {options.nodes}: each backup needs another "
@@ -173,8 +246,10 @@ def main(arguments: Sequence[str]) -> int:
     options = parser.parse_args(arguments)
     if options.program[:1] == ["--"]:
         del options.program[0]
-    _check(parser, options)
     try:
+        exported = [_export(text) for text in options.export]
+        _apply_hosts(options)
+        _check(parser, options)
         log.configure(os.environ)
         _apply_checkpoints(options)
         secret = _read_secret(options.secret_file) if options.secret_file else None
@@ -191,5 +266,7 @@ def main(arguments: Sequence[str]) -> int:
             on_failure=options.on_failure,
             prefix=options.prefix,
             secret=secret,
+            hosts=options.hosts,
+            exported=exported,
         )
     )

@@ -28,9 +28,9 @@ MAX_LINE_BYTES = 1 << 20
 TAIL_BYTES = 1 << 16
 #: On a terminal, an unfinished line, such as a prompt, is shown after this many seconds.
 _PROMPT_S = 0.1
-_READ_BYTES = 1 << 16
+READ_BYTES = 1 << 16
 #: This many reads are enough to empty even the largest pipe.
-_DRAIN_READS = 64
+DRAIN_READS = 64
 
 
 class Cursor:
@@ -65,7 +65,7 @@ class Sink:
         self._queue: deque[memoryview] = deque()
         self._queued = 0
         self._watched = False
-        self._paused: list[Relay] = []
+        self._waiters: list[Callable[[], None]] = []
         self._cursor = cursor
         self._poll = select.poll()
         self._poll.register(fd, select.POLLOUT)
@@ -121,10 +121,9 @@ class Sink:
             else:
                 self._queue[0] = self._queue[0][written:]
         self._watch(False)
-        if not self.full:
-            paused, self._paused = self._paused, []
-            for relay in paused:
-                relay.resume()
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            waiter()
 
     def _watch(self, on: bool) -> None:
         if on != self._watched:
@@ -134,9 +133,12 @@ class Sink:
             else:
                 self._loop.unwatch(self.fd)
 
-    def pause(self, relay: Relay) -> None:
-        """Add `relay` to the relays that resume when the sink has room again."""
-        self._paused.append(relay)
+    def when_empty(self, callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as all output has been written or discarded."""
+        if self.empty:
+            callback()
+        else:
+            self._waiters.append(callback)
 
 
 class Relay:
@@ -147,7 +149,8 @@ class Relay:
     loop
         The event loop that waits for output.
     fd
-        The read end of the stream's pipe, which the relay closes when the stream ends.
+        The read end of the stream's pipe, which the relay closes when the stream ends.  With -1, the
+        caller passes the output to `feed`.
     sink
         Where the output goes.
     prefix
@@ -157,20 +160,21 @@ class Relay:
     def __init__(self, loop: Loop, fd: int, sink: Sink, prefix: bytes) -> None:
         self._loop = loop
         self._fd = fd
-        self._sink = sink
+        self.sink = sink
         self.prefix = prefix
         self._line = bytearray()
         self._prompt_pending = False
         self._muted = False
         #: The last bytes of the stream.
         self.tail = bytearray()
-        os.set_blocking(fd, False)
-        loop.watch(fd, self._readable)
+        if fd >= 0:
+            os.set_blocking(fd, False)
+            loop.watch(fd, self._readable)
 
     def _readable(self, _: int) -> None:
-        if self._sink.full:
+        if self.sink.full:
             self._loop.unwatch(self._fd)
-            self._sink.pause(self)
+            self.sink.when_empty(self.resume)
         else:
             self._read()
 
@@ -181,19 +185,24 @@ class Relay:
 
     def drain(self) -> None:
         """Read what is left in the pipe after the process has exited, even if the sink is full."""
-        for _ in range(_DRAIN_READS):  # a child of the process may never stop writing
+        for _ in range(DRAIN_READS):  # a child of the process may never stop writing
             if self._fd < 0 or not self._read():
                 break
 
     def _read(self) -> bool:
         """Read once; return False if there was nothing to read."""
         try:
-            data = os.read(self._fd, _READ_BYTES)
+            data = os.read(self._fd, READ_BYTES)
         except BlockingIOError:
             return False
+        self.feed(data)
+        return bool(data)
+
+    def feed(self, data: bytes) -> None:
+        """Take the next bytes of the stream; empty bytes mark its end."""
         if not data:
             self.close()
-            return False
+            return
         self.tail += data
         if len(self.tail) > 2 * TAIL_BYTES:
             del self.tail[:-TAIL_BYTES]
@@ -203,16 +212,15 @@ class Relay:
             end = len(self._line)
         if end:
             self._pass_on(end)
-        if self._line and self._sink.is_terminal and not self._prompt_pending:
+        if self._line and self.sink.is_terminal and not self._prompt_pending:
             self._prompt_pending = True
             self._loop.call_later(_PROMPT_S, self._show_prompt)
-        return True
 
     def _pass_on(self, end: int) -> None:
         lines = bytes(self._line[:end])
         del self._line[:end]
         if not self._muted:
-            self._sink.write(self, lines, self.prefix)
+            self.sink.write(self, lines, self.prefix)
 
     def _show_prompt(self) -> None:
         self._prompt_pending = False
@@ -225,8 +233,8 @@ class Relay:
 
     def close(self) -> None:
         """Flush any unfinished line to the sink, and close the pipe."""
+        self._pass_on(len(self._line))
         if self._fd >= 0:
-            self._pass_on(len(self._line))
             self._loop.unwatch(self._fd)
             os.close(self._fd)
             self._fd = -1

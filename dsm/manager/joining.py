@@ -23,6 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dsm import proc
+from dsm.compatibility import mismatch
 from dsm.errors import AuthenticationError, DSMError, NodeLostError, Status, WireError, error_for, status_of
 from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, JOIN_WAIT_S, MAX_NODES
 from dsm.log import logger
@@ -283,6 +284,10 @@ class Admission:
             return
         members = self._members
         try:
+            if reason := mismatch(
+                f"the node at {join.address}", join.release, join.byte_order, "the cluster"
+            ):
+                raise WireError(f"cannot join: {reason}")
             node = self._store.add_member(join.address, join.host, joined=False)
         except DSMError as error:
             members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(Failed(status_of(error), str(error))))

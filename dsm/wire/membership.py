@@ -3,12 +3,14 @@
 Their payloads are encoded with MessagePack.
 """
 
+import sys
 from enum import IntEnum
 from typing import Annotated, Literal
 
 import msgspec
 
 from dsm.coherence.messages import TitleReport
+from dsm.compatibility import RELEASE
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
@@ -117,6 +119,9 @@ class Join(msgspec.Struct, frozen=True):
     address: str
     #: Equal for nodes that would fail together.
     host: str = ""
+    #: The node's version of dsm and byte order, which must equal the coordinator's.
+    release: str = RELEASE
+    byte_order: str = sys.byteorder
 
 
 class MemorySource(msgspec.Struct, frozen=True):

@@ -164,3 +164,14 @@ def test_the_region_of_a_lease_is_opened_and_destroyed_by_its_key_alone(coordina
     own = control.CreateRegion(RegionOptions(nbytes=1, use="lease"))
     assert ask(coordinator, own)[0].status == Status.USAGE
     assert len(coordinator.leases) == 1
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"), [({"release": "0.0.9"}, "runs dsm 0.0.9"), ({"byte_order": "big"}, "is big-endian")]
+)
+def test_a_node_with_another_version_or_byte_order_is_refused(node, fields, text):
+    joiner, replies = Link(-1), []
+    joiner.send = lambda header, payload: replies.append(meta.decode(MetaKind.REPLY, payload).body)
+    node.receive(joiner, MetaKind.JOIN, meta.Join("127.0.0.1:1", **fields))
+    assert f"the node at 127.0.0.1:1 {text}" in replies[0].message
+    assert joiner.node == -1
