@@ -95,7 +95,7 @@ $(VENV)/.libraries: $(VENV)/.shim
 	@touch $@
 
 engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on simulated hosts (needs root)
-	@DSM_ENGINES=1 $(BIN)/python -m pytest tests/engines $(PYTEST_ARGS)
+	@DSM_ENGINES=1 $(BIN)/python -m pytest tests/engines tests/docs/test_readme.py $(PYTEST_ARGS)
 
 # MPICH gets its own prefix, because its programs have the same names as Open MPI's.
 $(VENV)/.engines: $(VENV)/.packages

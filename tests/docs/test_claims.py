@@ -20,7 +20,7 @@ FOREIGN = {
     "signal 11 (SIGSEGV)": "`dsm run`, signal and name filled in",
 }
 #: Options of other programs.
-FOREIGN_OPTIONS = {"--shm-size", "--pid", "--kill", "--check"}
+FOREIGN_OPTIONS = {"--shm-size", "--pid", "--kill", "--check", "--host"}
 #: These errors need no example program, because they are base classes or indicate a bug in dsm.
 WITHOUT_PROGRAM = {"DSMError", "PeerError", "InternalError"}
 

@@ -8,7 +8,7 @@ import pytest
 from helpers import engine_programs
 from helpers.documentation import ROOT
 from helpers.hosts import assert_idle, engines_only
-from helpers.launchers import mpich, openmpi, slurm
+from helpers.launchers import mpich, openmpi, slurm, ssh
 
 PROGRAMS = engine_programs.__file__
 EXAMPLES = ROOT / "examples"
@@ -75,7 +75,7 @@ def test_a_killed_worker_fails_the_job(engine, hosts):
     with checked(engine, hosts) as launcher:
         done = launcher.run(*launcher.python(4), PROGRAMS, "lose_worker")
         assert done.returncode != 0
-        assert "Killed" in done.stdout + done.stderr
+        assert ("EXIT CODE: 9" if engine is mpich else "Killed") in done.stdout + done.stderr
 
 
 @engines_only
@@ -132,8 +132,8 @@ def test_the_example_for_slurm(hosts, tmp_path):
 
 
 @engines_only
-@pytest.mark.parametrize("engine", [openmpi, mpich])
-def test_the_examples_for_mpi(engine, hosts):
+@pytest.mark.parametrize("engine", [openmpi, mpich, ssh])
+def test_the_examples_that_take_a_list_of_hosts(engine, hosts):
     with checked(engine, hosts) as launcher:
         said = launcher.output(EXAMPLES / f"clusters/{engine.__name__}.sh", "alpha:2,beta:2")
         assert "workers: 4, nodes: 2" in said and "checked" in said

@@ -84,6 +84,7 @@ def openmpi(hosts):
         "mpirun -n {size} --host alpha:{half},beta:{half}",
         OMPI_ALLOW_RUN_AS_ROOT="1",
         OMPI_ALLOW_RUN_AS_ROOT_CONFIRM="1",
+        PRTE_MCA_hwloc_default_binding_policy="core:overload-allowed",
         PRTE_MCA_plm_ssh_agent=hosts.remote_shell,
     )
 
@@ -98,6 +99,14 @@ def mpich(hosts):
         HYDRA_LAUNCHER_EXEC=hosts.remote_shell,
         PATH=directory + os.pathsep + _path(),
     )
+
+
+@contextlib.contextmanager
+def ssh(hosts):
+    """Let `dsm run --hosts` use the hosts' remote shell in place of ssh."""
+    directory = hosts.home.parent
+    (directory / "ssh").symlink_to(hosts.remote_shell)
+    yield Launcher(hosts, "", PATH=f"{directory}{os.pathsep}{_path()}")
 
 
 @contextlib.contextmanager
