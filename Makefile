@@ -111,6 +111,10 @@ lint: setup  ## check the style, the format and the types of the code
 	@$(BIN)/ruff format --check --quiet $(LINTED)
 	@$(BIN)/mypy
 
+.PHONY: scale
+scale: setup  ## simulate 250 and 1,000 nodes, and compare their costs
+	@PYTHONPATH=tests $(BIN)/python -m simulator.scale
+
 simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 	@$(BIN)/python -m dsm.testing.simulation --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
 

@@ -6,8 +6,10 @@ from __future__ import annotations
 OS_PAGE_BYTES = 4096
 #: Largest page size of a region, in bytes.
 MAX_PAGE_BYTES = 2 * 1024 * 1024
-#: Maximum number of nodes in a cluster; a page's copyset has one bit for each node.
-MAX_NODES = 64
+#: Maximum number of nodes in a cluster, including those that have left.
+MAX_NODES = 1024
+#: The same for a cluster with replicas, whose heartbeats and recovery involve every pair of nodes.
+MAX_REPLICATED_NODES = 64
 #: Maximum number of workers that can be attached to one node at the same time.
 MAX_WORKERS_PER_NODE = 256
 #: Maximum number of threads in one worker that can be waiting for page faults and calls at the same time.
@@ -200,7 +202,8 @@ assert READ_AHEAD_MAX_BYTES <= DIRECTORY_BLOCK_BYTES
 assert BULK_WINDOW_BYTES >= 2 * DIRECTORY_BLOCK_BYTES, "one request is in progress while another is answered"
 assert DIRECTORY_BLOCK_BYTES % CLAIM_BYTES == 0, "a block has one arbiter"
 assert READ_AHEAD_MIN_BYTES <= READ_AHEAD_MAX_BYTES
-assert MAX_NODES <= 64, "a copyset is one 64-bit word"
+assert MAX_NODES < 1 << 14, "an owner and its mark for lost pages fit into a signed 16-bit number"
+assert MAX_REPLICATED_NODES <= 64, "the writers of a page with savepoints are one 64-bit word"
 assert ADDRESS_LOW % ADDRESS_ALIGNMENT == 0 and ADDRESS_HIGH % ADDRESS_ALIGNMENT == 0
 assert PAGE_TIMEOUT_S > PEER_SILENCE_S
 assert HANDSHAKE_TIMEOUT_S <= JOIN_TIMEOUT_S < JOIN_WAIT_S

@@ -6,15 +6,20 @@ protocol counts the intervals.  Synchronization only passes the times from one t
 
 from __future__ import annotations
 
+import functools
 import itertools
 from typing import TypeAlias
 
 #: The element at index n is the number of intervals of node n.  Missing elements count as 0.
 Time: TypeAlias = tuple[int, ...]
+#: Number of elements in each of the pieces that long times share.
+_PIECE = 32
 
 
 def join(a: Time, b: Time) -> Time:
     """Return the earliest time that includes everything that happened before `a` or `b`."""
+    if not a or not b or a == b:
+        return a or b
     return tuple(itertools.starmap(max, itertools.zip_longest(a, b, fillvalue=0)))
 
 
@@ -26,6 +31,42 @@ def covers(a: Time, b: Time) -> bool:
 def at(time: Time, node: int) -> int:
     """Return how many of a node's intervals happened before `time`."""
     return time[node] if node < len(time) else 0
+
+
+@functools.lru_cache(maxsize=256)
+def _shared(piece: Time) -> Time:
+    """Return an equal piece that was seen recently, or else `piece` itself."""
+    return piece
+
+
+class PeerTimes:
+    """A vector time for each other node.
+
+    Nodes that synchronize have nearly equal times, so long times share their equal pieces.  Otherwise, the
+    home of a barrier would keep a million numbers for a thousand nodes.
+    """
+
+    __slots__ = ("_pieces",)
+
+    def __init__(self) -> None:
+        self._pieces: dict[int, tuple[Time, ...]] = {}
+
+    def of(self, node: int) -> Time:
+        """Return a node's time; it is empty if there is none yet."""
+        pieces = self._pieces.get(node, ((),))
+        return pieces[0] if len(pieces) == 1 else tuple(itertools.chain.from_iterable(pieces))
+
+    def join(self, node: int, time: Time) -> None:
+        """Merge `time` into a node's time."""
+        time = join(self.of(node), time)
+        if len(time) <= 2 * _PIECE:
+            self._pieces[node] = (time,)
+        else:
+            self._pieces[node] = tuple(_shared(time[i : i + _PIECE]) for i in range(0, len(time), _PIECE))
+
+    def forget(self, node: int) -> None:
+        """Drop a node's time."""
+        self._pieces.pop(node, None)
 
 
 class ObjectTimes:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsm.vector_time import ObjectTimes
+from dsm.vector_time import ObjectTimes, PeerTimes
 
 TIMES = st.lists(st.integers(0, 9), max_size=4).map(tuple)
 
@@ -31,3 +31,12 @@ def test_objects_have_times_of_their_own():
     times.join(1, (3,))
     times.join(2, (0, 4))
     assert (times.of(1), times.of(2)) == ((3,), (0, 4))
+
+
+def test_long_times_of_peers_stay_apart_although_they_share_pieces():
+    times = PeerTimes()
+    for node in (5, 999):
+        times.join(node, (1,) * 1000)
+        times.join(node, (0,) * node + (2,))
+    assert times.of(5) == (1,) * 5 + (2,) + (1,) * 994
+    assert times.of(999) == (1,) * 999 + (2,)

@@ -12,11 +12,11 @@
 #include "os.h"
 #include "shared.h"
 
-/* As in dsm/coherence: messages.py, states.py, table.py and hold.py. */
+/* As in dsm/coherence: messages.py, states.py, copysets.py and hold.py. */
 enum { GET = 1, FETCH = 3, INVALIDATE = 4, INVALIDATED = 5, DATA = 6, GRANT = 7, CONFIRM = 8 };
 enum { WRITE = 1, HAVE = 2, FRESH = 4, MUST_CONFIRM = 16 };
 enum { INVALID, SHARED, EXCLUSIVE };
-enum { NODES = 64, REGION_SHIFT = 44 };
+enum { NODES = 63, REGION_SHIFT = 44 };
 
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
@@ -48,6 +48,7 @@ void dsm_short_reserve(struct dsm_short_region *region, uint64_t page, uint64_t 
 static struct dsm_short_region *available(struct dsm_short *path, uint64_t number, uint64_t page) {
   struct dsm_short_region *region = *place_of(path, number);
   if (!region || region->closed || page >= region->pages || region->reserved[page]) return NULL;
+  if (region->has_interned && region->copysets[page] >> NODES) return NULL; /* only the engine can read this copyset */
   if (path->operation_count == LENGTH(path->operations)) return NULL;
   return path->record_count + path->operation_count + 2 <= LENGTH(path->records) ? region : NULL;
 }
@@ -133,7 +134,7 @@ void dsm_short_reset(struct dsm_short *path) {
 static void enter_copy(const struct dsm_operation *operation, bool exclusive) {
   struct dsm_short_region *region = operation->region;
   uint64_t page = operation->asked.page;
-  if (exclusive) region->owners[page] = (uint8_t)(operation->asked.node + 1);
+  if (exclusive) region->owners[page] = (uint16_t)(operation->asked.node + 1);
   region->copysets[page] = (exclusive ? 0 : region->copysets[page]) | BIT(operation->asked.node);
 }
 
@@ -237,7 +238,7 @@ struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t send
 static bool take_answer(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *answer, uint64_t now) {
   struct dsm_operation *operation = answered_by(path, answer, DSM_AWAITS_PAGE);
   if (!operation || !is_expected(path, operation, sender, answer)) return false;
-  if (operation->region->homes) operation->region->homes[answer->page] = (uint8_t)answer->value;
+  if (operation->region->homes) operation->region->homes[answer->page] = (uint16_t)answer->value;
   install(path, operation, answer->flags, now);
   return true;
 }

@@ -19,15 +19,17 @@ struct dsm_short_region {
   bool has_fill;       /* untouched pages are not zeros */
   bool closed;         /* the engine has reserved all pages */
   bool counts_wrapped; /* a page whose fault counters are 0 may have had faults */
+  bool has_interned;   /* a word in `copysets` may be a key instead of bits */
   uint8_t *reserved;
   /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under sequential consistency. */
-  uint8_t *states, *owners, *faults_read, *faults_write, *homes, *twinned, *grouped;
+  uint8_t *states, *faults_read, *faults_write, *twinned, *grouped;
+  uint16_t *owners, *homes;
   uint64_t *copysets;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages;
   uint32_t member_count;
-  uint8_t members[64];
+  uint16_t *members;
   /* For shortio.c: */
   struct dsm_tables *tables;
   uint64_t frames;
@@ -80,7 +82,7 @@ struct dsm_operation {
 struct dsm_short {
   /* Set by the engine: */
   uint32_t node;
-  uint64_t dead;           /* a bit for each node */
+  uint64_t dead;           /* a bit for each node below 63 */
   bool delays_revocations; /* it retries them when a fault or another revocation ends */
   bool engine_lowers;      /* it is waiting for an acknowledgement from a worker */
   /* Both sides continue these numbers: */

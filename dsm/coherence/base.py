@@ -34,7 +34,7 @@ class EngineBase(abc.ABC):
     Parameters
     ----------
     node
-        This node's number, 0 to 63.
+        This node's number, below `MAX_NODES`.
     """
 
     def __init__(self, node: int) -> None:

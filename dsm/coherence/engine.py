@@ -41,7 +41,7 @@ class Engine(EngineBase):
     Parameters
     ----------
     node
-        This node's number, 0 to 63.
+        This node's number, below `MAX_NODES`.
     patience
         Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
     """

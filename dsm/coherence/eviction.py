@@ -18,6 +18,7 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from dsm.coherence.base import Handlers, RegionBase
+from dsm.coherence.copysets import nodes_in
 from dsm.coherence.messages import Discard, Evicted, Kind, Level, LowerRuns, Message, Raise
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.states import State
@@ -250,7 +251,7 @@ class CopyRemovals:
         groups: dict[tuple[int, int], RunList] = defaultdict(list)
         for run in selected_runs(message):
             for page, count in self.directory.uniform_runs(*run):
-                copyset = table.copyset[page]
+                copyset = table.holders.of(page)
                 if page in self.directory.busy or not copyset & bit or copyset == bit:
                     refused.append((page, count))
                 else:
@@ -266,7 +267,7 @@ class CopyRemovals:
         """Return the nodes that must confirm their copies (ordering rule 63).  The first is the keeper."""
         if node != owner:
             return [owner]
-        return [other for other in range(copyset.bit_length()) if copyset >> other & 1 and other != node]
+        return [other for other in nodes_in(copyset) if other != node]
 
     def _start(self, probe: Message, witnesses: list[int]) -> None:
         removal = CopyRemoval(probe, selected_runs(probe), witnesses)
@@ -284,7 +285,7 @@ class CopyRemovals:
         evicting = removal.message.node
         if message.kind == _ABSENT and message.node == evicting:
             for page, count in removal.runs:
-                self.region.table.copysets[page : page + count] &= ~np.uint64(1 << evicting)
+                self.region.table.holders.remove(slice(page, page + count), 1 << evicting)
         elif message.kind == _ABSENT:
             removal.keeper = evicting
         self._advance(removal, message.node)

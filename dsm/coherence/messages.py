@@ -83,6 +83,8 @@ class Kind(IntEnum):
     #: D to the sender of an `EVICT`: `node` keeps these pages.  If that is another node, drop your copies
     #: (`ABSENT`) or refuse (`PRESENT`).
     KEEPER = 25
+    #: Old H to R, before an answer with `HOME`: for each bit n of `value`, node `node` + n is in the copyset.
+    HOLDERS = 26
 
 
 class Flag(IntFlag):

@@ -30,11 +30,11 @@ ROW: Final = np.dtype(
         ("faults_read", "<u4"),
         ("faults_write", "<u4"),
         #: The page's home or directory node, as far as this node knows.
-        ("home", "<i1"),
+        ("home", "<i2"),
         #: Known only to the home: the node that has the writable copy or last had it, and the number of nodes
         #: with copies.
-        ("owner", "<i1"),
-        ("copyset", "<i1"),
+        ("owner", "<i2"),
+        ("copyset", "<i2"),
         ("state", "<u1"),
         #: Access that workers of this node may have, a `Level`.
         ("level", "<u1"),
@@ -42,13 +42,12 @@ ROW: Final = np.dtype(
         ("dirty", "<u1"),
     ]
 )
-assert ROW.itemsize == 26
+assert ROW.itemsize == 29
 #: An array of `ROW`.
 Rows: TypeAlias = npt.NDArray[Any]
 
 _LEVELS = np.array([2 if s in WRITABLE else 1 if s in READABLE else 0 for s in map(int, State)], np.uint8)
 _DIRTY = np.array([s in WRITABLE or s == State.DOWNGRADING for s in State], np.uint8)
-_BITS = np.array([number.bit_count() for number in range(256)], np.int8)
 #: Minimum and maximum value that another node may send.
 _BOUNDS: Final = {
     "expiry": (UNKNOWN, 1 << 62),
@@ -74,12 +73,6 @@ def rows_of(table: PageTable, page: int, count: int) -> Rows:
     for name in ("expiry", "home", "owner", "copyset"):
         rows[name] = UNKNOWN
     return rows
-
-
-def members(copysets: npt.NDArray[np.uint64]) -> npt.NDArray[np.int8]:
-    """Return the number of nodes in each copyset."""
-    bits: npt.NDArray[np.int8] = _BITS[copysets.reshape(-1, 1).view(np.uint8)].sum(axis=1, dtype=np.int8)
-    return bits
 
 
 def parse(data: bytes, count: int) -> Rows | None:

@@ -14,7 +14,7 @@ from dsm.coherence.eviction import CopyEvictor, CopyRemovals
 from dsm.coherence.messages import Flag, Message
 from dsm.coherence.placement import Placement
 from dsm.coherence.requester import Requester
-from dsm.coherence.rows import LOST_OWNER, Rows, members
+from dsm.coherence.rows import LOST_OWNER, Rows
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.states import READABLE, State
 from dsm.coherence.table import LOST
@@ -51,7 +51,7 @@ class SequentialRegion(RegionBase):
         table = self.table
         table.states[:] = State.EXCLUSIVE
         table.owners[:] = self.node + 1
-        table.copysets[:] = 1 << self.node
+        table.holders.assign(0, table.pages, 1 << self.node)
         self.raise_all()
 
     @property
@@ -121,7 +121,7 @@ class SequentialRegion(RegionBase):
         here = rows["home"] == self.node
         owners = table.owners[page : page + count].astype(np.int16)
         rows["owner"][here] = np.where(owners >= LOST, LOST_OWNER, owners - 1)[here]
-        rows["copyset"][here] = members(table.copysets[page : page + count])[here]
+        rows["copyset"][here] = table.holders.sizes(page, count)[here]
         return rows
 
     def describe(self, page: int) -> str:
@@ -134,7 +134,7 @@ class SequentialRegion(RegionBase):
             if owner >= LOST:
                 parts.append(f"lost with node {owner - LOST}")
             else:
-                parts.append(f"owner {owner - 1}, copyset {table.copyset[page]:#x}")
+                parts.append(f"owner {owner - 1}, copyset {table.holders.of(page):#x}")
             if page in self.directory.busy:
                 parts.append("in a transaction")
         if page in self.requester.waiting:

@@ -1,6 +1,6 @@
 """The page table of one region on one node.
 
-It consists of arrays for the state, the owner, the copyset and three counters, which take thirteen bytes per
+It consists of arrays for the state, the owner, the copyset and three counters, which take fourteen bytes per
 page in total.  Untouched pages need no memory.  Code reads single pages through memoryviews (30 ns), and
 ranges through numpy arrays over the same memory.
 """
@@ -14,13 +14,13 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from dsm.coherence.copysets import Copysets
 from dsm.coherence.counts import PageCounts
 from dsm.coherence.states import ILLEGAL, MISSING_RUN, PRESENT_RUN, TABLES, State
 from dsm.errors import InternalError
-from dsm.limits import MAX_NODES
 
 #: The owner of a page that was lost with node n is recorded as LOST + n.
-LOST: Final = 128
+LOST: Final = 1 << 14
 #: Event -> array that maps each old state to the new state.
 _ARRAYS: Final = {event: np.frombuffer(table, np.uint8) for event, table in TABLES.items()}
 #: Number of pages to process in one step when searching a whole region.
@@ -36,6 +36,7 @@ class PageTable:
         "error",
         "faults_read",
         "faults_write",
+        "holders",
         "owner",
         "owners",
         "pages",
@@ -54,9 +55,11 @@ class PageTable:
         self.states = np.zeros(pages, np.uint8)
         #: Directory: 0 for an untouched page, 1 + n if node n is the page's owner, `LOST` + n if the page was
         #: lost with node n.
-        self.owners = np.zeros(pages, np.uint8)
-        #: Directory: bit n is set if node n may have a copy.  The owner's bit is always set.
-        self.copysets = np.zeros(pages, np.uint64)
+        self.owners = np.zeros(pages, np.uint16)
+        #: Directory: the nodes that may have a copy, which always include the owner.
+        self.holders = Copysets(pages)
+        #: The words of `holders`.  Use them only to compare copysets, to find empty ones and to clear them.
+        self.copysets = self.holders.words
         #: Faults of this node's workers that reached the engine.
         self.faults_read = PageCounts(pages)
         self.faults_write = PageCounts(pages)
@@ -65,7 +68,7 @@ class PageTable:
         self.versions = PageCounts(pages)
         self.state = memoryview(self.states.data)
         self.owner = memoryview(self.owners.data)
-        self.copyset = memoryview(self.copysets.data)
+        self.copyset = self.holders.word
         #: (event, state before) -> count, for tests that measure coverage; None otherwise.
         self.taken: dict[tuple[str, int], int] | None = None
 
@@ -137,13 +140,6 @@ class PageTable:
         """Directory: record that pages were lost with a node."""
         self.owners[page : page + count] = LOST + node
         self.copysets[page : page + count] = 0
-
-    def forget_holder(self, node: int) -> None:
-        """Directory: remove a node from all copysets."""
-        bit, others = np.uint64(1 << node), np.uint64((1 << MAX_NODES) - 1 - (1 << node))
-        for low in range(0, self.pages, _SCAN):  # in chunks, to keep the temporary masks small
-            copysets = self.copysets[low : low + _SCAN]
-            copysets[np.flatnonzero(copysets & bit)] &= others
 
     def owned_by(self, node: int) -> list[tuple[int, int]]:
         """Directory: return the runs of pages that a node owns, as (page, count)."""

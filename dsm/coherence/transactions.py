@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from dsm.coherence.copysets import nodes_in
 from dsm.coherence.messages import Kind, Message
 from dsm.errors import InternalError
 
@@ -61,7 +62,7 @@ class CopySearch:
         #: The dead node, which is reported as the cause if a page has no surviving copy.
         self.dead = dead
         #: Node -> number of pages that it has not reported on yet.
-        self.unanswered = {node: count for node in range(copyset.bit_length()) if copyset >> node & 1}
+        self.unanswered = dict.fromkeys(nodes_in(copyset), count)
         #: For each page, a bit mask of the nodes that have it.
         self.found = [0] * count
         #: Requests that are waiting for these pages; None if there are none.

@@ -88,10 +88,10 @@ def heaps(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[He
 def owners_and_copies(seen: Observation, cells: int) -> tuple[list[int], list[int]]:
     """Return the owner of each cell of a map, and the number of nodes that have its page."""
     owners, holders = np.full((2, cells), UNKNOWN, np.int16)
-    copies, lost = np.zeros(cells, np.uint8), np.zeros(cells, bool)
+    copies, lost = np.zeros(cells, np.uint16), np.zeros(cells, bool)
     for node, part in seen.parts.items():
-        if isinstance(part, MapPart) and len(part.owners) == len(part.present) == cells:
-            named, present = np.frombuffer(part.owners, np.uint8), np.frombuffer(part.present, bool)
+        if isinstance(part, MapPart) and len(part.owners) == 2 * len(part.present) == 2 * cells:
+            named, present = np.frombuffer(part.owners, "<u2"), np.frombuffer(part.present, bool)
             lost |= named >= LOST
             np.copyto(owners, named - 1, where=(named > 0) & (named < LOST))
             holders[present] = node

@@ -187,6 +187,11 @@ def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace
             f"{source} is {options.replicas}, but each backup needs another host. "
             f"List {options.replicas + 1} or more hosts"
         )
+    if options.replicas and options.nodes > limits.MAX_REPLICATED_NODES:
+        parser.error(
+            f"{source} is {options.replicas}, but --nodes is {options.nodes}: the limit with replicas is "
+            f"{limits.MAX_REPLICATED_NODES} nodes. Use fewer nodes, or checkpoints instead of replicas"
+        )
     if options.replicas >= options.nodes:
         parser.error(
             f"{source} is {options.replicas}, but --nodes is {options.nodes}: each backup needs another "

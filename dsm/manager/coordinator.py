@@ -335,7 +335,9 @@ class Coordinator:
                 answer(_destroyed(region))
 
         def added() -> None:
-            self.companies.require(region.options.replicas or 0, announced)
+            # Once the region is destroyed, more nodes may join than replicas allow.
+            replicas = region.options.replicas if number in self._announcing else 0
+            self.companies.require(replicas or 0, announced)
 
         def failed(error: DSMError) -> None:
             if number in self._announcing:

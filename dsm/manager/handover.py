@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import ffi, lib
+from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.hold import page_of
 from dsm.coherence.messages import Discard, Message, Send
@@ -34,7 +35,7 @@ Ranges = set[tuple[int, int]]
 class Reservations:
     """The pages of one region that C must leave to the engine."""
 
-    __slots__ = ("_busy", "_pins", "native", "region", "reserved")
+    __slots__ = ("_busy", "_members", "_pins", "native", "region", "reserved")
 
     def __init__(self, region: AnyRegion, info: RegionInfo) -> None:
         self.region = region
@@ -47,15 +48,17 @@ class Reservations:
         arrays = {
             "reserved": self.reserved,
             "states": table.state,
-            "owners": table.owner,
             "faults_read": table.faults_read.low_bytes,
             "faults_write": table.faults_write.low_bytes,
         }
+        self._members = np.array(members, np.uint16).data
+        nodes = {"owners": table.owner, "members": self._members}
         if isinstance(region, ReleaseRegion):
-            arrays |= {"homes": region.placement.home, "twinned": region.writer.home_twins}
-            arrays["grouped"] = region.requester.grouped
+            arrays |= {"twinned": region.writer.home_twins, "grouped": region.requester.grouped}
+            nodes["homes"] = region.placement.home
         fields = {
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},
+            **{name: ffi.from_buffer("uint16_t[]", array) for name, array in nodes.items()},
             "copysets": ffi.from_buffer("uint64_t[]", table.copyset),
             "number": info.region,
             "pages": info.pages,
@@ -63,7 +66,6 @@ class Reservations:
             "has_fill": not info.options.starts_as_zeros,
             "first_touch": home == "first-touch" and len(members) > 1,
             "run_pages": region.placement.run_pages,
-            "members": members,
             "member_count": len(members),
         }
         #: The region's `struct dsm_short_region`, which points into the arrays of `region`.
@@ -73,6 +75,7 @@ class Reservations:
         """Reserve the pages that are busy or pinned now, and release the others."""
         region, native = self.region, self.native
         native.closed = self.has_range_calls()
+        native.has_interned = region.table.holders.has_interned
         native.counts_wrapped = region.table.faults_read.has_wrapped or region.table.faults_write.has_wrapped
         busy = region.busy_ranges()  # ordering rule 50
         if busy != self._busy:
@@ -121,7 +124,7 @@ class Handover:
 
     def add_region(self, info: RegionInfo) -> Reservations | None:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
-        if info.options.replicas or info.options.consistency == "bounded":
+        if info.options.replicas or info.options.consistency == "bounded" or self.engine.node >= INLINE_NODES:
             return None
         added = self.regions[info.region] = Reservations(self.engine.regions[info.region], info)
         lib.dsm_short_add(self.native, added.native)
@@ -161,7 +164,7 @@ class Handover:
 
     def exclude_dead(self) -> None:
         """Keep all work that involves a dead node for the engine (ordering rule 53)."""
-        self.native.dead = sum(1 << node for node in self.engine.dead)
+        self.native.dead = sum(1 << node for node in self.engine.dead if node < INLINE_NODES)
 
     # -- from C to the engine ----------------------------------------------------------------------------
 

@@ -124,7 +124,7 @@ class ObservationRequests:
             touched = states != 0
             for holding in region.replica.led() if region.replica else ():
                 touched |= holding.shelved[pages]  # taken over, but not used since
-            owners = (region.placement.mine(pages) & touched) * np.uint8(engine.node + 1)
+            owners = (region.placement.mine(pages) & touched) * np.uint16(engine.node + 1)
         else:
             owners = region.table.owners[pages]
         lost = set(engine.dead)
@@ -132,7 +132,7 @@ class ObservationRequests:
             lost -= {company.number for company in self._members.roster.companies if company.chain}
         if lost:
             owners[np.isin(region.placement.directories(pages), list(lost))] = LOST
-        return wire.MapPart(owners.tobytes(), _PRESENT[states].tobytes())
+        return wire.MapPart(owners.astype("<u2").tobytes(), _PRESENT[states].tobytes())
 
 
 @functools.lru_cache(16)

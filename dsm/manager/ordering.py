@@ -22,7 +22,7 @@ from dsm.coherence.release.fence import Fence
 from dsm.errors import WireError
 from dsm.limits import MAX_NODES, MAX_NOTICE_BYTES
 from dsm.manager.release import ReleaseDriver
-from dsm.vector_time import ObjectTimes, Time, covers, join
+from dsm.vector_time import ObjectTimes, PeerTimes, Time, covers, join
 
 _COUNT = struct.Struct("<H")
 #: Room for the numbers that precede the payload in a cluster with replicas.
@@ -46,8 +46,8 @@ class Ordering:
         self.times = ObjectTimes()
         #: For each other node: the vector time that it has acquired, and the vector time up to which it has
         #: exchanged write notices with this node.
-        self._acquired: dict[int, Time] = {}
-        self._noticed: dict[int, Time] = {}
+        self._acquired = PeerTimes()
+        self._noticed = PeerTimes()
         #: Calls that are waiting behind a memory release, by worker.  Workers without a release in progress
         #: have no entry.
         self._waiting: dict[int, deque[Callable[[], None]]] = {}
@@ -140,7 +140,7 @@ class Ordering:
 
     def reply_payload(self, node: int, time: Time) -> bytes:
         """Return the payload of a reply; empty if `node` has already acquired the object's vector time."""
-        return b"" if covers(self._acquired.get(node, ()), time) else self.payload(node, time)
+        return b"" if covers(self._acquired.of(node), time) else self.payload(node, time)
 
     def read_call(self, node: int, payload: memoryview) -> Time:
         """Decode, record and return the vector time of the calling node.
@@ -151,7 +151,7 @@ class Ordering:
             The payload is malformed.
         """
         time = self.read_reply(node, payload)
-        self._acquired[node] = join(self._acquired.get(node, ()), time)
+        self._acquired.join(node, time)
         return time
 
     def read_reply(self, node: int, payload: memoryview) -> Time:
@@ -166,22 +166,22 @@ class Ordering:
         notices = intervals.decode(payload[end:])
         self._fence.log.learn(notices)
         if notices:
-            self._noticed[node] = join(self._noticed.get(node, ()), time)
+            self._noticed.join(node, time)
         return time
 
     def payload(self, node: int, time: Time, prefix_bytes: int = _PREFIX_BYTES) -> bytes:
         """Return a vector time with the notices that `node` may lack, leaving room for a prefix."""
         if not time:
             return b""
-        known = join(self._acquired.get(node, ()), self._noticed.get(node, ()))
+        known = join(self._acquired.of(node), self._noticed.of(node))
         notices = intervals.encode(self._fence.log.since(known, time))
         head = _COUNT.pack(len(time)) + struct.pack(f"<{len(time)}I", *time)
         if prefix_bytes + len(head) + len(notices) > MAX_NOTICE_BYTES:
             return head  # a receiver without the notices invalidates all its copies
-        self._noticed[node] = join(self._noticed.get(node, ()), time)
+        self._noticed.join(node, time)
         return head + notices
 
     def remove_node(self, node: int) -> None:
         """Forget a node that died."""
-        self._acquired.pop(node, None)
-        self._noticed.pop(node, None)
+        self._acquired.forget(node)
+        self._noticed.forget(node)

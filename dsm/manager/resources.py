@@ -13,7 +13,7 @@ from dsm.types import RegionInfo
 #: Bytes of the manager's tables for each page.  Every consistency model needs the page's state, owner,
 #: copyset, three counters and wanted level.  `release` adds its home, how it was used, and the state of its
 #: twin; `bounded` adds its expiry.
-_PAGE_ENTRY_BYTES = {"sequential": 14, "release": 23, "bounded": 30}
+_PAGE_ENTRY_BYTES = {"sequential": 15, "release": 25, "bounded": 31}
 #: Page tables up to this size are allocated without checking the available memory.
 _SMALL_BYTES = 16 * 1024 * 1024
 _NO_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)

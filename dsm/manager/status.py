@@ -14,13 +14,13 @@ from typing import TypeVar
 import numpy as np
 
 from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, Board, SlotWait
+from dsm.coherence.copysets import nodes_in
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind
 from dsm.coherence.states import READABLE, WRITABLE
 from dsm.coherence.table import LOST, PageTable
 from dsm.coherence.transactions import CopySearch
 from dsm.depot.objects import ObjectService
-from dsm.limits import MAX_NODES
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.membership import Membership
 from dsm.manager.pages import SLOT_BITS, PageDriver
@@ -350,7 +350,7 @@ class _Part:
                     yield TransactionStatus(number, each.page, each.count, False, each.dead, missing, queue)
                     continue
                 asked = each.message
-                missing = tuple(n for n in range(MAX_NODES) if each.awaiting >> n & 1)
+                missing = tuple(nodes_in(each.awaiting))
                 if not missing:
                     missing = (asked.node,) if each.source < 0 else (each.source, asked.node)
                 write = bool(asked.flags & Flag.WRITE)

@@ -31,7 +31,7 @@ _CONFIRM, _DATA, _INVALIDATED, _ABSENT, _LOST = (
 _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
     int(k) for k in (Kind.GRANT, Kind.DIFF, Kind.DIFFED, Kind.DROP, Kind.MOVED)
 )
-_HOME, _REFUSED = int(Flag.HOME), int(Kind.REFUSED)
+_HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER = int(Kind.EVICT), int(Kind.KEEPER)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
@@ -71,6 +71,10 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names node {message.value} as the home of page {page}"
         if kind in (_DIFFED, _REFUSED) or (kind == _MOVED and message.value == region.node):
             return None
+        return _answer_to_request(region, message)
+    if kind == _HOLDERS:
+        if node + message.value.bit_length() > MAX_NODES:
+            return f"it names impossible holders of pages {page}+{count}"
         return _answer_to_request(region, message)
     return "the region's consistency model does not use such messages"
 

@@ -15,7 +15,7 @@ from dsm.coherence.release.runs import Pages
 from dsm.coherence.requester import Requester
 from dsm.coherence.serving import Directory, Holder
 from dsm.coherence.table import LOST
-from dsm.limits import MAX_NODES
+from dsm.limits import MAX_REPLICATED_NODES
 from dsm.savepoints.archive import Archives
 from dsm.savepoints.roles import (
     SavepointedBase,
@@ -46,7 +46,7 @@ class LeaderPlacement(Placement):
 
     def directories(self, pages: Pages) -> Pages:
         """Return the nodes that keep the entries of `pages`."""
-        leaders = np.array([self._leader(company) for company in range(MAX_NODES)], np.int64)
+        leaders = np.array([self._leader(company) for company in range(MAX_REPLICATED_NODES)], np.int64)
         return leaders[super().directories(pages)]
 
 
@@ -86,7 +86,9 @@ class SavepointedRegion(SavepointedBase):
         """Claim nothing: even a single node must track its writes, because others may join."""
 
     def _led(self) -> set[int]:
-        return {company for company in range(MAX_NODES) if self.engine.leader(company) == self.node}
+        return {
+            company for company in range(MAX_REPLICATED_NODES) if self.engine.leader(company) == self.node
+        }
 
     def _handle(self, handler: Callable[[Message], None], message: Message) -> None:
         if self.is_paused:
@@ -141,7 +143,7 @@ class SavepointedRegion(SavepointedBase):
         table.owners[used] = table.copysets[used] = 0
         best = np.zeros(table.pages, np.int64)
         for node, pages, stamps in self.reports:
-            table.copysets[pages[stamps == 0]] |= np.uint64(1 << node)
+            table.holders.add(pages[stamps == 0], 1 << node)
             ranks = np.where(stamps == 0, np.iinfo(np.int64).max, stamps)
             is_better = ranks > best[pages]
             best[pages[is_better]] = ranks[is_better]

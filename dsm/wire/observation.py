@@ -62,11 +62,11 @@ class MapQuestion(msgspec.Struct, frozen=True, tag=True):
 
 
 class MapPart(msgspec.Struct, frozen=True, tag=True):
-    """One byte for each cell; empty if the region does not exist."""
+    """One value for each cell; empty if the region does not exist."""
 
-    #: 1 + the owner, at least 128 for a lost page, or 0 if this node does not know an owner.
+    #: Little-endian u16: 1 + the owner, at least 16384 for a lost page, or 0 if no owner is known.
     owners: bytes = b""
-    #: 1 if this node has the page.
+    #: A byte: 1 if this node has the page.
     present: bytes = b""
 
 

@@ -163,7 +163,7 @@ def _plan(region: Region, low: int, high: int) -> dict[int, list[tuple[int, int]
 def _writers(region: Region, first: int, count: int) -> Array:
     """Choose a node for each stripe.  The caller's node comes first, because it can reach the file."""
     attachment = region._table._attachment
-    writers = np.full(count, _CALLER, np.int8)
+    writers = np.full(count, _CALLER, np.int16)
     for node in sorted(attachment.nodes(), key=lambda each: each != attachment.node_id):
         for at in range(0, count, files.MAX_STRIPES):
             window = writers[at : at + files.MAX_STRIPES]

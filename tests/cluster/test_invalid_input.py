@@ -190,18 +190,6 @@ def test_the_number_of_nodes_that_wait_to_join_is_limited(cluster):
         stranger.close()
 
 
-def test_the_65th_node_is_refused_with_the_reason():
-    with OpenCluster(1) as cluster:
-        for number in range(1, MAX_NODES):
-            joiner = cluster.peer()
-            assert joiner.join().node == number
-            joiner.send(Family.METADATA, MetaKind.READY, node=number)
-            joiner.close()
-        with pytest.raises(dsm.LimitError, match=f"{MAX_NODES} nodes have joined.*Start a new cluster"):
-            cluster.add_node()
-        cluster.works()
-
-
 # -- after authentication
 # -------------------------------------------------------------------------------------
 
@@ -296,7 +284,7 @@ def _rows(count=8, **values):
 
 @pytest.mark.parametrize(
     "rows",
-    [_rows(7), _rows(9), _rows()[:-1], b"x", _rows(state=200), _rows(home=64), _rows(level=3)],
+    [_rows(7), _rows(9), _rows()[:-1], b"x", _rows(state=200), _rows(home=MAX_NODES), _rows(level=3)],
     ids=["few", "many", "cut", "one byte", "no state", "no node", "no level"],
 )
 def test_invalid_rows_of_a_page_table_close_the_link(cluster, rows):

@@ -108,7 +108,7 @@ def test_copies_stay_if_another_node_dies_during_the_eviction(dead, messages):
         (OWNER, READER, Kind.KEEPER, 2, OWNER, 0, "not the directory"),
         (DIRECTORY, READER, Kind.KEEPER, 3, OWNER, 0, "did not ask"),
         (DIRECTORY, OWNER, Kind.KEEPER, 2, READER, 0, "did not ask"),
-        (DIRECTORY, READER, Kind.KEEPER, 2, 64, 0, "names node 64"),
+        (DIRECTORY, READER, Kind.KEEPER, 2, 1024, 0, "names node 1024"),
         (READER, DIRECTORY, Kind.ABSENT, 2, READER, 0, "was not asked"),
         (OWNER, DIRECTORY, Kind.INVALIDATED, 2, OWNER, 0, "was not asked"),
     ],

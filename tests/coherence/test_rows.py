@@ -7,7 +7,7 @@ import pytest
 
 from dsm.coherence.engine import Engine
 from dsm.coherence.placement import Placement
-from dsm.coherence.rows import LOST_OWNER, ROW, UNKNOWN, members, parse
+from dsm.coherence.rows import LOST_OWNER, ROW, UNKNOWN, parse
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
 from dsm.types import RegionInfo, RegionOptions
@@ -90,14 +90,10 @@ def test_an_expired_copy_counts_as_absent():
     assert table.states[5] == State.SHARED, "reading rows does not change the state"
 
 
-def test_members_counts_the_nodes_of_each_copyset():
-    assert members(np.array([0, 1, 3 << 62, (1 << 64) - 1], np.uint64)).tolist() == [0, 1, 2, 64]
-
-
 @pytest.mark.parametrize(
     ("column", "value"),
     [
-        ("home", 64), ("home", -2), ("owner", 64), ("owner", -3), ("copyset", 65), ("copyset", -2),
+        ("home", 1024), ("home", -2), ("owner", 1024), ("owner", -3), ("copyset", 1025), ("copyset", -2),
         ("state", max(State) + 1), ("level", 3), ("dirty", 2), ("expiry", -2), ("expiry", (1 << 62) + 1),
     ],
 )  # fmt: skip

@@ -132,7 +132,8 @@ def test_a_slow_reader_loses_nothing(launch):
     ("arguments", "complaint"),
     [
         (["-n", "0", "x.py"], "-n is 0: pass a number from 1 to 256"),
-        (["-n", "2", "--nodes", "65", "x.py"], "--nodes is 65: pass a number from 1 to 64"),
+        (["-n", "2", "--nodes", "1025", "x.py"], "--nodes is 1025: pass a number from 1 to 1024"),
+        (["-n", "65", "--nodes", "65", "--replicas", "1", "x.py"], "the limit with replicas is 64 nodes"),
         (["-n", "1", "--nodes", "2", "x.py"], "each node needs one"),
         (["-n", "2"], "no program"),
         (["-n", "2", "absent.py"], "cannot find the program absent.py"),

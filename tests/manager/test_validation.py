@@ -16,7 +16,7 @@ INVALID = {
     "negative size": (RegionInfo, GOOD, {"options": RegionOptions(-1)}),
     "larger than the addresses": (RegionInfo, GOOD, {"options": RegionOptions(1 << 60)}),
     "no members": (RegionInfo, GOOD, {"members": ()}),
-    "members with an invalid number": (RegionInfo, GOOD, {"members": (0, 64)}),
+    "members with an invalid number": (RegionInfo, GOOD, {"members": (0, 1024)}),
     "a member twice": (RegionInfo, GOOD, {"members": (0, 0)}),
     "not aligned": (RegionInfo, GOOD, {"address": 4096}),
     "address beyond the address space": (RegionInfo, GOOD, {"address": 1 << 47}),
@@ -34,7 +34,7 @@ INVALID = {
     "live nodes with an invalid number": (meta.Members, meta.Members(3, [0, 1]), {"nodes": [0, 1, 1 << 40]}),
     "a missing rank on an invalid node": (meta.Ranks, meta.Ranks({3: 1}), {"missing": {3: 64}}),
     "a negative rank": (meta.Ranks, meta.Ranks({3: 1}), {"missing": {-1: 0}}),
-    "decided numbers beyond the last one": (meta.Members, meta.Members(3, [0, 1]), {"decided": 65}),
+    "decided numbers beyond the last one": (meta.Members, meta.Members(3, [0, 1]), {"decided": 1025}),
 }
 
 

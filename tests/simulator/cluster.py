@@ -6,14 +6,16 @@ nothing may be in progress, and the directories must agree with the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
 from random import Random
+
+from msgspec.structs import replace
 
 from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.states import State
 from dsm.coherence.table import LOST
-from dsm.limits import ADDRESS_LOW
+from dsm.limits import ADDRESS_LOW, MAX_NODES
 from dsm.types import RegionInfo, RegionOptions
 from dsm.wire.companies import Roster
 from simulator.eviction import RandomEvictions
@@ -70,6 +72,16 @@ class Parts:
     shape: type[Shape] = Shape
     faults: type[Faults] = Faults
     evictions: type[RandomEvictions] = RandomEvictions
+    #: Whether the nodes of a cluster without replicas have scattered numbers, as if many others had left.
+    is_wide: bool = False
+
+
+def draw_numbers(seed: int, nodes: int) -> Sequence[int]:
+    """Draw numbers for the first nodes, often near the end of a byte or word, and for eight later ones."""
+    random, numbers = Random(f"numbers {seed}"), {0}
+    while len(numbers) < nodes:
+        numbers.add(random.choice((1, 2, 62, 63, 64, 127, 128, 255, 256, random.randrange(MAX_NODES - 8))))
+    return [*sorted(numbers), *range(MAX_NODES - 8, MAX_NODES)]
 
 
 def draw_region(random: Random, number: int, nodes: int) -> RegionInfo:
@@ -117,6 +129,8 @@ class SimulatedCluster:
         self.world = World(seed, timing=self.parts.timing, keep=keep)
         self.shape = shape or self.parts.shape.draw(self.world.random)
         self.network = SimulatedNetwork(self.world)
+        if self.parts.is_wide and not self.shape.replicas:
+            self.network.numbers = draw_numbers(seed, self.shape.nodes)
         self.losses = self.make_losses()
         self.membership = SimulatedMembership(self.world, self.network, self.losses)
         self.faults = self.parts.faults(seed)
@@ -141,7 +155,8 @@ class SimulatedCluster:
         while self.world.step():
             pass
 
-    def _add_node(self, number: int) -> None:
+    def _add_node(self, position: int) -> None:
+        number = self.network.numbers[position]
         engine = Engine(number, self.faults.patience)
         node = self.parts.node(self.world, self.network, number, engine)
         node.losses = self.losses
@@ -181,6 +196,10 @@ class SimulatedCluster:
 
     def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
         fill = region.options.fill[0] if region.options.fill else 0
+        if self.parts.is_wide:  # regions are drawn with the positions of nodes
+            numbers, home = self.network.numbers, region.options.home
+            options = replace(region.options, home=numbers[home] if isinstance(home, int) else home)
+            region = replace(region, options=options, members=tuple(numbers[n] for n in region.members))
         node.add_region(region, self.truths[region.region], fill)
         node.engine.regions[region.region].table.taken = self.coverage
 
@@ -341,6 +360,6 @@ class SimulatedCluster:
             if self.losses.is_gone(directory):
                 entries.append(None)
                 continue
-            table = self.nodes[directory].engine.regions[region.region].table
-            entries.append((table.owner[page] - 1, table.copyset[page]))
+            table = self.network.node(directory).engine.regions[region.region].table
+            entries.append((table.owner[page] - 1, table.holders.of(page)))
         return entries

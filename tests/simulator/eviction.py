@@ -62,7 +62,7 @@ class NodeEvictions:
     def _watch_message(self, what: tuple[int, Any]) -> None:
         node, message = self.node, what[1]
         if type(message) is Message and message.kind == Kind.KEEPER and message.node not in (0, node.number):
-            self._strike(node.network.nodes[message.node])
+            self._strike(node.network.node(message.node))
         self._message(what)
 
     def _strike(self, keeper: SimulatedNode) -> None:

@@ -249,7 +249,7 @@ class SimulatedMembership:
             return
         world = self.world
         world.note(What.DECLARED, 0, number)
-        zombie = not self.nodes[number].dead
+        zombie = not self.network.node(number).dead
         self.losses.tally["zombies" if zombie else "crashes declared"] += 1
         self.declared.append(number)
         self.losses.node_gone(number)
@@ -263,7 +263,7 @@ class SimulatedMembership:
         if zombie:
             late = self.network.link(0, number).cut or world.random.random() < 0.3
             delay = world.random.randrange(4 * self.silence) if late else world.flight() + world.pause()
-            world.after(delay, self.nodes[number].crash)
+            world.after(delay, self.network.node(number).crash)
 
 
 # -- what may be lost ------------------------------------------------------------------------------------
@@ -362,7 +362,7 @@ class Losses:
                 elif t.source == node:
                     tally["transactions with a dead source"] += 1
             for page in np.flatnonzero(region.table.owners == node + 1).tolist():
-                if region.table.copyset[page] & ~self.gone:
+                if region.table.holders.of(page) & ~self.gone:
                     self._recovering[number, page] = node
 
     def rests(self) -> None:

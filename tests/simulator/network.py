@@ -14,10 +14,11 @@ its end, and messages of other links may arrive in between.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from dsm.coherence.messages import Message
+from dsm.limits import MAX_NODES
 from simulator.truth import TORN
 from simulator.world import World
 
@@ -180,23 +181,29 @@ class SimulatedNetwork:
 
     def __init__(self, world: World) -> None:
         self.world = world
+        #: The numbers that the nodes get, in ascending order.
+        self.numbers: Sequence[int] = range(MAX_NODES)
         self.nodes = []
         self._links: dict[tuple[int, int], SimulatedLink] = {}
         #: Called with the number of a node that crashed.
         self.crash_watchers: list[Callable[[int], None]] = []
+
+    def node(self, number: int):
+        """Return the node with this number."""
+        return self.nodes[self.numbers.index(number)]
 
     def link(self, sender: int, receiver: int) -> SimulatedLink:
         """Return the link from one node to another."""
         link = self._links.get((sender, receiver))
         if link is None:
             link = self._links[sender, receiver] = SimulatedLink(
-                self.world, self.nodes[sender], self.nodes[receiver]
+                self.world, self.node(sender), self.node(receiver)
             )
         return link
 
     def reaches(self, number: int) -> bool:
         """Whether a node exists.  A region may name members that have not joined yet."""
-        return number < len(self.nodes)
+        return self.numbers.index(number) < len(self.nodes)
 
     def crashed(self, number: int) -> None:
         """Lose the last messages of a node that has crashed."""

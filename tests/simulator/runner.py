@@ -91,6 +91,12 @@ MODELS = {
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
+#: Models that also run with high node numbers, as ``wide_sequential`` and so on.
+WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "short_release")
+MODELS |= {
+    f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
+    for name in WIDE
+}
 #: Which seeds have failures.
 FAULTS: dict[str, type[Faults]] = {"some": Faults, "none": NoFaults, "all": AlwaysFaults}
 

@@ -222,21 +222,21 @@ class ShortCluster(SimulatedCluster):
         self.comparisons: list[Comparison] = []
         super().__init__(*arguments, **options)
 
-    def _add_node(self, number: int) -> None:
-        super()._add_node(number)
-        self.comparisons.append(Comparison(self.nodes[number], self.losses.tally))
+    def _add_node(self, position: int) -> None:
+        super()._add_node(position)
+        self.comparisons.append(Comparison(self.nodes[position], self.losses.tally))
 
 
 class ShortReleaseCluster(ShortCluster, ReleaseCluster):
     """The same with release consistency."""
 
-    def _add_node(self, number: int) -> None:
-        super()._add_node(number)
-        self.comparisons[number].follow_log(Log(*self.log_bounds))
+    def _add_node(self, position: int) -> None:
+        super()._add_node(position)
+        self.comparisons[position].follow_log(Log(*self.log_bounds))
 
     def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
         super()._map(region, node)
-        for number, each in self.comparisons[node.number].follower.fence.regions.items():
+        for number, each in self.comparisons[self.nodes.index(node)].follower.fence.regions.items():
             each.writer.__class__ = type(node.engine.fence.regions[number].writer)
 
 

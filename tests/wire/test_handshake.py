@@ -216,8 +216,8 @@ def test_nodes_and_lease_clients_reject_each_other():
 def test_an_impossible_number_is_refused():
     with pytest.raises(AuthenticationError, match="node 0, which is this node's own"):
         node_server().feed(node_client(node=0).start())
-    with pytest.raises(AuthenticationError, match="node 64, which is not below 64"):
-        node_server().feed(node_client(node=64).start())
+    with pytest.raises(AuthenticationError, match="node 1024, which is not below 1024"):
+        node_server().feed(node_client(node=1024).start())
 
 
 def test_a_number_that_the_server_does_not_admit_is_refused_after_the_proof():

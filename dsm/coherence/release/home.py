@@ -22,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.coherence.base import Handlers
+from dsm.coherence.copysets import MESSAGE_MASK, NODES_PER_MESSAGE
 from dsm.coherence.messages import (
     Apply,
     Fill,
@@ -49,6 +50,7 @@ _HOME, _FRESH = int(Flag.HOME), int(Flag.FRESH)
 _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
     int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
 )
+_HOLDERS = int(Kind.HOLDERS)
 _READ_LEVEL = int(Level.READ)
 
 
@@ -75,7 +77,12 @@ class Home:
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a home; `DIFF` comes through `Engine.diff_arrived`."""
-        return {Kind.GET: self.request, Kind.AHEAD: self.request, Kind.DROP: self.drop}
+        return {
+            Kind.GET: self.request,
+            Kind.AHEAD: self.request,
+            Kind.DROP: self.drop,
+            Kind.HOLDERS: self.add_holders,
+        }
 
     # -- requests ------------------------------------------------------------------------------------------
 
@@ -223,7 +230,7 @@ class Home:
             return
         value = region.node + 1 if region.placement.is_mine(page) else requester + 1
         if value != requester + 1:
-            region.table.copysets[page : page + count] |= np.uint64(1 << requester)
+            region.table.holders.add(slice(page, page + count), 1 << requester)
         self._send(message, page, count, fresh, flags & ~_HOME, value)
 
     def _transfer_home(self, message: Message, page: int, count: int, fresh: bool) -> None:
@@ -234,14 +241,27 @@ class Home:
         own = 0 if fresh else 1 << region.node
         self.writer.home_moved(page, count)
         for low, pages in table.directory_runs(page, count):
-            copyset = (table.copyset[low] | own) & ~(1 << requester)
+            copyset = (table.holders.of(low) | own) & ~(1 << requester)
             if region.replica and region.placement.is_mine(low):
                 region.replica.give(message, low, pages, fresh)
             region.placement.set(low, pages, requester)
             table.copysets[low : low + pages] = 0
             if not fresh:
                 self.requester.in_copyset[low : low + pages] = True
-            self._send(message, low, pages, fresh, message.flags, copyset)
+            self._send_holders(message, low, pages, copyset)
+            self._send(message, low, pages, fresh, message.flags, copyset & MESSAGE_MASK)
+
+    def _send_holders(self, message: Message, page: int, count: int, copyset: int) -> None:
+        """Send the parts of a copyset that do not fit into the answer, which follows on the same link."""
+        for first in range(NODES_PER_MESSAGE, copyset.bit_length(), NODES_PER_MESSAGE):
+            if bits := copyset >> first & MESSAGE_MASK:
+                part = Message(_HOLDERS, message.region, page, count, message.request, first, 0, bits)
+                self.region.send(message.node, part)
+
+    def add_holders(self, message: Message) -> None:
+        """Record part of the copyset of pages whose home is about to move to this node."""
+        pages = slice(message.page, message.page + message.count)
+        self.region.table.holders.add(pages, message.value << message.node)
 
     def _send(self, message: Message, page: int, count: int, fresh: bool, flags: int, value: int) -> None:
         region = self.region
@@ -260,7 +280,7 @@ class Home:
         table = self.region.table
         pages = np.arange(message.page, message.page + message.count)
         pages = pages[self.region.placement.mine(pages)]
-        table.copysets[pages] &= np.uint64((1 << 64) - 1 - (1 << message.node))
+        table.holders.remove(pages, 1 << message.node)
 
     # -- diffs ---------------------------------------------------------------------------------------------
 
@@ -281,7 +301,7 @@ class Home:
             replica.restore(pages)
             replica.record_diff(mine, payload, replica.until_census(partial(self._acknowledge, message)))
         fresh = self._fill_fresh(pages)
-        region.table.copysets[pages] |= np.uint64(1 << message.node)
+        region.table.holders.add(pages, 1 << message.node)
         region.effects.append(Apply(region.number, mine, payload))
         region.table.versions.each(pages)
         for page, count in fresh:
@@ -319,7 +339,7 @@ class Home:
 
     def node_lost(self, node: int) -> None:
         """Forget the copies and requests of a dead node."""
-        self.region.table.forget_holder(node)
+        self.region.table.holders.forget(node)
         for page, parts in list(self.queue.items()):
             self.queue[page] = [part for part in parts if part.node != node]
             if not self.queue[page]:

@@ -63,7 +63,7 @@ class Homes(Placement):
         self._first_touch = region.options.home == "first-touch" and len(region.members) > 1
         self._claim_pages = max(1, CLAIM_BYTES // region.options.page_size)
         #: 1 + the home of each page, or 0 if the placement determines it.
-        self._homes = np.zeros(region.pages, np.uint8)
+        self._homes = np.zeros(region.pages, np.uint16)
         self.home = memoryview(self._homes.data)
 
     def directory(self, page: int) -> int:
@@ -96,7 +96,10 @@ class Homes(Placement):
         """Return the first page after `page` that cannot be part of the same request."""
         end = super().request_end(page)
         homes = bytes(self.home[page:end])
-        return end - len(homes.lstrip(homes[:1]))
+        if homes[2:] == homes[:-2]:
+            return end
+        low, high = homes[::2], homes[1::2]
+        return end - max(len(low.lstrip(low[:1])), len(high.lstrip(high[:1])))
 
     def directories(self, pages: Pages) -> npt.NDArray[np.int64]:
         """Return the node to ask about each of `pages`."""
@@ -152,7 +155,7 @@ class Homes(Placement):
         # A dead arbiter may have assigned pages to the lost company, so they must not count as untouched.
         self._members = members if self._first_touch and lost is not None else tuple(map(leader, members))
         self._rule = leader(rule) if isinstance(rule, int) else rule
-        self._homes = np.zeros(len(self._homes), np.uint8)
+        self._homes = np.zeros(len(self._homes), np.uint16)
         self.home = memoryview(self._homes.data)
         return lost
 

@@ -11,6 +11,7 @@ invalidates all its copies instead.
 
 from __future__ import annotations
 
+import heapq
 import struct
 from collections import deque
 from collections.abc import Iterable
@@ -26,6 +27,8 @@ from dsm.vector_time import Time, at
 _HEAD = struct.Struct("<HHI")  # node, regions, number
 _PART = struct.Struct("<II")  # region, runs
 _ROW_BYTES = 8  # page u32, count u32
+#: If more nodes than this write, they share the room that this many would have in the log.
+_FEW_WRITERS = 64
 
 
 class Interval(msgspec.Struct, frozen=True, gc=False):
@@ -82,6 +85,7 @@ class Log:
             kept.append(interval)
             self.runs += interval.size
             self._trim(node)
+        self._trim_runs()
 
     def skip(self, time: Time) -> None:
         """Forget the notices up to `time`, because every copy that they could name has been invalidated."""
@@ -112,13 +116,23 @@ class Log:
 
     def _trim(self, node: int) -> None:
         kept = self._kept[node]
-        if len(kept) > self._max_intervals:
-            self._forget(node, len(kept) - self._max_intervals)
-        while self.runs > self._max_runs:
-            longest = max(self._kept, key=lambda n: (len(self._kept[n]), n))
-            if len(self._kept[longest]) < 2:
-                return
-            self._forget(longest, 1)
+        writers = len(self._kept)
+        most = self._max_intervals
+        if writers > _FEW_WRITERS:
+            most = max(1, most * _FEW_WRITERS // writers)
+        if len(kept) > most:
+            self._forget(node, len(kept) - most)
+        if self.runs > self._max_runs and writers <= _FEW_WRITERS:  # otherwise, once for each message
+            self._trim_runs()
+
+    def _trim_runs(self) -> None:
+        """Forget the oldest intervals of the nodes that have the most, until the runs fit."""
+        if self.runs <= self._max_runs:
+            return
+        longest = sorted((-len(kept), -node) for node, kept in self._kept.items())
+        while self.runs > self._max_runs and len(self._kept[node := -longest[0][1]]) > 1:
+            self._forget(node, 1)
+            heapq.heapreplace(longest, (-len(self._kept[node]), -node))
 
     def _forget(self, node: int, count: int) -> None:
         kept = self._kept.get(node)

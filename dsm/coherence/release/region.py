@@ -27,7 +27,7 @@ from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import runs_of
 from dsm.coherence.release.writer import Writer
-from dsm.coherence.rows import UNKNOWN, Rows, members
+from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.states import READABLE, State
 from dsm.types import RegionInfo
 
@@ -209,7 +209,7 @@ class ReleaseRegion(ReleaseBase):
                     rows["owner"][rows["home"] == company] = UNKNOWN
                     rows["home"][rows["home"] == company] = self.engine.leader(company)
         rows["owner"][mine & touched] = self.node
-        rows["copyset"][mine] = (members(self.table.copysets[page : page + count]) + touched)[mine]
+        rows["copyset"][mine] = (self.table.holders.sizes(page, count) + touched)[mine]
         unclaimed = ~mine & (rows["home"] == self.node)
         rows["copyset"][unclaimed] = 0
         rows["home"][unclaimed] = -1
@@ -221,7 +221,7 @@ class ReleaseRegion(ReleaseBase):
         state = State(table.state[page])
         parts = [f"page {page} is {state.name} here"]
         if self.placement.is_mine(page):
-            parts.append(f"its home is here, copyset {table.copyset[page]:#x}")
+            parts.append(f"its home is here, copyset {table.holders.of(page):#x}")
         else:
             parts.append(f"its home is node {self.placement.directory(page)}, as far as this node knows")
         if page in self.requester.waiting:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 import numpy as np
 
 from dsm.coherence.base import Handlers
+from dsm.coherence.copysets import MESSAGE_MASK
 from dsm.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.patterns import AccessPatterns
@@ -282,10 +283,10 @@ class ReleaseRequester(Requester):
         if not region.replica and region.placement.directory(page) not in (first, region.node):
             self._announce(first, page, count)
         region.placement.set(page, count, region.node)
-        alive = copyset & ~(1 << region.node)
-        for node in region.engine.dead:
-            alive &= ~(1 << node)
-        region.table.copysets[page : page + count] = alive
+        absent = sum(1 << node for node in region.engine.dead) | 1 << region.node
+        pages = slice(page, page + count)
+        region.table.holders.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
+        region.table.holders.add(pages, copyset & ~absent)
 
     def _announce(self, node: int, page: int, count: int) -> None:
         region = self.region

@@ -11,7 +11,7 @@ from dsm.coherence.release.holdings import GENERATION, GONE, OFFERED
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import equal_runs, runs_of
 from dsm.errors import WireError
-from dsm.limits import MAX_NODES
+from dsm.limits import MAX_REPLICATED_NODES
 
 #: Title, company, page, count.  The title 0 means only that some node has claimed the pages.
 TitleRow: TypeAlias = tuple[int, int, int, int]
@@ -43,7 +43,9 @@ class RegionTakeover:
     def check(self, rows: list[TitleRow]) -> None:
         """Raise `WireError` if another node's report is invalid."""
         for _, company, page, count in rows:
-            if not (0 <= company < MAX_NODES and 0 <= page < page + count <= self.region.table.pages):
+            if not (
+                0 <= company < MAX_REPLICATED_NODES and 0 <= page < page + count <= self.region.table.pages
+            ):
                 raise WireError(f"invalid title of company {company} to pages {page}+{count}")
 
     def decide(self, rows: list[TitleRow]) -> Iterator[None]:

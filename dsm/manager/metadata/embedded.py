@@ -22,7 +22,7 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.limits import ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES
+from dsm.limits import ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
 from dsm.manager.metadata.options import (
     check_heap,
     check_name,
@@ -120,11 +120,21 @@ class EmbeddedStore:
                     f"cannot add another node: {node} nodes have joined this cluster since it was started "
                     f"({live} are live), and node numbers are not reused. Start a new cluster"
                 )
+            if node == MAX_REPLICATED_NODES and self._has_replicas():
+                raise LimitError(
+                    f"cannot add another node: {node} nodes have joined this cluster since it was started, "
+                    "which is the limit with replicas. Start a new cluster, with fewer nodes or no replicas"
+                )
             database.execute("UPDATE cluster SET epoch = epoch + 1, next_node = next_node + 1")
             database.execute(
                 "INSERT INTO members SELECT ?, ?, epoch, ?, ? FROM cluster", (node, address, host, joined)
             )
         return node
+
+    def _has_replicas(self) -> bool:
+        # The roster gets its replicas only after the first replicated region has been announced.
+        regions = self.list_regions(named_only=False)
+        return bool(self._roster.replicas) or any(region.options.replicas for region in regions)
 
     def mark_joined(self, node: int) -> None:
         """Make a joining node live."""
@@ -179,6 +189,12 @@ class EmbeddedStore:
             options = check_options(options, members)
             if not members:
                 raise InternalError("a region needs at least one live node")
+            if options.replicas and self.next_node() > MAX_REPLICATED_NODES:
+                raise LimitError(
+                    f"cannot use replicas={options.replicas}: {self.next_node()} nodes have joined this "
+                    f"cluster since it was started, and the limit with replicas is {MAX_REPLICATED_NODES}. "
+                    "Use checkpoints instead, or a smaller cluster"
+                )
             size = RegionInfo(0, options, 0, members).size
             heap = None if options.heap is None else self._room(options.heap, size)
             address = self._addresses.place(address, size) if address else self._addresses.allocate(size)

@@ -18,7 +18,7 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES
+from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
 from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
@@ -86,6 +86,13 @@ class TestMembers:
     def test_removing_a_stranger_changes_nothing(self, store):
         store.remove_member(7)
         assert store.epoch() == 2
+
+    def test_a_replicated_region_limits_the_number_of_nodes(self, store):
+        for _ in range(2, MAX_REPLICATED_NODES):
+            store.add_member("")
+        store.create_region(RegionOptions(1, replicas=1), store.nodes())
+        with pytest.raises(LimitError, match="the limit with replicas"):
+            store.add_member("")
 
     def test_too_many_nodes(self, store):
         for node in range(2, MAX_NODES):

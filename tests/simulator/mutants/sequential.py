@@ -187,7 +187,7 @@ def stale_upgrade(start, directory, message, page, count):
     """A node that has lost its copy gets a write grant without the data."""
     if message.flags & Flag.HAVE:
         for each in range(page, page + count):
-            directory.region.table.copyset[each] |= 1 << message.node
+            directory.region.table.holders.add(slice(each, each + 1), 1 << message.node)
     start(directory, message, page, count)
 
 
@@ -420,11 +420,11 @@ def dead_holder_awaited(node_lost, directory, node, withdraw):
 def dead_holder_remembered(node_lost, directory, node, withdraw):
     """A dead node stays in the copysets."""
     table = directory.region.table
-    before = [copyset >> node & 1 for copyset in table.copyset]
+    before = [table.holders.of(page) >> node & 1 for page in range(table.pages)]
     node_lost(directory, node, withdraw)
     for page, had_copy in enumerate(before):
         if had_copy and 0 < table.owner[page] < LOST:
-            table.copyset[page] |= 1 << node
+            table.holders.add(slice(page, page + 1), 1 << node)
 
 
 @mutant(breaks=Directory._search, faults=Crashes)
@@ -442,7 +442,7 @@ def lost_taken_for_fresh(search, directory, page, count, dead):
 def elected_unasked(search, directory, page, count, dead):
     """A node of the copyset becomes the owner without being asked whether its copy has arrived."""
     table = directory.region.table
-    copyset = table.copyset[page]
+    copyset = table.holders.of(page)
     if not copyset:
         search(directory, page, count, dead)
         return

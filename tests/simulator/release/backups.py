@@ -153,7 +153,7 @@ class BackingNode(TwinningNode):
 
     def lost(self, number: int) -> None:
         if not self.epoch:
-            self.engine.nodes = tuple(range(len(self.network.nodes)))
+            self.engine.nodes = tuple(node.number for node in self.network.nodes)
         super().lost(number)
 
 

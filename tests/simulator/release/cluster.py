@@ -273,7 +273,7 @@ def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, pa
         raise Violation(f"{where}: node {node.number} is {state.name}, twin: {page in frames.twins}")
     if state == State.INVALID or node is home or home is None or node.engine.regions[number].replica:
         return
-    copyset = home.engine.regions[number].table.copyset[page]
+    copyset = home.engine.regions[number].table.holders.of(page)
     if not copyset >> node.number & 1:
         raise Violation(
             f"{where}: node {node.number} is {state.name}, but not in the copyset {copyset:#x} of its home, "
@@ -309,9 +309,9 @@ class ReleaseCluster(SimulatedCluster):
         self._plan: Plan | None = None
         self._make_objects(random)
 
-    def _add_node(self, number: int) -> None:
-        super()._add_node(number)
-        node = self.nodes[number]
+    def _add_node(self, position: int) -> None:
+        super()._add_node(position)
+        node = self.nodes[position]
         node.clocks = self.clocks
         node.sync_truth = self.sync_truth
         node.engine.fence.log = Log(*self.log_bounds)

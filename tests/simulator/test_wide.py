@@ -1,0 +1,24 @@
+"""High node numbers and large clusters.  `make scale` compares 250 with 1,000 nodes."""
+
+import pytest
+
+from dsm.coherence.release.home import Home
+from simulator.runner import WIDE, report, run_seed
+from simulator.scale import compare
+
+
+@pytest.mark.parametrize("model", WIDE)
+def test_the_rules_hold_with_high_node_numbers(model):
+    for seed in range(3):
+        outcome = run_seed(seed, model=f"wide_{model}", min_events=500)
+        assert outcome.ok, report(outcome)
+
+
+def test_a_home_that_moves_without_its_high_holders_is_detected(monkeypatch):
+    monkeypatch.setattr(Home, "add_holders", lambda home, message: None)
+    assert not all(run_seed(seed, model="wide_release", min_events=500).ok for seed in range(40))
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+def test_costs_grow_no_faster_than_the_cluster(consistency):
+    compare(80, consistency)
