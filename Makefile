@@ -126,7 +126,7 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
-	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill $(PYTEST_ARGS)
+	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill tests/cluster/test_sparse.py tests/simulator/test_sparse_joining.py $(PYTEST_ARGS)
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)

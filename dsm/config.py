@@ -12,6 +12,7 @@
 ``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
+``DSM_MESH_NODES``                   how many nodes connect to each other at once; set on the first node
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
@@ -36,7 +37,9 @@ from dsm.limits import (
     ADDRESS_HIGH,
     ADDRESS_LOW,
     FAILURE_TIMEOUT_S,
+    MAX_NODES,
     MAX_REPLICAS,
+    MESH_NODES,
     PAGE_TIMEOUT_S,
 )
 from dsm.units import bytes_of, milliseconds_of
@@ -198,6 +201,20 @@ def default_replicas(environ: Mapping[str, str]) -> int | None:
     if text and text not in map(str, range(MAX_REPLICAS + 1)):
         raise UsageError(f"DSM_REPLICAS is {text!r}; it must be a number of backups from 0 to {MAX_REPLICAS}")
     return int(text) if text else None
+
+
+def mesh_nodes(environ: Mapping[str, str]) -> int:
+    """Return how many nodes connect to each other when they join.
+
+    Raises
+    ------
+    UsageError
+        DSM_MESH_NODES is not a number of nodes.
+    """
+    text = environ.get("DSM_MESH_NODES", "").strip()
+    if text and text not in map(str, range(1, MAX_NODES + 1)):
+        raise UsageError(f"DSM_MESH_NODES is {text!r}; it must be a number of nodes from 1 to {MAX_NODES}")
+    return int(text) if text else MESH_NODES
 
 
 def metadata(environ: Mapping[str, str]) -> str:

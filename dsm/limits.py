@@ -92,6 +92,8 @@ SPIN_NS = 100_000
 #: its own maps.
 VMA_RESERVE = 4096
 
+#: Nodes with lower numbers connect to each other when they join.  Other links open on first use.
+MESH_NODES = 64
 #: How many seconds a peer has to complete the handshake.
 HANDSHAKE_TIMEOUT_S = 5.0
 #: A peer is considered lost if its host does not answer for this many seconds.

@@ -105,8 +105,7 @@ static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint3
                                     .count = count,
                                     .page = tree->loan,
                                     .value = tree->round - (kind == PROCEED)};
-  /* Without the link, one of the two nodes will be declared dead, which ends the loan. */
-  if (dsm_path_reaches(path, node)) dsm_path_send(path, node, &header, words, false);
+  dsm_path_send(path, node, &header, words, false);
 }
 
 static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {

@@ -29,6 +29,15 @@ struct dsm_part {
   uint8_t own[];
 };
 
+struct dsm_stray {
+  struct dsm_stray *next;
+  int node;
+  struct dsm_header header;
+  char payload[];
+};
+
+static void write_queue(struct dsm_link *link);
+
 /* ---- all links ---- */
 
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread) {
@@ -50,15 +59,52 @@ int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint3
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch = epoch; }
 
 void dsm_links_clear(struct dsm_links *links) {
+  for (struct dsm_stray *stray; (stray = links->strays); free(stray)) links->strays = stray->next;
   free(links->by_node);
   free(links->by_fd);
+}
+
+/* ---- messages without a link ---- */
+
+void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_header *header, const void *payload) {
+  struct dsm_stray *stray = malloc(sizeof *stray + header->length), **at = &links->strays;
+  if (!stray) abort(); /* the cluster recovers from a dead node, but not from a dropped message */
+  *stray = (struct dsm_stray){.node = node, .header = *header};
+  if (header->length) memcpy(stray->payload, payload, header->length);
+  while (*at) at = &(*at)->next;
+  *at = stray;
+}
+
+int dsm_links_stray_node(const struct dsm_links *links) { return links->strays ? links->strays->node : -1; }
+
+void dsm_links_settle_strays(struct dsm_links *links, int node) {
+  struct dsm_link *link = links->by_node[node];
+  for (struct dsm_stray **at = &links->strays, *stray; (stray = *at);) {
+    if (stray->node != node) {
+      at = &stray->next;
+      continue;
+    }
+    if (link) dsm_link_send(link, (const char *)&stray->header, stray->payload, stray->header.length, false);
+    *at = stray->next;
+    free(stray);
+  }
 }
 
 /* ---- opening and closing ---- */
 
 int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int epoll_fd, uint8_t *buffer,
                   uint32_t capacity) {
-  if (fd < 0 || capacity < HEADER_BYTES + DSM_INLINE_BYTES) return -EINVAL;
+  if (capacity < HEADER_BYTES + DSM_INLINE_BYTES) return -EINVAL;
+  *link = (struct dsm_link){.links = links, .fd = -1, .epoll_fd = epoll_fd, .node = -1, .blocked = true};
+  link->buffer = buffer;
+  link->capacity = capacity;
+  link->tail = &link->queue;
+  return fd < 0 ? 0 : dsm_link_attach(link, fd);
+}
+
+int dsm_link_attach(struct dsm_link *link, int fd) {
+  struct dsm_links *links = link->links;
+  if (fd < 0 || !links || link->fd >= 0) return -EINVAL;
   if ((uint32_t)fd >= links->fds) {
     uint32_t fds = 2 * (uint32_t)fd + 1;
     struct dsm_link **by_fd = realloc(links->by_fd, fds * sizeof *by_fd);
@@ -67,11 +113,11 @@ int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int ep
     links->by_fd = by_fd;
     links->fds = fds;
   }
-  *link = (struct dsm_link){.links = links, .fd = fd, .epoll_fd = epoll_fd, .node = -1};
-  link->buffer = buffer;
-  link->capacity = capacity;
-  link->tail = &link->queue;
   links->by_fd[fd] = link;
+  link->fd = fd;
+  link->blocked = false;
+  if (link->send_error) shutdown(fd, SHUT_RD); /* the wait then reports the failure */
+  write_queue(link);
   return 0;
 }
 
@@ -80,7 +126,9 @@ void dsm_link_set_node(struct dsm_link *link, int node) {
   if (!links) return;
   if (link->node >= 0) links->by_node[link->node] = NULL;
   link->node = (uint32_t)node < links->nodes ? node : -1;
-  if (link->node >= 0) links->by_node[node] = link;
+  if (link->node < 0) return;
+  links->by_node[node] = link;
+  dsm_links_settle_strays(links, node); /* they are older than anything that Python will send */
 }
 
 static void drop_first(struct dsm_link *link) {
@@ -105,7 +153,7 @@ void dsm_link_close(struct dsm_link *link) {
   struct dsm_link **at = &link->links->unflushed;
   while (*at && *at != link) at = &(*at)->next_unflushed;
   if (*at) *at = link->next_unflushed;
-  link->links->by_fd[link->fd] = NULL;
+  if (link->fd >= 0) link->links->by_fd[link->fd] = NULL;
   link->links = NULL;
 }
 

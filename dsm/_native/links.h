@@ -21,11 +21,14 @@ struct dsm_links {
   uint32_t nodes, fds;                  /* lengths of the two tables */
   struct dsm_link **by_node, **by_fd;   /* NULL where there is no link */
   struct dsm_link *unflushed;           /* a list of the links that may have new output */
+  struct dsm_stray *strays;             /* oldest first */
   uint64_t max_unread;                  /* a link fails if its queue needs more memory */
   uint32_t too_long[DSM_FAMILIES][256]; /* by family and kind: the shortest invalid payload */
 };
 
 void dsm_links_clear(struct dsm_links *links);
+/* Keep a message for a node without a link. */
+void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_header *header, const void *payload);
 /* Send new output, including the deferred messages if `all` is set. */
 void dsm_links_flush(struct dsm_links *links, bool all);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */

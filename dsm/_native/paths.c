@@ -12,13 +12,18 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) {
 
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later) {
-  if (!dsm_path_reaches(path, node)) return;
   struct dsm_links *links = path->paths->links;
+  if (node >= links->nodes) return;
   struct dsm_header whole = *header;
   whole.magic = DSM_WIRE_MAGIC;
   whole.version = (uint8_t)links->version;
   whole.epoch = links->epoch;
-  dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
+  if (dsm_path_reaches(path, node)) {
+    dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
+  } else {
+    dsm_links_add_stray(links, (int)node, &whole, payload);
+    dsm_path_alert(path);
+  }
 }
 
 void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }

@@ -47,12 +47,12 @@ struct dsm_path {
   struct dsm_paths *paths;
 };
 
-/* True if this node has a link to `node`.  If not, leave the item to Python. */
+/* True if this node has a link to `node`. */
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
 /* Send a message after all that C or Python has sent to `node` so far.  This fills in magic, version and epoch, and
  * copies the header and header->length bytes of payload.  Messages leave together before the wait polls again or
  * returns.  With `later`, the message waits a few microseconds for another one.  If sending fails, Python loses the
- * link. */
+ * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later);
 /* Make Python replay the records when the wait returns. */

@@ -79,7 +79,7 @@ struct dsm_link {
   uint32_t referenced; /* how many of the latest payloads of dsm_link_send_ref Python must keep alive */
   _Bool listed;        /* in links->unflushed */
   _Bool urgent;        /* not all new output is deferred */
-  _Bool blocked;       /* the socket is full */
+  _Bool blocked;       /* the socket is full, or there is none yet */
   int send_error;      /* EOVERFLOW: the queue was too long */
 };
 
@@ -88,10 +88,16 @@ int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t node
 int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length);
 /* Set the epoch for the messages of short paths. */
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch);
+/* A stray is a short path's message to a node without a link.  Returns the node of the oldest one, or -1. */
+int dsm_links_stray_node(const struct dsm_links *links);
+/* Move a node's strays to its link, or drop them if it has none. */
+void dsm_links_settle_strays(struct dsm_links *links, int node);
 
-/* The caller registers the non-blocking socket `fd` with `epoll_fd`, and closes it after dsm_link_close. */
+/* The caller registers the non-blocking socket `fd` with `epoll_fd`, and closes it after dsm_link_close.
+ * If `fd` is -1, the link queues its output until dsm_link_attach. */
 int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int epoll_fd, uint8_t *buffer,
                   uint32_t capacity);
+int dsm_link_attach(struct dsm_link *link, int fd);
 void dsm_link_set_node(struct dsm_link *link, int node);
 void dsm_link_close(struct dsm_link *link);
 

@@ -32,7 +32,6 @@ static void send_message(struct dsm_short_io *io, const struct dsm_short_effect 
   const struct dsm_short_message *message = &effect->message;
   const struct dsm_short_region *region = effect->region;
   uint32_t node = (uint32_t)effect->argument;
-  if (!dsm_path_reaches(&io->hooks, node)) return; /* the engine recovers when the node is declared dead */
   struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                               .kind = (uint8_t)message->kind,
                               .flags = (uint8_t)message->flags,

@@ -5,7 +5,7 @@ deadline.
 
 The coordinator admits one node at a time, assigns node numbers in ascending order, and never reuses them.  So
 a peer that claims a number this node already knows, or a lower one, is either an impostor or a node that was
-declared dead while it was stopped.
+declared dead while it was stopped.  Links that open on first use are the exception; see `peering`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable
 
 from dsm.errors import DSMError, Status, UsageError, WireError
-from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING
+from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING, MAX_NODES
 from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.depot import depot_key
@@ -29,7 +29,8 @@ from dsm.wire.control import Failed
 from dsm.wire.handshake import NO_NODE, NONCE_BYTES, DepotHandshake, NodeHandshake, StreamHandshake
 from dsm.wire.membership import MetaKind
 
-_BACKLOG = 128
+#: Every other node may dial while this one is stopped.
+_BACKLOG = MAX_HALF_OPEN + MAX_NODES
 
 
 class _HalfOpen:
@@ -79,6 +80,8 @@ class PeerAcceptor:
         self.to_depot: Callable[[socket.socket], object] | None = None
         #: Takes the connections of workers that want to read a data object.
         self.to_stream: Callable[[socket.socket], object] = socket.socket.close
+        #: Takes connections for links that open on first use: ``to_peering(node, sock, leftover)``.
+        self.to_peering: Callable[[int, socket.socket, bytes], None]
 
     def listen(self, text: str) -> None:
         """Bind ``host:port``; port 0 picks a free one.
@@ -130,7 +133,7 @@ class PeerAcceptor:
             node=members.node,
             epoch=members.epoch,
             cluster=members.cluster,
-            admits=self._objection,
+            admits=members.objection,
         )
         half = _HalfOpen(sock, engine)
         fd = sock.fileno()
@@ -142,22 +145,6 @@ class PeerAcceptor:
                 self._refuse(half, f"it did not authenticate within {HANDSHAKE_TIMEOUT_S:g} s")
 
         self._loop.call_later(HANDSHAKE_TIMEOUT_S, expire)
-
-    def _objection(self, node: int) -> str | None:
-        """Return the reason to reject the node number that an authenticated peer claims, or None."""
-        members = self._members
-        claim = f"the peer claims to be node {node}"
-        if node == NO_NODE:
-            return None
-        if members.node == members.coordinator:
-            return f"{claim}, but a node that connects to node {members.node} has no number yet"
-        if node in members.nodes or node in members.links:
-            return f"{claim}, which is already connected"
-        if node < members.decided:
-            return f"{claim}, which was declared dead; numbers are not reused"
-        if node < members.highest:
-            return f"{claim}, but node {members.highest} joined after it"
-        return None
 
     def _shake_hands(self, half: _HalfOpen) -> None:
         try:
@@ -210,6 +197,9 @@ class PeerAcceptor:
             return
         assert half.engine.peer is not None
         node = half.engine.peer.node
+        if self._members.is_on_demand(node):
+            self.to_peering(node, half.sock, half.engine.leftover)
+            return
         link = Link(self._loop, half.sock, self._inbox, half.engine.leftover)
         link.name = half.name
         if node != NO_NODE:
@@ -276,6 +266,13 @@ def parse_address(text: str) -> tuple[str, int]:
     if not host:
         raise WireError(f"{text!r} is not HOST:PORT")
     return host, port
+
+
+def numeric_address(text: str) -> str:
+    """Resolve the host name in an address at which this node listens; return "" if it has no name."""
+    host, port = parse_address(text)
+    numeric = host if ":" in host else socket.gethostbyname(host)
+    return "" if numeric == host else show_address(numeric, port)
 
 
 def announced_address(listening: str, outward: str) -> str:

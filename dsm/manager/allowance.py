@@ -8,12 +8,13 @@ evicts what it can to reach the target, but no access fails because of it.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Sized
 
 from dsm import proc
 from dsm.capacity import Capacity
 from dsm.config import MIN_MEMORY_BYTES
-from dsm.manager.membership import Membership
+from dsm.manager.membership import Membership, Sender
 from dsm.wire.membership import MemorySource, MetaKind
 from dsm.wire.status import MemoryStatus
 
@@ -106,28 +107,47 @@ class MemoryWatch:
         self._workers = workers
         self._call_later = call_later
         self._source = MemorySource(proc.host_identity(), allowance.capacity.cgroup_id())
-        #: The nodes that know this node's source, and the nodes that have the same one.
+        #: The nodes that know this node's source, and the sources of the nodes that have sent theirs.
         self._told: set[int] = set()
-        self._sharing: set[int] = set()
+        self._sources: dict[int, MemorySource] = {}
+        #: In a large cluster, only the coordinator hears from all nodes.  It reports how many share a source.
+        self._reported: dict[int, int] = {}
+        self._sharers = 1
         self._sampled_at, self._stalled_s = time.monotonic(), allowance.capacity.stalled_s()
         members.on(MetaKind.MEMORY_SOURCE, lambda link, _, source: self._heard(link.node, source))
+        members.on(MetaKind.MEMORY_SHARERS, lambda link, _, count: self._counted(count), Sender.COORDINATOR)
         members.on_adopted.append(self._members_changed)
         self._sample()
 
     def recount(self) -> None:
         """Divide the memory again, after nodes or workers have come or gone."""
-        self._allowance.divide(1 + len(self._sharing & self._members.links.keys()), len(self._workers))
+        linked = sum(self._sources.get(node) == self._source for node in self._members.links)
+        self._allowance.divide(max(1 + linked, self._sharers), len(self._workers))
+
+    def _counted(self, sharers: int) -> None:
+        self._sharers = sharers
+        self.recount()
+
+    def _report_sharers(self) -> None:
+        members = self._members
+        sources = {node: source for node, source in self._sources.items() if node in members.links}
+        counts = Counter([self._source, *sources.values()])
+        for node, source in sources.items():
+            if self._reported.get(node, 1) != counts[source]:
+                self._reported[node] = counts[source]
+                members.send(members.links[node], MetaKind.MEMORY_SHARERS, number=counts[source])
 
     def _members_changed(self) -> None:
         members = self._members
         for node in (members.links.keys() & members.nodes) - self._told:
             self._told.add(node)
             members.send(members.links[node], MetaKind.MEMORY_SOURCE, self._source)
+        if members.node == members.coordinator and members.decided > members.mesh and not members.etcd:
+            self._report_sharers()
         self.recount()
 
     def _heard(self, node: int, source: MemorySource) -> None:
-        if source == self._source:
-            self._sharing.add(node)
+        self._sources[node] = source
         self._members_changed()
 
     def _sample(self) -> None:

@@ -92,7 +92,9 @@ class Coordinator:
         self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space, members.clock_ns)
         if members.etcd:
             self.leases.keep_in(store)
-        admission = Admission(store, members, acceptor, ranks, lambda: self.ranks.missing, self._node_lost)
+        admission = Admission(
+            store, members, acceptor, call_later, ranks, lambda: self.ranks.missing, self._node_lost
+        )
         self.companies = admission.companies
         self._replicas = replicas
         #: Handlers by type of question.

@@ -3,6 +3,7 @@
 The new node (`Joining`) connects to the coordinator, receives its number and the list of members, connects to
 each member, and reports that it is ready.  The coordinator (`Admission`) then announces the new node to all
 members.  The coordinator admits one node at a time, so that each new node knows every earlier one.
+In a large cluster, the new node connects only to the coordinator; see `peering`.
 
 The coordinator declares a node dead when its own link to the node closes, or when another member reports that
 it cannot reach the node.  With etcd, it first makes sure that it is not the one that is cut off; see
@@ -11,8 +12,6 @@ it cannot reach the node.  With etcd, it first makes sure that it is not the one
 
 from __future__ import annotations
 
-import secrets
-import socket
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -24,19 +23,20 @@ from msgspec.structs import replace
 
 from dsm import proc
 from dsm.compatibility import mismatch
-from dsm.errors import AuthenticationError, DSMError, NodeLostError, Status, WireError, error_for, status_of
-from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, JOIN_WAIT_S, MAX_NODES
+from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, status_of
+from dsm.limits import JOIN_TIMEOUT_S, JOIN_WAIT_S
 from dsm.log import logger
 from dsm.loop import Loop
-from dsm.manager import validation
-from dsm.manager.acceptor import PeerAcceptor, announced_address, parse_address
+from dsm.manager.acceptor import PeerAcceptor, announced_address, numeric_address
+from dsm.manager.bulletin import Bulletin
+from dsm.manager.dialing import Dialer
 from dsm.manager.link import Inbox, Link
 from dsm.manager.membership import Membership, Sender
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.roster import RosterKeeper
 from dsm.wire import membership as meta
 from dsm.wire.control import Failed, NodeAddress
-from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NONCE_BYTES, NodeHandshake
+from dsm.wire.handshake import NO_NODE
 from dsm.wire.header import Family, Fields
 from dsm.wire.membership import MetaKind
 
@@ -58,17 +58,17 @@ class Joining:
     ----------
     loop
         The manager's loop.
-    secret
-        The cluster's secret.
+    dialer
+        Connects to other nodes.
     members
         Receives the members and the links to them.
     inbox
         Where the links deliver their messages.
     """
 
-    def __init__(self, loop: Loop, secret: bytes, members: Membership, inbox: Inbox) -> None:
+    def __init__(self, loop: Loop, dialer: Dialer, members: Membership, inbox: Inbox) -> None:
         self._loop = loop
-        self._secret = secret
+        self._dialer = dialer
         self._members = members
         self._inbox = inbox
         #: Messages from the coordinator that the loop has yet to handle, oldest first.
@@ -89,16 +89,9 @@ class Joining:
         """
         members = self._members
         link, welcome = self._apply(text)
-        validation.from_coordinator(welcome, welcome.node)
-        members.node = welcome.node
-        members.epoch = welcome.epoch
         members.clock_offset_ns = welcome.clock_ns - time.monotonic_ns()
-        members.cluster = bytes.fromhex(welcome.cluster)
-        for member in welcome.members:
-            if member.node != members.coordinator:
-                self._connect(member.address, member.node, welcome.node)
-        members.nodes = sorted([member.node for member in welcome.members] + [welcome.node])
-        members.decided = welcome.node + 1
+        for member in members.enter(welcome):
+            self._connect(member.address, member.node, welcome.node)
         prepare(welcome)
         members.send(link, MetaKind.READY)
         link.flush()
@@ -113,7 +106,7 @@ class Joining:
             link = self._connect(text, None, NO_NODE)
             members.coordinator = link.node
             own = announced_address(members.address, link.sock.getsockname()[0])
-            members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity()))
+            members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity(), numeric_address(own)))
             link.flush()
             try:
                 return link, self._wait_for(link, meta.Welcome, deadline - time.monotonic())
@@ -184,32 +177,9 @@ class Joining:
 
     def _connect(self, text: str, node: int | None, claim: int) -> Link:
         """Connect to a node (None: whichever is at the address), and authenticate as node `claim`."""
-        name = f"the node at {text}" if node is None else f"node {node} at {text}"
-        try:
-            sock = socket.create_connection(parse_address(text), timeout=HANDSHAKE_TIMEOUT_S)
-        except OSError as error:
-            raise AuthenticationError(
-                f"cannot connect to {name}: {error}. Check that its manager is running."
-            ) from None
-        nonce = secrets.token_bytes(NONCE_BYTES)
-        cluster = NO_CLUSTER if claim == NO_NODE else self._members.cluster
-        client = NodeHandshake(self._secret, nonce, node=claim, cluster=cluster)
-        try:
-            sock.sendall(client.start())
-            while not client.done:
-                data = sock.recv(4096)
-                if not data:
-                    raise AuthenticationError(f"{name} closed the connection")
-                sock.sendall(client.feed(data))
-        except TimeoutError:
-            raise AuthenticationError(f"{name} did not answer within {HANDSHAKE_TIMEOUT_S:g} s") from None
-        except OSError as error:
-            raise AuthenticationError(f"the connection to {name} failed: {error}") from None
-        if client.peer is None or client.peer.node >= MAX_NODES or node not in (None, client.peer.node):
-            found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
-            raise AuthenticationError(f"expected {name}, but found {found}; was it restarted?")
-        link = Link(self._loop, sock, self._inbox, client.leftover)
-        self._members.adopt(client.peer.node, link)
+        dialed = self._dialer.connect(text, node, claim)
+        link = Link(self._loop, dialed.sock, self._inbox, dialed.leftover)
+        self._members.adopt(dialed.node, link)
         return link
 
     def _blocking_message(self, link: Link, deadline: float) -> tuple[Fields, memoryview]:
@@ -241,6 +211,8 @@ class Admission:
         Links and live nodes.
     acceptor
         Closes links of nodes that take too long to join.
+    call_later
+        Schedules a callback on the event loop.
     ranks
         Number of ranks in the job; 0 without a launcher.
     missing
@@ -254,6 +226,7 @@ class Admission:
         store: MetadataStore,
         members: Membership,
         acceptor: PeerAcceptor,
+        call_later: Callable[[float, Callable[[], None]], None],
         ranks: int,
         missing: Callable[[], Mapping[int, int]],
         on_lost: Callable[[int], None],
@@ -268,6 +241,7 @@ class Admission:
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
         self.companies = RosterKeeper(store, self._announce)
+        Bulletin(members, call_later, lambda: bool(self._queue))
         members.on_unreachable = self._lost
         members.expel = self._expel
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
@@ -295,9 +269,15 @@ class Admission:
             return
         self._joining = link
         self._acceptor.cancel_deadline(link)
-        live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node != node]
+        members.addresses[node] = join.numeric or join.address
+        is_sparse = node >= members.mesh and not members.etcd and not self._store.roster().replicas
+        if is_sparse:
+            live = [meta.Member(each, members.addresses.get(each, "")) for each in self._store.nodes()]
+        else:
+            live = [meta.Member(m.node, m.address) for m in self._store.members() if m.node != node]
         regions = self._store.list_regions(named_only=False)
         welcome = meta.Welcome(node, self._store.epoch(), members.cluster.hex(), self._ranks, live, regions)
+        welcome = replace(welcome, mesh=members.mesh, is_sparse=is_sparse)
         ranks = meta.Ranks(dict(self._missing()))
         self._store.when_durable(lambda: self._welcome(link, welcome, ranks))
 
@@ -320,7 +300,7 @@ class Admission:
         link.flush()
 
     def _ready(self, link: Link) -> None:
-        """Make the joining node a member, now that it has connected to all existing members."""
+        """Make the joining node a member, now that it has opened its first links."""
         if link is not self._joining:
             raise WireError(f"node {link.node} reports that it is ready, but it is not joining")
         self._acceptor.cancel_deadline(link)

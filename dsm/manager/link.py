@@ -90,6 +90,12 @@ class Inbox:
         for key, limit in LENGTH_LIMITS.items():
             _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
 
+    def route_strays(self, reach: Callable[[int], object]) -> None:
+        """Open links for the messages that short paths have sent without one, or drop these messages."""
+        while (node := lib.dsm_links_stray_node(self.links)) >= 0:
+            reach(node)
+            lib.dsm_links_settle_strays(self.links, node)
+
 
 class Link:
     """The connection to one peer.
@@ -99,21 +105,23 @@ class Link:
     loop
         The manager's loop.
     sock
-        A connected socket whose peer is authenticated.
+        A connected socket whose peer is authenticated.  With None, the link queues messages until `attach`.
     inbox
         Where to deliver messages.
     leftover
         Bytes that arrived with the end of the handshake.  Call `read` before the loop next waits.
     """
 
-    def __init__(self, loop: Loop, sock: socket.socket, inbox: Inbox, leftover: bytes = b"") -> None:
+    def __init__(self, loop: Loop, sock: socket.socket | None, inbox: Inbox, leftover: bytes = b"") -> None:
         self.loop = loop
-        self.sock = sock
+        #: Exists only if `is_attached`.
+        self.sock: socket.socket
+        self.is_attached = False
         self._node = -1
         #: The peer's address, for log lines.
         self.name = "a peer"
         self._inbox = inbox
-        self._leftover = bytes(leftover)
+        self._leftover = b""
         self._c = ffi.new("struct dsm_link *")
         #: The C structure has the same counters.
         self.traffic: Traffic = self._c
@@ -127,12 +135,19 @@ class Link:
         self.closed = False
         #: True if the peer announced that it was leaving, so its death need not be reported.
         self.leaving = False
+        code = lib.dsm_link_open(self._c, inbox.links, -1, loop.fileno(), buffer, _BUFFER_BYTES)
+        _native.check(code, "open a link")
+        if sock is not None:
+            self.attach(sock, leftover)
+
+    def attach(self, sock: socket.socket, leftover: bytes) -> None:
+        """Give the link its connection, and start to send the queued messages."""
+        self.sock, self._leftover, self.is_attached = sock, bytes(leftover), True
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        _notice_silence(sock)
-        loop.watch(sock.fileno(), self._ready)
-        code = lib.dsm_link_open(self._c, inbox.links, sock.fileno(), loop.fileno(), buffer, _BUFFER_BYTES)
-        _native.check(code, "open a link")
+        notice_silence(sock)
+        self.loop.watch(sock.fileno(), self._ready)
+        _native.check(lib.dsm_link_attach(self._c, sock.fileno()), "open a link")
 
     @property
     def node(self) -> int:
@@ -154,9 +169,9 @@ class Link:
 
     @property
     def peer(self) -> str:
-        """The peer's ``host:port``; a question mark if the connection is closed."""
+        """The peer's ``host:port``; a question mark if there is no connection."""
         try:
-            return show_address(*self.sock.getpeername()[:2])
+            return show_address(*self.sock.getpeername()[:2]) if self.is_attached else "?"
         except OSError:
             return "?"
 
@@ -327,6 +342,8 @@ class Link:
         two unanswered probes in a row (a single probe may still be in flight).  TCP_USER_TIMEOUT is
         unsuitable, because it closes the connection even if every probe is answered.
         """
+        if not self.is_attached:
+            return
         self._release()  # an idle link must not keep its last payloads alive
         queued = fcntl.ioctl(self.sock, termios.TIOCOUTQ, bytes(4))  # SIOCOUTQ: unacknowledged bytes
         info = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
@@ -344,14 +361,15 @@ class Link:
         """Close the connection without reporting it to the inbox."""
         if not self.closed:
             self.closed = True
-            self.loop.unwatch(self.sock.fileno())
             lib.dsm_link_close(self._c)
-            self.sock.close()
+            if self.is_attached:
+                self.loop.unwatch(self.sock.fileno())
+                self.sock.close()
             self._referenced.clear()
             self._sink = ffi.NULL
 
 
-def _notice_silence(sock: socket.socket) -> None:
+def notice_silence(sock: socket.socket) -> None:
     """Let the kernel close an idle connection if the peer's host does not answer for `PEER_SILENCE_S`."""
     probes = 3
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -22,6 +22,7 @@ from dsm.config import (
     fast_path,
     host_failure_grace,
     memory_limit,
+    mesh_nodes,
     page_timeout,
 )
 from dsm.errors import Status
@@ -33,13 +34,14 @@ from dsm.manager.administration import AdminRequests
 from dsm.manager.allowance import Allowance, MemoryWatch
 from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
+from dsm.manager.dialing import Dialer
 from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
 from dsm.manager.jobhost import JobHost
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
-from dsm.manager.link import Inbox
+from dsm.manager.link import Inbox, Link
 from dsm.manager.meetings import OP_GATHERED, Meetings
 from dsm.manager.membership import Membership
 from dsm.manager.movabledepot import MovableDepot
@@ -49,6 +51,7 @@ from dsm.manager.office import CoordinatorOffice
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.manager.pagetable import PageTableRequests
+from dsm.manager.peering import Peering
 from dsm.manager.pins import RangeCalls
 from dsm.manager.rankscripts import RankScripts
 from dsm.manager.regions import RegionRequests
@@ -104,7 +107,11 @@ class Manager:
         secret = self._secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
         self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
-        self._joining = Joining(self.loop, secret, self.members, inbox)
+        self.members.mesh = mesh_nodes(os.environ)
+        dialer = Dialer(self.loop, secret, self.members)
+        self._joining = Joining(self.loop, dialer, self.members, inbox)
+        new_link = partial(Link, self.loop, None, inbox)
+        self._peering = Peering(self.members, new_link, dialer.start, self.loop.call_later)
         self.sessions = Sessions(self.loop, self.board, name, limited, listener)
         self.allowance = Allowance(memory_limit(os.environ), find_capacity())
         self._client = CoordinatorClient(self.members)
@@ -278,6 +285,10 @@ class Manager:
                 calls[op | OP_NO_REPLY] = self.sync.post
 
         members = self.members
+        self.pages.reach = self.sync.reach = members.reach
+        self.loop.before_wait.append(partial(self._inbox.route_strays, members.reach))
+        self._acceptor.to_peering = self._peering.accepted
+        self._peering.on_connected = self.residency.evictor.offers.link_opened
         members.on_change = self._take_epoch
         members.on_link_lost = self.pages.link_lost
         members.on_node_lost = self._node_lost

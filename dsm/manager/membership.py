@@ -7,6 +7,9 @@ write to the same page.
 
 The coordinator is the live node with the lowest number.  Without etcd, the cluster ends with node 0.
 
+In a large cluster, `links` lacks the members that this node has not talked to.  Use `nodes` to list the
+members, and `reach` to send to one.
+
 Other parts of the manager register a handler for each kind of metadata message.
 """
 
@@ -21,11 +24,13 @@ from typing import Any
 import msgspec
 
 from dsm.errors import InternalError, LimitError, WireError
+from dsm.limits import MAX_NODES, MESH_NODES
 from dsm.log import LimitedLog, logger
 from dsm.manager import validation
 from dsm.manager.link import Inbox, Link, Traffic
 from dsm.wire import membership as meta
 from dsm.wire.companies import Roster
+from dsm.wire.handshake import NO_NODE
 from dsm.wire.header import Family, Fields, pack
 from dsm.wire.membership import MetaKind
 
@@ -62,6 +67,8 @@ class Membership:
         self._past_traffic = Traffic()
         #: Nodes that have sent LEAVE.  They tell the coordinator themselves.
         self._left: set[int] = set()
+        #: Nodes whose links have closed.  Messages may have been dropped, so a link never opens again.
+        self._severed: set[int] = set()
         inbox.families[Family.METADATA] = self._receive
         inbox.lost = self.link_lost
         self.node = 0
@@ -79,6 +86,18 @@ class Membership:
         self.address = ""
         #: Open links by node number.
         self.links: dict[int, Link] = {}
+        #: The nodes whose links are still waiting for a connection.
+        self.unconnected: set[int] = set()
+        #: Nodes with lower numbers connect to each other when they join.
+        self.mesh = MESH_NODES
+        #: The addresses of the nodes that this one may have to dial.
+        self.addresses: dict[int, str] = {}
+        #: Creates and adopts a link that connects in the background.
+        self.open_link: Callable[[int], Link]
+        #: On the coordinator: sends a new list of members to the other nodes.
+        self.publish: Callable[[meta.Members], None] = self._send_to_all
+        #: Called with the link before each metadata message.
+        self.before_send: Callable[[Link], None] = lambda link: None
         #: Live nodes, including this one, in ascending order.
         self.nodes: list[int] = [0]
         #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
@@ -102,6 +121,7 @@ class Membership:
         self.shut_down: Callable[[str], None] = lambda reason: None
         self.on(MetaKind.LEAVE, self._leaves, Sender.ANYONE)
         self.on(MetaKind.MEMBERS, self._announced)
+        self.on(MetaKind.CHANGES, self._changed, Sender.COORDINATOR)
 
     def clock_ns(self) -> int:
         """Return the time on a monotonic clock that all possible coordinators share."""
@@ -129,6 +149,7 @@ class Membership:
         self, link: Link, kind: MetaKind, body: object = None, request: int = 0, number: int = 0
     ) -> None:
         """Send a metadata message; `number` goes into the header's region field."""
+        self.before_send(link)
         payload = None if body is None else meta.encode(body)
         length = 0 if payload is None else len(payload)
         header = pack(Family.METADATA, kind, 0, self.node, self.epoch, length, number, 0, request, 0, 0)
@@ -174,7 +195,45 @@ class Membership:
     @property
     def highest(self) -> int:
         """The highest node number that this node knows of."""
-        return max(self.decided - 1, self.node, *self.links)
+        return max(self.decided - 1, self.node, *(self.links.keys() - self.unconnected))
+
+    def is_on_demand(self, node: int) -> bool:
+        """Return whether the link to `node` is one that may open after both nodes have joined."""
+        return (
+            self.mesh <= max(node, self.node) < MAX_NODES
+            and min(node, self.node) > self.coordinator
+            and node != self.node
+            and not self.etcd
+        )
+
+    def _is_gone(self, node: int) -> bool:
+        return node in self._severed or (node < self.decided and node not in self.nodes)
+
+    def reach(self, node: int) -> Link | None:
+        """Return the link to `node`, opening it if necessary; None if the node is dead or unreachable."""
+        link = self.links.get(node)
+        if link is None and self.is_on_demand(node) and not self._is_gone(node):
+            return self.open_link(node)
+        return link
+
+    def objection(self, node: int) -> str | None:
+        """Return the reason to reject the node number that an authenticated peer claims, or None."""
+        claim = f"the peer claims to be node {node}"
+        if node == NO_NODE:
+            return None
+        if self.node == self.coordinator:
+            return f"{claim}, but a node that connects to node {self.node} has no number yet"
+        if self.is_on_demand(node):
+            if node > self.node and node in self.links and node not in self.unconnected:
+                return f"{claim}, which is already connected"
+            return f"{claim}, which is dead or has lost its link" if self._is_gone(node) else None
+        if node in self.nodes or node in self.links:
+            return f"{claim}, which is already connected"
+        if node < self.decided:
+            return f"{claim}, which was declared dead; numbers are not reused"
+        if node < self.highest:
+            return f"{claim}, but node {self.highest} joined after it"
+        return None
 
     def adopt(self, node: int, link: Link) -> None:
         """Register `link` as the link to `node`, which must not have one yet."""
@@ -206,6 +265,8 @@ class Membership:
         node = link.node
         if self.links.get(node) is link:
             del self.links[node]
+            self.unconnected.discard(node)
+            self._severed.add(node)
             self._past_traffic.add(link.traffic)
         if (node < 0 or node >= self.decided) and not link.leaving:
             who = f"node {node} (it was joining)" if node >= 0 else link.name
@@ -218,6 +279,16 @@ class Membership:
             self.on_suspect(node, link.leaving)
 
     # -- members -----------------------------------------------------------------------------------------
+
+    def enter(self, welcome: meta.Welcome) -> list[meta.Member]:
+        """Adopt the coordinator's view of the cluster; return the members to connect to before READY."""
+        validation.from_coordinator(welcome, welcome.node)
+        self.node, self.epoch, self.mesh = welcome.node, welcome.epoch, welcome.mesh
+        self.cluster = bytes.fromhex(welcome.cluster)
+        self.addresses = {member.node: member.address for member in welcome.members}
+        self.nodes = sorted([*self.addresses, self.node])
+        self.decided = self.node + 1
+        return [] if welcome.is_sparse else [it for it in welcome.members if it.node != self.coordinator]
 
     def _report_unreachable(self, link: Link, reason: str) -> None:
         """Report an unreachable member to the coordinator, or shut down if the cluster has ended."""
@@ -244,6 +315,17 @@ class Membership:
         if members.epoch > self.epoch or not (self.roster.replicas or self.etcd):
             self.update(members)
 
+    def _changed(self, link: Link, request: int, changes: meta.MemberChanges) -> None:
+        joined = {member.node: member.address for member in changes.joined}
+        self.addresses.update(joined)
+        if not self.roster.replicas:  # otherwise a forwarded MEMBERS has overtaken this message
+            nodes = sorted({*self.nodes, *joined}.difference(changes.dead))
+            self._announced(link, request, meta.Members(changes.epoch, nodes, changes.decided))
+
+    def _send_to_all(self, members: meta.Members) -> None:
+        for link in self.links.values():
+            self.send(link, MetaKind.MEMBERS, members)
+
     def update(self, members: meta.Members) -> None:
         """Adopt a list of live nodes, and pass it on.  The coordinator announces its decisions this way."""
         known = set(self.nodes)
@@ -261,21 +343,21 @@ class Membership:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
         if self.node == self.coordinator:
-            for link in self.links.values():
-                self.send(link, MetaKind.MEMBERS, members)
+            self.publish(members)
         elif members.roster.replicas or self.etcd:  # ordering rule 31
-            for node in self.links.keys() & self.nodes:
-                self.send(self.links[node], MetaKind.MEMBERS, members)
+            for link in filter(None, map(self.reach, self.nodes)):
+                self.send(link, MetaKind.MEMBERS, members)
         self.on_change()
         for node in dead:
             self.on_node_lost(node)
+        live = set(self.nodes)
         decided = max(self.decided, members.decided, self.nodes[-1] + 1)
         for node, link in list(self.links.items()):
-            if node < decided and node not in self.nodes:
+            if node < decided and node not in live:
                 link.lose("the coordinator dropped it before it had joined")
         self.decided = decided
-        for node in self.nodes:
-            if node != self.node and node not in self.links:
+        for node in sorted(live - self.links.keys() - {self.node}):
+            if node in self._severed or not self.is_on_demand(node):
                 self._report(node)
                 self.on_suspect(node, False)
         for adopted in self.on_adopted:

@@ -90,9 +90,12 @@ class PageOffers:
         nodes = [
             node
             for node in self._pages.engine.nodes
-            if node in links and node not in silent and self._paused.get((node, is_urgent), 0) <= now
+            if node not in silent and self._paused.get((node, is_urgent), 0) <= now
         ]
-        return max(nodes, key=lambda node: self._free.get(node, 1 << 64), default=None)
+        if linked := [node for node in nodes if node in links]:
+            return max(linked, key=lambda node: self._free.get(node, 1 << 64))
+        nodes.sort(key=lambda node: node < self._pages.engine.node)  # each node starts with its successor
+        return next(filter(self._pages.reach, nodes), None)
 
     def offer(
         self, region: int, runs: list[tuple[int, int]], is_urgent: bool, done: Callable[[bool], None]
@@ -169,6 +172,11 @@ class PageOffers:
 
     # -- slowing down writers ----------------------------------------------------------------------------
 
+    def link_opened(self) -> None:
+        """Schedule the warnings that a new peer has missed."""
+        if self._pages.gate:
+            self._changed()
+
     def warn_if_above(self, limit: int) -> None:
         """Tell other nodes when to stop and resume writing, because diffs and backups cannot be refused."""
         if self._pages.gate:
@@ -176,7 +184,7 @@ class PageOffers:
                 self._informed.add(node)
                 self._send(node, RoomKind.OVERFULL, 0, node in self._warned)
         if self._budget.used > limit:
-            for node in set(self._pages.engine.nodes) - self._warned:
+            for node in (self._pages.links.keys() & self._pages.engine.nodes) - self._warned:
                 self._warned.add(node)
                 self._send(node, RoomKind.OVERFULL, 0, 1)
         elif self._budget.used <= self._budget.limit:

@@ -148,6 +148,8 @@ class PageDriver:
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
+        #: Returns the link for sending to a node; see `Membership.reach`.
+        self.reach: Callable[[int], Link | None] = links.get
         self._board = board
         self._payloads = Payloads(self.engine, self.frames)
         self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
@@ -490,7 +492,7 @@ class PageDriver:
             self._saved.pop(0)()
 
     def _send(self, effect: Send) -> None:
-        link = self.links.get(effect.node)
+        link = self.reach(effect.node)
         if link is not None:
             message = effect.message
             send = link.send_later if message.kind == _CONFIRM else link.send
@@ -504,7 +506,7 @@ class PageDriver:
         if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
             self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
             return
-        link = self.links.get(effect.node)
+        link = self.reach(effect.node)
         if link is not None and not frames.failed and self.loans.lend(link, message, self.epoch):
             self.pages_out += message.count
             self.bytes_out += message.count * frames.page_size
@@ -514,7 +516,7 @@ class PageDriver:
 
     def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
         """Send a `DATA` message, unless the link to `node` has closed."""
-        link = self.links.get(node)
+        link = self.reach(node)
         frames = self.frames.get(message.region)  # pages that waited for a savepoint can outlive their region
         if link is None or frames is None or frames.failed:
             return

@@ -141,7 +141,7 @@ class ReleaseDriver:
 
     def send(self, node: int, message: Message, payload: memoryview) -> None:
         """Send a message with a payload immediately."""
-        link = self._pages.links.get(node)
+        link = self._pages.reach(node)
         if link is not None and not self._pages.frames[message.region].failed:
             link.send(pack_coherence(message, self._pages.epoch, len(payload)), payload)
             link.flush()

@@ -32,7 +32,7 @@ class RosterKeeper:
     def replan(self, roster: Roster | None = None, filled: int | None = None) -> None:
         """Begin and announce a new epoch, after the members have changed or to adopt an edited `roster`."""
         store = self._store
-        live = store.nodes()
+        live = set(store.nodes())
         hosts = {each.node: each.host for each in store.members() if each.node in live}
         planned = plan(roster or store.roster(), hosts, filled)
         if planned != store.roster():

@@ -203,7 +203,7 @@ class Fanout(Generic[T]):
         question = _Question(asked, asked.intersection(members.nodes), then, check)
         self._waiting[number] = question
         for node in question.missing - {members.node}:
-            link = members.links.get(node)
+            link = members.reach(node)
             if link is None:
                 question.missing.discard(node)
             else:
@@ -264,7 +264,7 @@ class Fanout(Generic[T]):
 
 def _silent(node: int, link: Link | None) -> SilentNode:
     """Return what is known about a node that did not answer."""
-    if link is None or link.closed:
+    if link is None or link.closed or not link.is_attached:
         return SilentNode(node)
     try:
         here, there = link.sock.getsockname(), link.sock.getpeername()

@@ -103,7 +103,8 @@ class Sync:
         self.calls = PendingCalls()
         self.lending = Lending(node, self.calls, ordering, self._request, self._finish)
         self.home = SyncHome(self._may_lend)
-        self._links = links
+        #: Returns the link for sending to a node; see `Membership.reach`.
+        self.reach: Callable[[int], Link | None] = links.get
         self._wake = wake
         self._call_later = call_later
         #: Objects that workers of this node have opened, including those whose home has died.
@@ -313,7 +314,7 @@ class Sync:
                 self._finish_lost(ticket, home)
         elif home == self.node:
             self._serve(op, number, home, ticket, worker, a, b, () if relaxed else self.ordering.time)
-        elif home in self._links:
+        elif self.reach(home) is not None:
             payload = b"" if relaxed else self.ordering.call_payload(home)
             self._send(home, op, number, worker, ticket, a, b, payload)
         else:
@@ -530,7 +531,7 @@ class Sync:
         payload: bytes,
         flags: int = 0,
     ) -> None:
-        link = self._links.get(node)
+        link = self.reach(node)
         if link is not None:
             about = node if kind == _REPLY else self.node
             header = pack(_SYNC, kind, flags, about, self.epoch, len(payload), number, count, ticket, a, b)

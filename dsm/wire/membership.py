@@ -11,7 +11,7 @@ import msgspec
 
 from dsm.coherence.messages import TitleReport
 from dsm.compatibility import RELEASE
-from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES
+from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
 from dsm.types import RegionInfo, SyncObject
 from dsm.wire import mappedleases
 from dsm.wire.administration import Administered, CancelDrain, CoordinatorAction, NodeAction
@@ -43,7 +43,7 @@ class MetaKind(IntEnum):
     JOIN = 1
     #: Coordinator to new node: `Welcome`.
     WELCOME = 2
-    #: New node to coordinator: I am connected to every member.
+    #: New node to coordinator: I have opened the links that `Welcome` asked for.
     READY = 3
     #: Coordinator to members: `Members`.  With replicas or etcd, members also forward it to each other.
     MEMBERS = 4
@@ -103,17 +103,21 @@ class MetaKind(IntEnum):
     ASK_FILE = 40
     #: The answer: `FileAnswer`.
     FILE = 41
+    #: Coordinator to the members of a large cluster, instead of MEMBERS: `MemberChanges`.
+    CHANGES = 50
+    #: Coordinator to a member of a large cluster: the region field counts the nodes with its `MemorySource`.
+    MEMORY_SHARERS = 51
 
 
 class Member(msgspec.Struct, frozen=True):
-    """A live node that a joining node must connect to."""
+    """A live node and its address."""
 
     node: int
     #: ``host:port`` at which the node accepts other nodes.
     address: str
 
 
-class Join(msgspec.Struct, frozen=True):
+class Join(msgspec.Struct, frozen=True, omit_defaults=True):
     """A new node's request to join.  `address` is the ``host:port`` at which the node accepts other nodes."""
 
     address: str
@@ -122,6 +126,8 @@ class Join(msgspec.Struct, frozen=True):
     #: The node's version of dsm and byte order, which must equal the coordinator's.
     release: str = RELEASE
     byte_order: str = sys.byteorder
+    #: If `address` has a host name: the same address in numbers, which can be dialed without blocking.
+    numeric: str = ""
 
 
 class MemorySource(msgspec.Struct, frozen=True):
@@ -145,6 +151,9 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     #: Only with etcd: its URL, and the time on the clock that lease deadlines refer to.
     etcd: str = ""
     clock_ns: int = 0
+    #: The cluster's DSM_MESH_NODES, and whether the new node joins without connecting to the members.
+    mesh: Annotated[int, msgspec.Meta(ge=1)] = MESH_NODES
+    is_sparse: bool = False
 
 
 class Members(msgspec.Struct, frozen=True):
@@ -155,6 +164,15 @@ class Members(msgspec.Struct, frozen=True):
     #: Nodes with lower numbers are dead unless they are in `nodes`.
     decided: int = 0
     roster: Roster = Roster()
+
+
+class MemberChanges(msgspec.Struct, frozen=True):
+    """The difference between the receiver's `Members` and the current ones."""
+
+    epoch: int
+    decided: int
+    joined: list[Member]
+    dead: list[int]
 
 
 class BackupsFilled(msgspec.Struct, frozen=True, tag=True):
@@ -330,6 +348,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HEAP: PoolReply,
     MetaKind.ASK_FILE: FileQuestion,
     MetaKind.FILE: FileAnswer,
+    MetaKind.CHANGES: MemberChanges,
+    MetaKind.MEMORY_SHARERS: None,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.

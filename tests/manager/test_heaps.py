@@ -35,6 +35,7 @@ class _Node:
             node=0,
             nodes=[0, 1, 2],
             links=self.links,
+            reach=self.links.get,
             send=lambda link, kind, body, request: link.requests.append(request),
             on=self.handlers.__setitem__,
             on_announcement=self.handlers.__setitem__,

@@ -20,6 +20,7 @@ class Node:
             node=1,
             nodes=[0, 1, 2, 3],
             links=self.links,
+            reach=self.links.get,
             on=self.handlers.__setitem__,
             send=lambda link, *words: link.sent.append(words),
         )

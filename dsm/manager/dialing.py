@@ -1,0 +1,177 @@
+"""Opens and authenticates every connection from this node to another one.
+
+A joining node blocks in `Dialer.connect`; a running node uses `Dialer.start`, which works in the event loop.
+An acceptor hangs up on handshakes that are too slow or too many, so both try again after a hang-up.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import time
+from collections.abc import Callable, Generator
+from typing import NamedTuple
+
+from dsm.errors import AuthenticationError, DSMError, LimitError
+from dsm.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
+from dsm.loop import IN, OUT, Loop
+from dsm.manager.acceptor import parse_address
+from dsm.manager.link import notice_silence
+from dsm.manager.membership import Membership
+from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NONCE_BYTES, NodeHandshake
+
+#: The pauses after successive hang-ups.
+_PAUSES_S = (0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28)
+_HANG_UPS = (EOFError, ConnectionResetError, BrokenPipeError)
+
+
+class Dialed(NamedTuple):
+    """An authenticated connection, and the bytes that arrived with the end of its handshake."""
+
+    node: int
+    sock: socket.socket
+    leftover: bytes
+
+
+#: Yields the events for which it waits.
+_Steps = Generator[int, None, Dialed]
+
+
+class Dialer:
+    """Connects to other nodes."""
+
+    def __init__(self, loop: Loop, secret: bytes, members: Membership) -> None:
+        self._loop = loop
+        self._secret = secret
+        self._members = members
+
+    def connect(self, address: str, node: int | None, claim: int) -> Dialed:
+        """Connect to a node (None: whichever is at the address), and authenticate as node `claim`."""
+        name = f"the node at {address}" if node is None else f"node {node} at {address}"
+        pauses = iter(_PAUSES_S)
+        while True:
+            try:
+                sock = socket.create_connection(parse_address(address), timeout=HANDSHAKE_TIMEOUT_S)
+            except OSError as error:
+                raise AuthenticationError(
+                    f"cannot connect to {name}: {error}. Check that its manager is running."
+                ) from None
+            steps = self._shake_hands(sock, name, node, claim)
+            try:
+                while True:
+                    next(steps)
+            except StopIteration as end:
+                dialed: Dialed = end.value
+                return dialed
+            except _HANG_UPS:
+                sock.close()
+                if not (pause := next(pauses, 0)):
+                    raise AuthenticationError(f"{name} closed the connection") from None
+                time.sleep(pause)
+            except TimeoutError:
+                raise AuthenticationError(f"{name} did not answer within {HANDSHAKE_TIMEOUT_S:g} s") from None
+            except OSError as error:
+                raise AuthenticationError(f"the connection to {name} failed: {error}") from None
+
+    def start(self, address: str, node: int, done: Callable[[Dialed | DSMError], None]) -> Callable[[], None]:
+        """Begin to connect to a member at a numeric address; return a function that cancels the attempt.
+
+        The loop calls `done` later.  A `LimitError` means that this node is at fault.  Like a link, the
+        attempt waits for a stopped manager for as long as its host answers.
+        """
+        name = f"node {node} at {address}"
+        claim = self._members.node
+        return _Dial(
+            self._loop, address, lambda sock: self._shake_hands(sock, name, node, claim), done
+        ).cancel
+
+    def _shake_hands(self, sock: socket.socket, name: str, node: int | None, claim: int) -> _Steps:
+        cluster = NO_CLUSTER if claim == NO_NODE else self._members.cluster
+        client = NodeHandshake(self._secret, secrets.token_bytes(NONCE_BYTES), node=claim, cluster=cluster)
+        output = client.start()
+        while not client.done:
+            try:
+                if output:
+                    output = output[sock.send(output) :]
+                elif data := sock.recv(4096):
+                    output = client.feed(data)
+                else:
+                    raise EOFError("it closed the connection")
+            except BlockingIOError:
+                yield OUT if output else IN
+        if client.peer is None or client.peer.node >= MAX_NODES or node not in (None, client.peer.node):
+            found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
+            raise AuthenticationError(f"expected {name}, but found {found}; was it restarted?")
+        return Dialed(client.peer.node, sock, client.leftover)
+
+
+class _Dial:
+    """One connection that the loop is opening."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        address: str,
+        shake_hands: Callable[[socket.socket], _Steps],
+        done: Callable[[Dialed | DSMError], None],
+    ) -> None:
+        self._loop = loop
+        self._address = address
+        self._shake_hands = shake_hands
+        self._done = done
+        self._pauses = iter(_PAUSES_S)
+        self._sock: socket.socket | None = None
+        self._is_cancelled = False
+        loop.call_later(0, self._begin)
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self._close()
+
+    def _close(self) -> None:
+        if self._sock is not None:
+            self._loop.unwatch(self._sock.fileno())
+            self._sock.close()
+            self._sock = None
+
+    def _begin(self) -> None:
+        if self._is_cancelled:
+            return
+        try:
+            sock = self._sock = socket.socket(socket.AF_INET6 if "[" in self._address else socket.AF_INET)
+        except OSError as error:
+            self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))
+            return
+        steps = self._connect(sock)
+        self._loop.watch(sock.fileno(), lambda _: self._advance(sock, steps))
+        self._advance(sock, steps)
+
+    def _connect(self, sock: socket.socket) -> _Steps:
+        sock.setblocking(False)
+        notice_silence(sock)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_S * 1000)
+        try:
+            sock.connect(socket.getaddrinfo(*parse_address(self._address), flags=socket.AI_NUMERICHOST)[0][4])
+        except BlockingIOError:
+            yield OUT
+        dialed = yield from self._shake_hands(sock)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)  # see `Link.check_silence`
+        return dialed
+
+    def _advance(self, sock: socket.socket, steps: _Steps) -> None:
+        try:
+            self._loop.modify(sock.fileno(), next(steps))
+        except StopIteration as end:
+            self._loop.unwatch(sock.fileno())
+            self._sock = None
+            self._done(end.value)
+        except (DSMError, EOFError, OSError, UnicodeError) as error:
+            self._close()
+            if isinstance(error, _HANG_UPS) and (pause := next(self._pauses, 0)):
+                self._loop.call_later(pause, self._begin)
+            else:
+                advice = "Check that the node is running, and that all hosts can connect to each other"
+                self._done(AuthenticationError(self._explain(error, advice)))
+
+    def _explain(self, error: Exception, advice: str) -> str:
+        return f"host {socket.gethostname()} cannot connect to {self._address}: {error}. {advice}."

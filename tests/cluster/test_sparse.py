@@ -1,0 +1,151 @@
+"""Real clusters whose links open on first use."""
+
+import os
+import resource
+import signal
+import socket
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+import dsm
+from dsm.config import mesh_nodes
+from dsm.inspection import ask_status
+from dsm.testing import Cluster
+from dsm.testing.network import Network, why_not
+from helpers.companies import kill_node, node_statuses, wait_protected
+from helpers.waiting import wait_until
+
+large_only = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="run by `make large`")
+
+
+@pytest.fixture(autouse=True)
+def _no_mesh(monkeypatch):
+    monkeypatch.setenv("DSM_MESH_NODES", "1")
+
+
+def incoming(manager):
+    """Count the established connections to a manager's port."""
+    port = f":{int(manager.listen.rpartition(':')[2]):04X}"
+    rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines())
+    return len({row[2] for row in rows if row[1].endswith(port) and row[3] == "01"})
+
+
+@cache
+def table(node, **options):
+    return node.array(f"table {options}", (64, 16384), "i8", page_size=4096, **options)
+
+
+def create(node):
+    table(node)
+
+
+def add(node, options):
+    array = table(node, **options)
+    for _ in range(5):
+        with node.lock("sum"):
+            array[:, 0] += 1
+        node.barrier()
+    return int(array.sum())
+
+
+def total(node, options):
+    return int(table(node, **options).sum())
+
+
+def poke(node, value):
+    """Touch single pages of every directory node, so that the short path handles the faults."""
+    array = table(node)
+    before = [int(array[row, 700]) for row in range(3, 64, 8)]
+    for row in range(3, 64, 8):
+        array[row, 700] = value
+    return before
+
+
+def members(node):
+    return list(node.nodes)
+
+
+def test_links_open_on_first_use_and_each_pair_keeps_one():
+    with Cluster(4) as cluster:
+        assert [incoming(each) for each in cluster.managers[1:]] == [0, 0, 0]
+        wait_until(lambda: len({it.memory.limit for it in node_statuses(cluster.managers[0])}) == 1)
+        for value, worker in enumerate(cluster.workers):
+            assert worker.call(poke, (value + 1) % 4) == [value] * 8
+        for options in ({}, {"consistency": "release"}):
+            assert cluster.all(add, options) == [64 * 20] * 4
+        wait_until(lambda: [incoming(each) for each in cluster.managers[1:]] == [2, 1, 0])
+
+
+def test_a_node_without_a_link_learns_of_a_death_and_can_still_add_replicas():
+    with Cluster(4) as cluster:
+        worker = cluster.workers[1]
+        kill_node(cluster, 2)
+        wait_until(lambda: worker.call(members) == [0, 1, 3])
+        assert worker.call(total, {"replicas": 1}) == 0
+        wait_protected(cluster)
+        kill_node(cluster, 3)
+        wait_until(lambda: worker.call(members) == [0, 1])
+        assert cluster.workers[0].call(total, {"replicas": 1}) == 0
+
+
+@pytest.mark.parametrize("ending", [signal.SIGCONT, pytest.param(signal.SIGKILL, marks=large_only)])
+def test_a_dial_waits_for_a_stopped_node_without_blocking_the_loop(ending):
+    with Cluster(3) as cluster:
+        cluster.all(create)
+        os.kill(cluster.managers[2].pid, signal.SIGSTOP)
+        reading = cluster.workers[1].start(total, {})
+        wait_until(lambda: incoming(cluster.managers[2]))
+        assert [each.node for each in ask_status(cluster.managers[1].socket).silent] == [2]
+        os.kill(cluster.managers[2].pid, ending)
+        if ending == signal.SIGCONT:
+            assert reading.result() == 0
+        else:
+            with pytest.raises(dsm.PageLostError):
+                reading.result()
+
+
+@large_only
+def test_a_dialer_that_was_stopped_during_the_handshake_dials_again():
+    with Cluster(3) as cluster:
+        cluster.all(create)
+        _, low, high = cluster.managers
+        os.kill(low.pid, signal.SIGSTOP)
+        reading = cluster.workers[2].start(total, {})
+        wait_until(lambda: incoming(low))
+        os.kill(high.pid, signal.SIGSTOP)
+        os.kill(low.pid, signal.SIGCONT)
+        wait_until(lambda: not incoming(low), 30)
+        os.kill(high.pid, signal.SIGCONT)
+        assert reading.result() == 0
+
+
+@large_only
+def test_a_node_without_descriptors_does_not_blame_its_peer(capfd):
+    with Cluster(3) as cluster:
+        cluster.all(create)
+        resource.prlimit(cluster.managers[2].pid, resource.RLIMIT_NOFILE, (3, 3))
+        cluster.workers[2].start(total, {})
+        wait_until(lambda: cluster.workers[0].call(members) == [0, 1])
+    assert "ulimit -n" in capfd.readouterr().err
+
+
+@large_only
+@pytest.mark.skipif(bool(why_not()), reason=why_not())
+def test_an_unreachable_peer_is_named_with_its_address(capfd):
+    with Network(3) as network, Cluster(3, network=network) as cluster:
+        network.cut(1, 2)
+        with pytest.raises(dsm.PageLostError):
+            cluster.workers[1].call(total, {})
+        assert cluster.workers[1].call(members) == [0, 1]
+    assert (
+        f"host {socket.gethostname()} cannot connect to {cluster.managers[2].listen}"
+        in capfd.readouterr().err
+    )
+
+
+@pytest.mark.parametrize("text", ["0", "-1", "many", "100000"])
+def test_a_bad_threshold_is_refused(text):
+    with pytest.raises(dsm.UsageError, match="DSM_MESH_NODES"):
+        mesh_nodes({"DSM_MESH_NODES": text})
