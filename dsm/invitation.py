@@ -37,8 +37,8 @@ class Invitation(msgspec.Struct, frozen=True):
     def __repr__(self) -> str:
         return f"<Invitation from {self.host}>"
 
-    def __rich_repr__(self) -> list[str]:  # the inherited method would show the secret in tracebacks
-        return [self.host]
+    def __rich_repr__(self) -> list[tuple[str, str]]:  # the inherited method would show the secret
+        return [("host", self.host)]
 
     def encode(self) -> str:
         """Return the invitation as one line of text."""
