@@ -106,7 +106,8 @@ class Joining:
             link = self._connect(text, None, NO_NODE)
             members.coordinator = link.node
             own = announced_address(members.address, link.sock.getsockname()[0])
-            members.send(link, MetaKind.JOIN, meta.Join(own, proc.host_identity(), numeric_address(own)))
+            join = meta.Join(own, proc.host_identity(), numeric=numeric_address(own))
+            members.send(link, MetaKind.JOIN, join)
             link.flush()
             try:
                 return link, self._wait_for(link, meta.Welcome, deadline - time.monotonic())

@@ -117,7 +117,7 @@ class Member(msgspec.Struct, frozen=True):
     address: str
 
 
-class Join(msgspec.Struct, frozen=True, omit_defaults=True):
+class Join(msgspec.Struct, frozen=True):
     """A new node's request to join.  `address` is the ``host:port`` at which the node accepts other nodes."""
 
     address: str
