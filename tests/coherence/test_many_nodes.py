@@ -13,7 +13,7 @@ from dsm.coherence.release.intervals import Interval, Log
 from dsm.limits import MAX_NODES
 from dsm.manager.validation import page_message
 from dsm.types import RegionInfo, RegionOptions
-from simulator.scale import size_of
+from helpers.scale import size_of
 
 REGION = RegionInfo(1, RegionOptions(8 * 4096, consistency="release", home=0), 0, (0, 1))
 

@@ -8,6 +8,6 @@ from dsm.manager.pages import PageDriver
 
 def test_pages_of_a_destroyed_region_are_not_sent():
     link = Mock()
-    driver = SimpleNamespace(links={1: link}, frames={})
+    driver = SimpleNamespace(reach={1: link}.get, frames={})
     PageDriver.send_data(driver, 1, SimpleNamespace(region=3), bytes(4096))
     assert link.mock_calls == []

@@ -22,7 +22,7 @@ INVALID = {
     "address beyond the address space": (RegionInfo, GOOD, {"address": 1 << 47}),
     "number too large": (RegionInfo, GOOD, {"region": 1 << 32}),
     "welcome without the coordinator": (meta.Welcome, WELCOME, {"members": []}),
-    "welcome with an invalid number": (meta.Welcome, WELCOME, {"node": 64}),
+    "welcome with an invalid number": (meta.Welcome, WELCOME, {"node": 1024}),
     "invalid cluster id": (meta.Welcome, WELCOME, {"cluster": "xyz"}),
     "epoch too large": (meta.Welcome, WELCOME, {"epoch": 1 << 32}),
     "an invalid region in a welcome": (
@@ -32,7 +32,7 @@ INVALID = {
     ),
     "live nodes without this one": (meta.Members, meta.Members(3, [0, 1]), {"nodes": [0, 2]}),
     "live nodes with an invalid number": (meta.Members, meta.Members(3, [0, 1]), {"nodes": [0, 1, 1 << 40]}),
-    "a missing rank on an invalid node": (meta.Ranks, meta.Ranks({3: 1}), {"missing": {3: 64}}),
+    "a missing rank on an invalid node": (meta.Ranks, meta.Ranks({3: 1}), {"missing": {3: 1024}}),
     "a negative rank": (meta.Ranks, meta.Ranks({3: 1}), {"missing": {-1: 0}}),
     "decided numbers beyond the last one": (meta.Members, meta.Members(3, [0, 1]), {"decided": 1025}),
 }

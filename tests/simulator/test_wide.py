@@ -3,8 +3,8 @@
 import pytest
 
 from dsm.coherence.release.home import Home
+from helpers.scale import compare
 from simulator.runner import WIDE, report, run_seed
-from simulator.scale import compare
 
 
 @pytest.mark.parametrize("model", WIDE)

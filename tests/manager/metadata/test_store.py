@@ -18,7 +18,7 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
+from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REPLICATED_NODES
 from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
@@ -94,14 +94,13 @@ class TestMembers:
         with pytest.raises(LimitError, match="the limit with replicas"):
             store.add_member("")
 
-    def test_too_many_nodes(self, store):
-        for node in range(2, MAX_NODES):
+    def test_too_many_nodes(self, store, monkeypatch):
+        monkeypatch.setattr("dsm.manager.metadata.embedded.MAX_NODES", 10)
+        for node in range(2, 10):
             assert store.add_member("") == node
         store.remove_member(5)
         epoch = store.epoch()
-        with pytest.raises(
-            LimitError, match=rf"{MAX_NODES} nodes have joined .* \({MAX_NODES - 1} are live\)"
-        ):
+        with pytest.raises(LimitError, match=r"10 nodes have joined .* \(9 are live\)"):
             store.add_member("")
         assert store.epoch() == epoch
 
