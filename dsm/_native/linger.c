@@ -16,7 +16,7 @@ static struct {
   ino_t inode; /* the program may close the descriptor and reuse its number */
 } lingering;
 
-static void linger(int status, void *unused) {
+static void linger(int status, void *argument __attribute__((unused))) {
   struct stat file;
   char byte = 0;
   if (status != 0 || getpid() != lingering.pid || fstat(lingering.fd, &file) || file.st_ino != lingering.inode) return;

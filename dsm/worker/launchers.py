@@ -110,6 +110,12 @@ def is_first_host(job: LaunchedJob) -> bool:
     )
 
 
+def may_kill_idle_hosts(job: LaunchedJob) -> bool:
+    """Return whether Slurm may kill a host's node once its ranks have exited."""
+    # Hydra's daemon is then a Slurm task, and exits with its ranks.
+    return job.command == "srun" or (job.command == "mpiexec" and "SLURM_STEP_ID" in os.environ)
+
+
 def cluster_wide_name(job: LaunchedJob) -> str:
     """Return a name that is the same on all hosts of the job, and that no other running job has."""
     if job.command == "srun":

@@ -62,7 +62,7 @@ class Rendezvous:
         except DSMError as error:
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
             raise error_for(status_of(error), f"cannot attach {who}: {error}") from None
-        if job.command == "srun" and not self._place.guest:
+        if launchers.may_kill_idle_hosts(job) and not self._place.guest:
             try:
                 _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
             except BaseException:
@@ -121,10 +121,8 @@ class Rendezvous:
         variable = "" if job.command == "mpirun" else job.rank_variable
         plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, invitation_file)
         options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
-        with listener.dup() as copy, open(os.dup(2), "wb") as output:
-            # Hydra's daemon runs as long as a rank's output is open, which keeps Slurm from killing the node.
-            held = [output.fileno()] if job.command == "mpiexec" else []
-            yield ManagerStart(options, copy, held, _left(self._deadline))
+        with listener.dup() as copy:
+            yield ManagerStart(options, copy, timeout_s=_left(self._deadline))
 
     def _mpi_world(self) -> Any:
         """Return mpi4py's communicator of all ranks if the invitation travels through it, otherwise None."""
