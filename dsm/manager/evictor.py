@@ -102,7 +102,7 @@ class Evictor:
     def close(self, batch: SectionBatch) -> None:
         """Unmap sections from all workers (ordering rule 68)."""
         for twins in self._pages.twins.values():
-            twins.trim(0, 0)
+            twins.trim()
         for region, index in batch.keys:
             self.gated[region].tables.set_section(index, False)
         runs = self._runs(batch.keys)

@@ -65,12 +65,12 @@ class Twins:
         """The memory of twins and diffs, including the memory that is kept for reuse."""
         return self._live + self._kept + self._buffered + len(self._spares) * MAX_DIFF_BYTES
 
-    def trim(self, page: int, count: int) -> int:
-        """Free the memory that is only kept for reuse; return the bytes of the live twins in a range."""
+    def trim(self) -> None:
+        """Free the memory that is only kept for reuse."""
         table, size = self._table, self._frames.page_size
         was_frugal, self._is_frugal = self._is_frugal, True
         if table is None or self._map is None:
-            return 0
+            return
         self._spares.clear()
         if self._kept:
             table.release()
@@ -80,7 +80,6 @@ class Twins:
             for exist, low, high in table.split(0, self._frames.region.pages):
                 if not exist:
                     self._map.madvise(mmap.MADV_DONTNEED, low * size, (high - low) * size)
-        return size * sum(high - low for exist, low, high in table.split(page, count) if exist)
 
     def make(self, page: int, count: int) -> None:
         """Copy frames to new twins.  Workers must not have write access to the pages yet.
