@@ -59,12 +59,14 @@ class RegionSections:
         return [*runs, (0, self.locked)] if self.locked else runs
 
     def awaited(self) -> list[tuple[int, int]]:
-        """Return the ranges for which a fault, prefetch or pin is waiting."""
+        """Return the ranges for which a fault, prefetch, pin or rehoming is waiting."""
         requester = self.region.requester
         runs = [(page, 1) for page in requester.waiting]
         for bulk in requester.bulks.active:
             first = bulk.page if bulk.pin else bulk.cursor
             runs.append((first, bulk.end - first))
+        if isinstance(self.region, ReleaseRegion):
+            runs += [(each.page, each.count) for each in self.region.requester.rehomings.active]
         return runs
 
     def twin_bytes(self, page: int, count: int) -> int:

@@ -15,6 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from enum import IntEnum
+from itertools import accumulate
 from typing import Protocol, TypeAlias
 
 #: A region's number, and the index of a section in it.
@@ -22,6 +23,10 @@ SectionKey: TypeAlias = tuple[int, int]
 
 #: Limits on the number of bytes that the budget keeps free, and evicts in one batch.
 MIN_BATCH_BYTES, MAX_BATCH_BYTES = 2 << 20, 16 << 20
+#: Bytes that a node keeps open even if other nodes must evict pages that they are using.
+WORKING_BYTES = 4 << 20
+#: Copies are evicted ahead of demand only if that frees this many bytes.
+WORTHWHILE_BYTES = 1 << 20
 #: Ticks for which a thread keeps the sections of its last fault, so that its instruction can finish.
 GUARD_TICKS = 2
 #: Ticks after which the budget stops counting on a batch, and turns to other sections.
@@ -147,6 +152,8 @@ class Budget:
         self._has_grown = False
         #: True if sections were closed since the last eviction began.
         self._has_closed = False
+        #: True if another node declined part of the last offer.
+        self._was_declined = False
         #: True if the last `step` needed memory, but had nothing to evict or wait for.
         self._is_exhausted = False
 
@@ -199,6 +206,8 @@ class Budget:
                 has_failed = batch.cost == EvictionCost.SOLE and key not in batch.declined
                 cost = EvictionCost.STUCK if has_failed else EvictionCost.SOLE
             self._file(key, nbytes, cost)
+        if batch.cost == EvictionCost.SOLE:
+            self._was_declined = bool(batch.declined)
         if batch.cost == EvictionCost.SOLE and self.used < before:  # slow progress is not a stall
             for demand in self.demands:
                 demand.stalled = 0
@@ -297,7 +306,12 @@ class Budget:
                 demand.stalled = 0
             self._grant(first)
         while not first and self.guests and self._lack(self.guests[0]) <= 0:
-            self._grant(self.guests.pop(0))
+            guest = self.guests.pop(0)
+            idle = [key for key in guest.keys if key not in self.opened]
+            self._grant(guest)
+            for key in idle:  # no worker is using them, so they are closed first
+                if key in self.opened:
+                    self.opened.move_to_end(key, last=False)
 
     def _overtake(self) -> None:
         """Serve the demands that need no eviction, so that resident pages stay usable."""
@@ -314,8 +328,8 @@ class Budget:
         self._admit()
         self._is_exhausted = False
         first = self._first()
-        own = self._lack(first) if first else self.used - self.limit
-        is_urgent = own > 0
+        own = missing = self._lack(first) if first else self.used - self.limit
+        is_urgent = missing > 0
         if self._has_grown:
             own = max(own, self.used + self.batch_bytes - self.target)
         lack = max(own, self._lack(self.guests[0])) if self.guests else own
@@ -332,10 +346,10 @@ class Budget:
             factor = 2 if self._open_bytes > self.target - floor else 1
             if self._close(factor * amount, floor):
                 return
-        if self._evict(EvictionCost.CLEAN, amount) or self._evict(EvictionCost.DIRTY, amount):
-            return
-        may_move = not active and own > 0 and self._store.can_move(is_urgent)
-        if may_move and self._evict(EvictionCost.SOLE, amount, is_urgent):
+        for cost in (EvictionCost.CLEAN, EvictionCost.DIRTY):
+            if (is_urgent or self.guests or self._is_worthwhile(cost)) and self._evict(cost, amount):
+                return
+        if not active and own > 0 and self._move(amount, missing):
             return
         if self.guests or not active:
             is_needed = is_urgent or any(guest.is_urgent for guest in self.guests)
@@ -347,6 +361,28 @@ class Budget:
             self._has_grown = False
             self._is_exhausted = is_urgent
             self._overtake()
+
+    def _is_worthwhile(self, cost: EvictionCost) -> bool:
+        """Evicting less would drop the pages of a strided read-ahead as fast as they arrive."""
+        totals = accumulate(self.charges[key] for key in self._closed[cost])
+        return any(total >= WORTHWHILE_BYTES for total in totals)
+
+    def _move(self, amount: int, missing: int) -> bool:
+        """Offer last copies, or shrink the working set if other nodes are as full; return whether it began.
+
+        An urgent offer displaces pages that the receiver is using.  Unless such offers are small and the last
+        resort, the receiver sends as much back.
+        """
+        may_ask = missing <= 0 or not self._was_declined  # a waiting thread must not try every node in turn
+        if may_ask and self._store.can_move(False) and self._evict(EvictionCost.SOLE, amount):
+            return True
+        if missing <= 0:
+            return False
+        least = min(self.batch_bytes, WORKING_BYTES)
+        amount = min(amount, missing + least)
+        if self._close(amount, least):
+            return True
+        return self._store.can_move(True) and self._evict(EvictionCost.SOLE, amount, True)
 
     def _refuse_guests(self) -> None:
         """Offers never wait for this node's own offers, which may be waiting for them (ordering rule 70)."""

@@ -172,6 +172,21 @@ def test_a_full_cluster_raises_an_error_and_keeps_its_data(nodes):
         assert all(_frame_bytes(manager.process.pid) <= LIMIT for manager in cluster.managers)
 
 
+def _sort_the_other_half(node):
+    a = node.array("a", (2, 16 * ROW), "i8", consistency="release")
+    a[node.rank] = np.arange(16 * ROW) * 2654435761 % (16 * ROW)
+    node.barrier()
+    a[1 - node.rank].sort()
+    node.barrier()
+    assert np.array_equal(a[node.rank], np.arange(16 * ROW))
+    return node.statistics().bytes_moved
+
+
+def test_nearly_full_nodes_do_not_pass_pages_back_and_forth():
+    with Cluster(nodes=2, workers=1, memory="28M") as cluster:
+        assert sum(cluster.all(_sort_the_other_half)) <= 32 * MIB
+
+
 def test_a_node_writes_four_times_its_limit_in_one_interval(uneven):
     large, small, manager = _fill_remotely(uneven, 64, consistency="release", home=0)
     assert small.call(_add, manager) <= LIMIT

@@ -20,6 +20,8 @@ class ModelStore:
         self.costs = defaultdict(lambda: EvictionCost.CLEAN)
         self.gate, self.mapped, self.pins = set(), set(), set()
         self.has_peer = True
+        #: True if the other node takes only urgent offers.
+        self.is_peer_full = False
         self.evicted, self.refused = [], []
 
     def size(self, key):
@@ -32,7 +34,7 @@ class ModelStore:
         return self.pins
 
     def can_move(self, is_urgent):
-        return self.has_peer
+        return self.has_peer and (is_urgent or not self.is_peer_full)
 
     def open(self, key):
         self.gate.add(key)

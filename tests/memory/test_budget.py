@@ -38,6 +38,46 @@ def test_clean_copies_go_first_and_only_copies_last():
     assert store.evicted == [2, 1, 0]
 
 
+def _beside_a_full_peer(last_copies):
+    store = ModelStore(sections=128)
+    store.is_peer_full = True
+    for index in range(last_copies):
+        store.costs[1, index] = EvictionCost.SOLE
+        store.touch(index)
+    return store
+
+
+def test_a_node_shrinks_its_working_set_before_it_burdens_a_full_peer():
+    store = _beside_a_full_peer(120)
+    for index in range(1000, 1100):
+        store.touch(index)
+    assert min(store.evicted) == 1000
+
+
+def test_a_full_peer_gets_little_more_than_is_missing():
+    assert _beside_a_full_peer(129).evicted == [0, 1, 2, 3, 4]
+
+
+def test_ordinary_offers_do_not_displace_the_pages_in_use():
+    store = ModelStore(sections=64)
+    for index in range(16):
+        store.touch(index)
+    for key in [(2, index) for index in range(64)]:
+        store.held[key], store.costs[key] = MIB, EvictionCost.SOLE
+        store.budget.guests.append(Demand([key], lambda: None, store.refused.append, is_urgent=False))
+        store.settle()
+    assert len(store.refused) == 24
+    assert not store.evicted
+
+
+def test_a_few_pages_are_not_evicted_ahead_of_demand():
+    store = _beside_a_full_peer(120)
+    store.held[1, 1000] = 4096
+    store.budget.changed((1, 1000))
+    store.settle()
+    assert not store.evicted
+
+
 def test_sparse_sections_are_closed_but_not_evicted():
     store = ModelStore()
     for index in range(200):
