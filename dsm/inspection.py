@@ -133,7 +133,9 @@ def _keep_only(found: LocalClusters, address: str) -> None:
     found.silent = [silent for silent in found.silent if silent.socket == address]
 
 
-def ask_status(address: str, timeout_s: float | None = None) -> ClusterStatus | SilentManager:
+def ask_status(
+    address: str, timeout_s: float | None = None, *, is_local: bool = False
+) -> ClusterStatus | SilentManager:
     """Ask the manager at `address` about its cluster.
 
     Parameters
@@ -142,6 +144,8 @@ def ask_status(address: str, timeout_s: float | None = None) -> ClusterStatus | 
         The manager's local socket, ``@dsm-…``.
     timeout_s
         How many seconds to wait for the answer; by default `ANSWER_S`.
+    is_local
+        True to leave out the other nodes, so that the manager need not connect to them.
 
     Raises
     ------
@@ -158,7 +162,7 @@ def ask_status(address: str, timeout_s: float | None = None) -> ClusterStatus | 
         if state in STOPPED:
             return SilentManager(address, manager.pid, state, STOPPED[state])
         try:
-            answer, descriptor = manager.ask(control.GetStatus(), control.StatusReply)
+            answer, descriptor = manager.ask(control.GetStatus(is_local), control.StatusReply)
         except TimeoutError:
             state = process_state(manager.pid).letter
             reason = STOPPED.get(state, f"no answer within {timeout_s:g} s")

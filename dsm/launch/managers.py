@@ -1,4 +1,4 @@
-"""Starts a launcher's managers, watches them, and shuts them down.  The coordinator shuts down last.
+"""Starts a launcher's managers, watches them, and shuts them down.
 
 `dsm.manager_process` describes how a launcher and a manager communicate.
 """
@@ -12,12 +12,14 @@ import select
 import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
 
 from dsm import proc
 from dsm.errors import DSMError
 from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.launch.processes import ChildProcess, before_exec, detach
 from dsm.launch.streams import Relay, Sink
+from dsm.limits import MESH_NODES
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager_process import RosterReport, manager_environment, parse_ready
@@ -30,6 +32,19 @@ END_S = 2.0
 _READY_BYTES = 1 << 16
 _PREFIX = b"manager of node %d: "
 _LOCAL = "127.0.0.1:0"
+
+_Node = TypeVar("_Node")
+
+
+def shutdown_order(nodes: Sequence[_Node]) -> tuple[Sequence[_Node], Sequence[_Node]]:
+    """Divide a job's nodes into two groups that shut down one after the other.
+
+    The coordinator normally comes last.  In a large cluster, every node would then recover from the departure
+    of every other.  There it comes first, which ends the whole cluster unless etcd provides a successor.
+    """
+    if len(nodes) > MESH_NODES and not os.environ.get("DSM_METADATA", "").strip().startswith("etcd"):
+        return nodes[:1], nodes[1:]
+    return nodes[1:], nodes[:1]
 
 
 class LaunchedManager(ChildProcess):
@@ -313,11 +328,11 @@ class ManagerGroup:
             relay.mute()
 
     def end(self) -> None:
-        """Shut down all managers and reap them.  The coordinator shuts down last."""
+        """Shut down all managers and reap them."""
         self._ending = True
         self.mute()
         running = [manager for manager in self._managers if not manager.has_ended()]
-        for managers in (running[1:], running[:1]):
+        for managers in shutdown_order(running):
             for manager in managers:
                 manager.signal_group(signal.SIGTERM)
                 manager.signal_group(signal.SIGCONT)

@@ -196,7 +196,7 @@ def describe_loss(cluster: ClusterStatus, number: int) -> str:
     Parameters
     ----------
     cluster
-        The status of the node's cluster.
+        A status that includes the node.
     number
         The node's number.
     """
@@ -265,7 +265,7 @@ class _Foreground:
 
     def _print_loss(self) -> None:
         try:
-            cluster = ask_status(self._manager.socket, _STATUS_S)
+            cluster = ask_status(self._manager.socket, _STATUS_S, is_local=True)
         except (OSError, DSMError):
             return
         if isinstance(cluster, SilentManager):

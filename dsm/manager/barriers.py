@@ -59,7 +59,8 @@ class LentBarriers:
     Parameters
     ----------
     node, peers
-        Number of this node, and of the nodes to which it has links.
+        Number of this node, and of the nodes to which it has links.  In a large cluster, these are not all
+        members, but they include the coordinator and every reachable node that it has sent a message to.
     states, objects
         The barriers whose home is this node, and the objects that its workers have opened.
     ordering

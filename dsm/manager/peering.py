@@ -53,6 +53,8 @@ class Peering:
         self._unannounced: set[int] = set()
         #: Called when a link has got its connection.
         self.on_connected: Callable[[], None] = lambda: None
+        #: Called with an explanation for the user when a dial has failed.
+        self.on_failure: Callable[[str], None] = lambda text: None
         members.open_link = self._open
         members.on_adopted.append(self._review)
 
@@ -95,10 +97,12 @@ class Peering:
                 self._attach(node, result.sock, result.leftover)
             else:
                 result.sock.close()
-        elif isinstance(result, LimitError):  # reporting the peer would expel a healthy node
-            members.shut_down(str(result))
         elif node in members.unconnected:
-            members.links[node].lose(str(result))
+            self.on_failure(f"node {members.node} cannot reach node {node}: {result}")
+            if isinstance(result, LimitError):  # reporting the peer would expel a healthy node
+                members.shut_down(str(result))
+            else:
+                members.links[node].lose(str(result))
 
     def accepted(self, node: int, sock: socket.socket, leftover: bytes) -> None:
         """Take a connection or a knock to which `Membership.objection` had no objection."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dsm.limits import MAX_REPLICATED_NODES
 from dsm.manager.leaseservers import WorkerId
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.rpc import Announcer
@@ -43,6 +44,8 @@ class JobRanks:
         self._finished = store.records("finished-ranks", dict[int, bool])
         #: Rank -> the node of its latest holder.
         self._nodes = store.records("rank-nodes", dict[int, int])
+        #: In a large cluster: the one missing rank in the latest announcement.
+        self._announced: int | None = None
 
     def dead(self) -> tuple[int, ...]:
         """Return the ranks whose process or node has died."""
@@ -135,8 +138,16 @@ class JobRanks:
             self.announce(lambda: None)
 
     def announce(self, done: Callable[[], None]) -> None:
-        """Send the missing ranks to all nodes, and call `done` when they have acknowledged them."""
-        if self._count or self._store.roster().replicas:
-            self._announcer.announce(MetaKind.RANKS, done, meta.Ranks(dict(self.missing)))
-        else:  # no barrier counts ranks
+        """Send the missing ranks to all nodes, and call `done` when they have acknowledged them.
+
+        Only replicas need the whole list, because one missing rank is enough to break a barrier.  A cluster
+        that is too large for replicas hears of just one, or every exit would cost a message to every node.
+        """
+        if self._announced in self.missing or not (self._count or self._store.roster().replicas):
             done()
+            return
+        missing, self._announced = dict(self.missing), None
+        if missing and self._store.next_node() > MAX_REPLICATED_NODES:
+            self._announced, node = missing.popitem()
+            missing = {self._announced: node}
+        self._announcer.announce(MetaKind.RANKS, done, meta.Ranks(missing))

@@ -101,6 +101,10 @@ class WorkerSession:
                 self.unsent.append((control.encode(refusal), []))
         self.on_change()
 
+    def warn(self, text: str) -> bool:
+        """Have the worker print a warning; return False if its socket is full."""
+        return self._send(control.encode(control.Answer(0, control.NodeWarning(text))), ())
+
     def _send(self, data: bytes, fds: Sequence[int]) -> bool:
         """Send one datagram; return False if the socket is full."""
         ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []

@@ -152,7 +152,7 @@ class StatusRequests:
         )
         sessions.on(control.GetStatus, self._ask)
 
-    def _ask(self, session: WorkerSession, number: int, _body: control.GetStatus) -> None:
+    def _ask(self, session: WorkerSession, number: int, body: control.GetStatus) -> None:
         """Answer once every node has answered, or after a timeout."""
         members = self._members
 
@@ -162,7 +162,7 @@ class StatusRequests:
             data = meta.encode(status)
             session.answer_in_file(number, control.StatusReply(len(data)), (data,))
 
-        self._fanout.ask(members.nodes, None, gathered)
+        self._fanout.ask([members.node] if body.is_local else members.nodes, None, gathered)
 
     def node_status(self, count_pages: bool = True) -> NodeStatus:
         """Return the status of this node.  Counting its pages is the expensive part."""

@@ -236,6 +236,9 @@ class NodeCounters(msgspec.Struct, frozen=True, tag=True):
 class GetStatus(msgspec.Struct, frozen=True, tag=True):
     """Collect the cluster's status; allowed before `Attach`.  Answer: `StatusReply` with [description]."""
 
+    #: True to describe only the manager's own node, without contacting the others.
+    is_local: bool = False
+
 
 class StatusReply(msgspec.Struct, frozen=True, tag=True):
     """The memory file contains a `ClusterStatus` or an `Observation`, as `nbytes` bytes of MessagePack."""
@@ -289,6 +292,12 @@ class Failed(msgspec.Struct, frozen=True, tag=True):
     message: str
 
 
+class NodeWarning(msgspec.Struct, frozen=True, tag=True):
+    """A line for the worker's standard error.  Under srun, for example, the manager's own is not visible."""
+
+    text: str
+
+
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
     | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
@@ -298,7 +307,7 @@ Request = (
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
     | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress | Inventory
-    | mappedleases.Reply | heaps.WorkerReply | Administered | FileAnswer
+    | mappedleases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning
 )  # fmt: skip
 
 
@@ -310,7 +319,7 @@ class Call(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """The manager's answer to the call with this number."""
+    """The manager's answer to the call with this number, or a `NodeWarning` with the number 0."""
 
     number: int
     body: Reply

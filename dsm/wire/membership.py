@@ -109,7 +109,7 @@ class MetaKind(IntEnum):
     MEMORY_SHARERS = 51
 
 
-class Member(msgspec.Struct, frozen=True):
+class Member(msgspec.Struct, frozen=True, array_like=True):
     """A live node and its address."""
 
     node: int

@@ -517,13 +517,13 @@ class Node(PageCalls, ObjectCalls):
         --------
         >>> np.bincount(node.home_of(a))  # pages at home on each node  # doctest: +SKIP
         """
-        table = self.page_table(array)
-        if not table.size:
+        pages = paging.pages_of(array, self._regions)
+        if pages is None:
             return np.empty(0, np.int16)
-        first = table["page"][0]
+        _, first, count = pages
+        own = self._gather_rows(pages, self.nodes, only_homes=True)
         with numpyhook.private():
-            homes = np.full(table["page"][-1] - first + 1, -1, np.int16)
-        own = table[table["home"] == table["node"]]
+            homes = np.full(count, -1, np.int16)
         homes[own["page"] - first] = own["node"]
         return homes
 
@@ -617,16 +617,21 @@ class Node(PageCalls, ObjectCalls):
         asked = pagetable.chosen(nodes, self.node_id, self.nodes)
         if pages is None:
             return np.empty(0, pagetable.COLUMNS)
-        paging.check_table(pages, len(asked))
+        return self._gather_rows(pages, asked, only_homes=False)
+
+    def _gather_rows(
+        self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
+    ) -> np.ndarray[Any, Any]:
+        paging.check_table(pages, 1 if only_homes else len(asked))
         with numpyhook.private():
-            table, silent = pagetable.gather(self._ask_pages, *pages, asked)
+            table, silent = pagetable.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)
             warnings.warn(
                 f"the page table has no rows for node {nodes}, which did not answer. It may be stopped or "
                 "cut off; see `dsm status`",
                 RuntimeWarning,
-                stacklevel=2,
+                stacklevel=3,
             )
         return table
 

@@ -58,12 +58,12 @@ def describe(ask: Ask, key: str | int) -> PageTableRows:
 
 
 def gather(
-    ask: Ask, region: int, page: int, count: int, nodes: Sequence[int]
+    ask: Ask, region: int, page: int, count: int, nodes: Sequence[int], *, only_homes: bool = False
 ) -> tuple[npt.NDArray[Any], list[SilentNode]]:
     """Return the rows of a range of pages, and the nodes that did not answer.
 
     The rows are sorted by page and then by node.  If a node does not answer a request, later requests leave
-    it out.
+    it out.  With `only_homes`, each page keeps only its home's row, so the size does not depend on the nodes.
     """
     parts: list[npt.NDArray[Any]] = [np.empty(0, COLUMNS)]
     silent: list[SilentNode] = []
@@ -73,7 +73,8 @@ def gather(
         pages = min(end - page, max(1, MAX_ROWS // len(left)))
         answer, descriptor = ask(GetPages(region, page, pages, left))
         try:
-            parts.append(assemble(answer, _read(descriptor, answer)))
+            part = assemble(answer, _read(descriptor, answer))
+            parts.append(part[part["home"] == part["node"]] if only_homes else part)
         finally:
             os.close(descriptor)
         silent += answer.silent

@@ -16,6 +16,7 @@ threads compete for a step, a single dict operation (`popitem` or `setdefault`) 
 from __future__ import annotations
 
 import array
+import contextlib
 import itertools
 import os
 import select
@@ -276,6 +277,9 @@ class ManagerSession:
         return True
 
     def _accept(self, answer: control.Answer, descriptors: Descriptors) -> None:
+        if isinstance(answer.body, control.NodeWarning):
+            with contextlib.suppress(OSError):  # not `sys.stderr`: a faulting thread may hold its lock
+                os.write(2, f"dsm: {answer.body.text}\n".encode())
         waiting = self._waiting.pop(answer.number, None)
         if waiting is None:
             return

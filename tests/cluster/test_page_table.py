@@ -257,7 +257,7 @@ def test_a_table_larger_than_memory_is_refused(two):
         ("asked", 8, 1, None, dsm.UsageError),
         ("asked", (1 << 63), 1, None, dsm.UsageError),
         ("asked", 0, (1 << 64) - 1, None, dsm.UsageError),
-        ("asked", 0, 1, (64,), dsm.UsageError),
+        ("asked", 0, 1, (1024,), dsm.UsageError),
         ("asked", 0, 1, (-1,), dsm.UsageError),
         ("nothing", 0, 1, None, dsm.UnknownNameError),
         (77777, 0, 1, None, dsm.ClosedError),

@@ -17,7 +17,7 @@ from dsm.testing.network import Network, why_not
 from helpers.companies import kill_node, node_statuses, wait_protected
 from helpers.waiting import wait_until
 
-large_only = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="run by `make large`")
+large_only = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="run by `make scale`")
 
 
 @pytest.fixture(autouse=True)
@@ -70,6 +70,7 @@ def members(node):
 def test_links_open_on_first_use_and_each_pair_keeps_one():
     with Cluster(4) as cluster:
         assert [incoming(each) for each in cluster.managers[1:]] == [0, 0, 0]
+        assert [each.node for each in ask_status(cluster.managers[3].socket, is_local=True).nodes] == [3]
         wait_until(lambda: len({it.memory.limit for it in node_statuses(cluster.managers[0])}) == 1)
         for value, worker in enumerate(cluster.workers):
             assert worker.call(poke, (value + 1) % 4) == [value] * 8
@@ -143,6 +144,47 @@ def test_an_unreachable_peer_is_named_with_its_address(capfd):
         f"host {socket.gethostname()} cannot connect to {cluster.managers[2].listen}"
         in capfd.readouterr().err
     )
+
+
+def sweep(node, options):
+    """Write a row and read the next rank's, often enough for the barrier to form its tree."""
+    array = node.array(f"rows {options}", (node.size, 1 << 17), "i8", home="block", **options)
+    for step in range(1, 5):
+        array[node.rank, 0] = step
+        node.barrier()
+        if "max_staleness" in options:
+            wait_until(lambda step=step: array[(node.rank + 1) % node.size, 0] == step)
+        assert array[(node.rank + 1) % node.size, 0] == step
+        node.barrier()
+    if node.rank == 0:
+        assert set(node.home_of(array).tolist()) == set(node.nodes)
+
+
+def survive(node):
+    with pytest.raises(dsm.BrokenBarrierError):
+        node.barrier()
+    wait_until(lambda: len(node.nodes) == node.size - 1)
+    count = node.array("survivors", 1, "i8", home=0)
+    with node.lock("survivors"):
+        count[0] += 1
+    node.barrier("survivors", node.size - 1)
+    return int(count[0])
+
+
+@large_only
+@pytest.mark.parametrize("mesh", [1, 64])
+def test_seventy_nodes_compute_lose_a_node_and_end(mesh, monkeypatch):
+    monkeypatch.setenv("DSM_MESH_NODES", str(mesh))
+    with Cluster(70) as cluster:
+        for options in ({}, {"consistency": "release"}, {"consistency": "bounded", "max_staleness": 0.5}):
+            cluster.all(sweep, options)
+        links = sum(map(incoming, cluster.managers))
+        print(f"70 real nodes, DSM_MESH_NODES={mesh}: {links} links")
+        assert links <= mesh * (mesh - 1) // 2 + 4 * (70 - mesh)
+        calls = [worker.start(survive) for worker in cluster.workers if worker.rank != 66]
+        kill_node(cluster, 66)
+        assert [call.result() for call in calls] == [69] * 69
+    assert [each.process.poll() for each in cluster.managers].count(0) == 69
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "many", "100000"])

@@ -7,10 +7,13 @@ from functools import partial
 
 import pytest
 
-from dsm.limits import MAX_NODES, MESH_NODES
+from dsm.limits import MAX_REPLICATED_NODES, MESH_NODES
 from dsm.manager.bulletin import Bulletin
 from dsm.manager.membership import Membership
 from dsm.manager.peering import Peering
+from dsm.manager.ranks import JobRanks
+from dsm.manager.rpc import Announcer
+from dsm.wire.membership import MetaKind
 from simulator.metadata.joining import JoiningCluster
 
 IS_LARGE = bool(os.environ.get("DSM_LARGE"))
@@ -90,6 +93,33 @@ def test_a_small_cluster_is_a_full_mesh():
     assert cluster.links() == 8 * 7 // 2
 
 
+def test_a_large_cluster_hears_of_one_missing_rank_until_all_have_returned():
+    count = MAX_REPLICATED_NODES + 1
+    cluster, heard = JoiningCluster(count, 1), []
+    cluster.run()
+    for node in cluster.live().values():
+        node.members.on_announcement(MetaKind.RANKS, lambda body, done: (heard.append(body.missing), done()))
+    ranks = JobRanks(cluster.store, Announcer(cluster.first.members, cluster.store), count)
+
+    def attach(numbers):
+        answers = []
+        for rank in numbers:
+            ranks.take(rank, (rank, 0), False, answers.append)
+        cluster.run()
+        assert len(answers) == len(numbers)
+
+    attach(range(count))
+    for rank in range(count):
+        ranks.release((rank, 0), True)
+    cluster.run()
+    assert heard == [{0: 0}] * count
+    attach([rank for rank in range(count) if rank != 7])
+    assert heard.count({7: 7}) == count and {} not in heard
+    attach([7])
+    assert heard[-count:] == [{}] * count
+    cluster.check()
+
+
 def costs(nodes, mesh):
     """Return what it costs when all nodes join at once.  Then let them talk in a ring, and kill one."""
     gc.collect()
@@ -120,6 +150,6 @@ def costs(nodes, mesh):
 
 
 def test_twice_the_nodes_cost_each_node_far_less_than_four_times_as_much():
-    nodes, mesh = (1000, MESH_NODES) if IS_LARGE and MAX_NODES >= 1000 else (64, 4)
+    nodes, mesh = (1000, MESH_NODES) if IS_LARGE else (64, 4)
     half, whole = costs(nodes // 2, mesh), costs(nodes, mesh)
     assert all(whole[name] < 2.6 * half[name] for name in half)
