@@ -76,11 +76,13 @@ def _fail_if_processes_remain(name: str, value: str, when: str) -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _clean_session():
+def _clean_session(tmp_path_factory):
     mark = uuid.uuid4().hex
     os.environ[processes.SESSION_MARK] = mark
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads would spin in every new process
     os.environ["DSM_FAILURE_TIMEOUT"] = "0"  # on a busy machine, healthy nodes can be silent for seconds
+    # A killed Open MPI job would leave its segments in /dev/shm.
+    os.environ.update(OMPI_MCA_btl_sm_backing_directory=str(tmp_path_factory.mktemp("mpi")))
     # Child processes import the package under test, whatever their working directory is.
     root = str(Path(__file__).parents[1])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))

@@ -1,7 +1,7 @@
 """Simulated hosts for launchers: a `Network` with host names, a shared home directory and a remote shell.
 
 The hosts have no route out.  They share this machine's files and process ids, so direct copies are turned
-off to make pages cross the network.
+off to make pages cross the network.  Each has its own /dev/shm, where killed MPI jobs leave files.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from dsm.testing.network import Network, ip
 _NAMES = ("alpha", "beta", "gamma", "delta")
 #: The variables that the remote shell keeps.  A launcher must forward all others itself, as with ssh.
 _LOGIN_VARIABLES = re.compile(r"PATH|LANG|PYTHON\w+|OPENBLAS_NUM_THREADS|DSM_\w+_MARK|DSM_FAILURE_TIMEOUT")
-# `ip netns exec` creates a mount namespace, so only the command sees this /etc/hosts.
+# `ip netns exec` creates a mount namespace, so only the command sees these mounts.
 _ENTER = """#!/bin/sh
 export HOME={home} DSM_DIRECT_COPY=off
 exec {network} unshare --uts sh -ec '
-    hostname {name}; mount -n --bind "$HOME/../hosts" /etc/hosts; exec "$@"' sh "$@"
+    hostname {name}; mount -n --bind "$HOME/../hosts" /etc/hosts
+    mount -n --bind "$HOME/../shm-{name}" /dev/shm; exec "$@"' sh "$@"
 """
 _REMOTE_SHELL = """#!/bin/sh
 while getopts :o:p:l:i:F:e: option; do :; done
@@ -87,6 +88,7 @@ class Hosts:
         kept = (f"{name}={value}" for name, value in os.environ.items() if _LOGIN_VARIABLES.fullmatch(name))
         scripts = {self.remote_shell: _REMOTE_SHELL.format(home=home, variables=shlex.join(kept))}
         for host, name in enumerate(self.names):
+            (self._directory / f"shm-{name}").mkdir()
             network = shlex.join(self.network.command(host))
             scripts[self.command(host)[0]] = _ENTER.format(home=home, name=name, network=network)
         for path, text in scripts.items():

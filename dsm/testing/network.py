@@ -9,6 +9,7 @@ run can identify and remove the leftover namespaces.
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 import shutil
@@ -22,12 +23,16 @@ from dsm.errors import LimitError
 _NAMESPACES = "/run/netns"
 
 
+@functools.cache
 def why_not() -> str:
     """Return why this process cannot create network namespaces; empty if it can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     if shutil.which("ip") is None:
         return "network namespaces need `ip` (package iproute2)"
+    trial = "unshare --net --mount ip link set lo up"
+    if subprocess.run(trial, shell=True, capture_output=True).returncode:
+        return "network namespaces are not allowed here; a container needs CAP_SYS_ADMIN and CAP_NET_ADMIN"
     return ""
 
 

@@ -35,3 +35,11 @@ def test_packets_are_delayed():
 def test_packets_are_dropped():
     with private_hosts(loss=1) as hosts:
         assert output(*hosts.command(0), sys.executable, "-c", KNOCK, "0.3")[0] == "TimeoutError"
+
+
+def test_each_host_has_its_own_shared_memory_directory(hosts):
+    name = hosts.home.parent.name.replace("dsm", "left")
+    subprocess.run([*hosts.command(0), "touch", f"/dev/shm/{name}"], check=True)
+    places = (hosts.command(0), hosts.command(1), [])
+    listings = [subprocess.check_output([*place, "ls", "/dev/shm"], text=True) for place in places]
+    assert [name in listing for listing in listings] == [True, False, False]

@@ -20,12 +20,13 @@ def private_hosts(count=2, **faults):
     """Yield `Hosts`, or skip the test.  Fail if a process remains on one of them."""
     if why_not():
         pytest.skip(why_not())
-    if faults and not os.path.exists("/dev/net/tun"):
+    if faults and not os.access("/dev/net/tun", os.R_OK | os.W_OK):
         pytest.skip("latency and loss need /dev/net/tun")
     with Hosts(count, **faults) as hosts:
         try:
             yield hosts
             assert_idle(hosts)
+            assert not list(hosts.home.parent.glob("shm-*/*dsm*"))
         finally:
             for pid in hosts.processes():
                 with contextlib.suppress(ProcessLookupError):
