@@ -12,6 +12,7 @@ import ctypes
 import errno
 import ipaddress
 import os
+import re
 import selectors
 import socket
 import time
@@ -24,9 +25,11 @@ from dsm.wire.address import parse_address
 
 #: Seconds within which one of a node's addresses must answer.
 ROUTE_TIMEOUT_S = 15.0
-#: Once an address has answered, better ones have this many seconds to answer too.
+#: Once an address has answered, the others have this many seconds to answer too.
 _PREFERENCE_S = 0.25
 _IFF_UP = 1
+#: Bridges for local containers and virtual machines, which tend to have the same address on every host.
+_LOCAL_BRIDGE = re.compile(r"(docker|podman|cni-podman|virbr|lxcbr|lxdbr)\d+|br-[\da-f]{12}")
 #: Address family -> the position of the address in its struct sockaddr.
 _ADDRESS_BYTES: dict[int, slice] = {socket.AF_INET: slice(4, 8), socket.AF_INET6: slice(8, 24)}
 
@@ -90,8 +93,9 @@ def _matches(pattern: str, interface: str, ip: _IP) -> bool:
 def candidate_hosts(environ: Mapping[str, str]) -> list[str]:
     """Return the IP addresses at which other hosts may reach this one, fastest first.
 
-    All have the same family, so that one socket can listen on them.  IPv6, link-local and loopback addresses
-    are returned only if there is nothing better or DSM_INTERFACE selects them.
+    All have the same family, so that one socket can listen on them.  IPv6, link-local and loopback addresses,
+    and those of container bridges, are returned only if there is nothing better or DSM_INTERFACE selects
+    them.
 
     Raises
     ------
@@ -100,9 +104,10 @@ def candidate_hosts(environ: Mapping[str, str]) -> list[str]:
     """
     known = sorted(_local_addresses(), key=lambda each: -_speed(each[0]))
     setting = environ.get("DSM_INTERFACE", "").strip() or "*"
+    bridged = {ip for name, ip in known if _LOCAL_BRIDGE.fullmatch(name)}
 
-    def kind(ip: _IP) -> tuple[bool, bool, int]:
-        return ip.is_loopback, ip.is_link_local, ip.version
+    def kind(ip: _IP) -> tuple[bool, bool, bool, int]:
+        return ip.is_loopback, ip in bridged, ip.is_link_local, ip.version
 
     for pattern in setting.split(","):
         if found := [ip for name, ip in known if _matches(pattern.strip(), name, ip)]:
@@ -118,7 +123,17 @@ def candidate_hosts(environ: Mapping[str, str]) -> list[str]:
 def find_route(
     addresses: Sequence[str], environ: Mapping[str, str], timeout_s: float = ROUTE_TIMEOUT_S
 ) -> Route:
-    """Return the route to the first of a node's `addresses` (``IP:PORT``) that accepts a connection.
+    """Return the best of `find_routes`, without waiting for the others."""
+    return find_routes(addresses, environ, timeout_s, wait_for_all=False)[0]
+
+
+def find_routes(
+    addresses: Sequence[str],
+    environ: Mapping[str, str],
+    timeout_s: float = ROUTE_TIMEOUT_S,
+    wait_for_all: bool = True,
+) -> list[Route]:
+    """Return the routes to those of a node's `addresses` (``IP:PORT``) that accept a connection, in order.
 
     Raises
     ------
@@ -128,6 +143,9 @@ def find_route(
         DSM_INTERFACE matches no interface that is up.
     """
     allowed = candidate_hosts(environ) if environ.get("DSM_INTERFACE", "").strip() else []
+    # An address that both hosts have leads back to this one.  If they share all, the node is on this host.
+    own = {str(ip) for _, ip in _local_addresses()}
+    addresses = [each for each in addresses if parse_address(each)[0] not in own] or addresses
     failures = dict.fromkeys(addresses, f"no answer within {timeout_s:.3g} s")
     routes: dict[int, Route] = {}
     deadline = time.monotonic() + timeout_s
@@ -139,7 +157,7 @@ def find_route(
                 selector.register(pending[index], selectors.EVENT_WRITE, index)
             except OSError as error:
                 failures[address] = error.strerror or str(error)
-        while pending and min(pending) < min(routes, default=len(addresses)):
+        while pending and (wait_for_all or min(pending) < min(routes, default=len(addresses))):
             if not (events := selector.select(deadline - time.monotonic())):
                 break
             for key, _ in events:
@@ -151,7 +169,7 @@ def find_route(
                     routes[key.data] = Route(sock.getsockname()[0], address)
                     deadline = min(deadline, time.monotonic() + _PREFERENCE_S)
     if routes:
-        return routes[min(routes)]
+        return [routes[index] for index in sorted(routes)]
     tried = " or ".join(f"{address} ({reason})" for address, reason in failures.items())
     raise NodeLostError(
         f"host {socket.gethostname()} cannot reach the job's first node at {tried}. "

@@ -9,6 +9,7 @@ from dsm import NodeLostError, UsageError, interfaces
 
 HOST = [
     ("lo", "127.0.0.1"),
+    ("docker0", "172.17.0.1"),
     ("usb0", "169.254.3.1"),
     ("eth0", "10.0.0.1"),
     ("eth0", "fd00::1"),
@@ -60,3 +61,9 @@ def test_a_failure_names_the_host_and_every_address(ports):
 def test_a_route_through_another_interface_is_not_used(several_networks, ports):
     with pytest.raises(NodeLostError, match="no route through DSM_INTERFACE"):
         interfaces.find_route(ports, {"DSM_INTERFACE": "ib0"})
+
+
+def test_an_address_that_this_host_has_too_is_skipped(several_networks, ports):
+    with socket.create_server(("127.0.0.2", 0)) as other:
+        address = f"127.0.0.2:{other.getsockname()[1]}"
+        assert interfaces.find_route([ports[2], address], {}).peer == address

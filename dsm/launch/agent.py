@@ -5,6 +5,7 @@ The agent only follows orders, which arrive through a `Tunnel`:
 ==========  ========================================  ==================================================
 order       effect                                    answers
 ==========  ========================================  ==================================================
+``probe``   try the addresses of the first node       ``reached``
 ``start``   start the manager                         ``ready``, ``roster``, ``manager_ended``
 ``spawn``   start a worker                            its output, ``worker_ended``
 ``signal``  signal a worker or the manager
@@ -31,7 +32,7 @@ from msgspec.structs import replace
 
 from dsm import config, log
 from dsm.errors import DSMError
-from dsm.interfaces import candidate_hosts, find_route
+from dsm.interfaces import candidate_hosts, find_route, find_routes
 from dsm.invitation import Invitation, covering_host
 from dsm.launch import processes
 from dsm.launch.managers import END_S, LaunchedManager, ManagerGroup
@@ -54,6 +55,7 @@ class _HostAgent:
         self._loop = Loop()
         self._stderr = Sink(self._loop, 2, Cursor(), lambda _: None)
         orders: dict[str, Callable[..., None]] = {
+            "probe": self._probe,
             "start": self._start,
             "spawn": self._spawn,
             "signal": self._signal,
@@ -112,6 +114,14 @@ class _HostAgent:
         self._leaving = True
 
     # -- the manager -------------------------------------------------------------------------------------
+
+    def _probe(self, addresses: list[str], interface: str) -> None:
+        try:
+            routes = find_routes(addresses, {"DSM_INTERFACE": interface} if interface else os.environ)
+        except DSMError as error:
+            self._tunnel.send("failed", str(error))
+        else:
+            self._tunnel.send("reached", [route.peer for route in routes])
 
     def _start(
         self,

@@ -293,6 +293,8 @@ class _ProgramRun:
         )
         if has_left:
             losses.lost[node] = "it was drained before its ranks had finished"
+        if isinstance(manager, RemoteNode) and not manager.cause:
+            losses.lost[node] += f" (host {manager.name})"
         self._doubtful = [worker for worker in self._doubtful if worker.node != node]
         if losses.is_fatal:
             self._stop(signal.SIGTERM)

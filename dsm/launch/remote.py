@@ -12,7 +12,10 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from dsm.compatibility import mismatch
+from dsm.invitation import Invitation
 from dsm.launch import ssh
 from dsm.launch.processes import ChildProcess, ExitRecord, before_exec, detach
 from dsm.launch.streams import READ_BYTES, Relay, Sink
@@ -26,6 +29,8 @@ _LOGIN_S = 25.0
 _ENDING_S = 5
 #: A manager may exit because another one was killed.  The report of that cause gets this head start.
 _CAUSE_S = 0.25
+#: How many lines of the login's output to show if the agent does not start.
+_LOGIN_LINES = 5
 
 
 class RemoteWorker(ExitRecord):
@@ -71,7 +76,9 @@ class RemoteNode(ExitRecord):
         self._loop = loop
         self._failed = failed
         self._workers: dict[int, RemoteWorker] = {}
+        self._reached: Callable[[list[str]], None] = lambda _: None
         self._handlers: dict[str, Callable[..., None]] = {
+            "reached": lambda addresses: self._reached(addresses),
             "ready": self._ready,
             "failed": self._lose,
             "roster": lambda *fields: reported(RosterReport(*fields)),
@@ -81,8 +88,8 @@ class RemoteNode(ExitRecord):
         }
         self._tunnel: Tunnel | None = None
         self._login_output = b""
-        #: The arguments of a start message that waits for the agent's greeting.
-        self._start: Sequence[object] = ()
+        #: Orders that wait for the agent's greeting.
+        self._unsent: list[tuple[str, Sequence[object]]] = []
         pipe = subprocess.PIPE
         popen = subprocess.Popen(
             ssh.agent_command(name),
@@ -113,20 +120,33 @@ class RemoteNode(ExitRecord):
             return
         rest = self._login_output[match.end() :]
         self._tunnel = Tunnel(self._loop, self._read_fd, self._write_fd, self._handlers, self._lose, rest)
-        if self._start:
-            self._send("start", *self._start)
+        for verb, arguments in self._unsent:
+            self._send(verb, *arguments)
 
     def _check_login(self) -> None:
-        if self._tunnel is None:
-            self._lose(f"dsm did not answer within {_LOGIN_S:g} s. Check the host and its login scripts")
+        if self._tunnel is None and not self.is_closed:
+            self._login_failed(
+                f"dsm did not answer within {_LOGIN_S:g} s. Check the host and its login scripts"
+            )
+
+    def _login_failed(self, reason: str) -> None:
+        for line in self._login_output.splitlines()[-_LOGIN_LINES:]:
+            self._errors.feed(line + b"\n")
+        self._lose(reason)
 
     def _send(self, verb: str, *arguments: object) -> None:
         if self._tunnel:
             self._tunnel.send(verb, *arguments)
+        else:
+            self._unsent.append((verb, arguments))
+
+    def probe(self, addresses: Sequence[str], reached: Callable[[list[str]], None]) -> None:
+        """Find out which of `addresses` the host can connect to, and pass them to `reached`."""
+        self._reached = reached
+        self._send("probe", addresses, os.environ.get("DSM_INTERFACE", ""))
 
     def start(self, *arguments: object) -> None:
         """Start the manager as soon as the agent runs."""
-        self._start = arguments
         self._send("start", *arguments)
 
     def start_worker(
@@ -195,7 +215,7 @@ class RemoteNode(ExitRecord):
                 self._tunnel.receive()
                 self._lose(f"the connection ended with {self.ssh.describe_end()}")
             else:
-                self._lose(ssh.explain_exit(self.name, self.ssh.status))
+                self._login_failed(ssh.explain_exit(self.name, self.ssh.status))
 
     def _lose(self, reason: str) -> None:
         """Disconnect, which makes the agent kill the host's processes."""
@@ -285,18 +305,36 @@ class HostGroup:
                 )
             except OSError as error:
                 program = ssh.agent_command(name)[0]
-                self._failed(
-                    None, f"cannot run {program} for host {name}: {error.strerror}. Check PATH and DSM_SSH"
-                )
+                advice = "Raise `ulimit -n`" if error.errno == errno.EMFILE else "Check PATH and DSM_SSH"
+                self._failed(None, f"cannot run {program} for host {name}: {error.strerror}. {advice}")
                 return
         self._nodes[0].start(*self._job, self._secret, "")
         self._started = 1
 
     def start_others(self) -> None:
         """Start the other nodes, which join node 0.  Node 0 must be ready."""
-        for node in self._nodes[1:]:
-            node.start(*self._job, None, self._nodes[0].invitation)
+        first, *others = self._nodes
         self._started = len(self._nodes)
+        if not others:
+            return
+        invitation = Invitation.decode(first.invitation)
+        answers: list[list[str]] = []
+
+        def reached(addresses: list[str]) -> None:
+            answers.append(addresses)
+            if len(answers) == len(others):
+                shared = tuple(a for a in invitation.addresses if all(a in answer for answer in answers))
+                self._invite(replace(invitation, addresses=shared or invitation.addresses))
+
+        if len(others) == 1 or len(invitation.addresses) == 1:
+            self._invite(invitation)
+        else:  # hosts that chose different networks might not reach each other
+            for node in others:
+                node.probe(invitation.addresses, reached)
+
+    def _invite(self, invitation: Invitation) -> None:
+        for node in self._nodes[1:]:
+            node.start(*self._job, None, invitation.encode())
 
     def signal(self, number: int) -> None:
         """Send a signal to every manager."""

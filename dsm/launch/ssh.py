@@ -30,8 +30,8 @@ def parse_hosts(text: str) -> dict[str, int | None]:
     {'alpha': 4, 'ann@fd00::2': None}
     """
     hosts: dict[str, int | None] = {}
-    for entry in text.split(","):
-        if not (match := _HOST.fullmatch(entry.strip())):
+    for entry in re.split(r"\s*[,\n]\s*", text.strip()):
+        if not (match := _HOST.fullmatch(entry)):
             raise UsageError(f"invalid host {entry!r} in --hosts. Write [USER@]HOST[:WORKERS], like alpha:4")
         name = match[1].replace("[", "").replace("]", "")
         if name in hosts:
@@ -61,8 +61,9 @@ def agent_command(host: str) -> list[str]:
         command = ["env", f"PYTHONPATH={path}", *command]
     own = socket.gethostname()
     if host in ("localhost", own, own.partition(".")[0]):
-        return command
-    return [*remote_shell(), *_OPTIONS, host, f"exec {shlex.join(command)}"]
+        return [os.path.expanduser(word) for word in command]
+    words = ("~/" + shlex.quote(word[2:]) if word.startswith("~/") else shlex.quote(word) for word in command)
+    return [*remote_shell(), *_OPTIONS, host, f"exec {' '.join(words)}"]
 
 
 def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:

@@ -1,8 +1,11 @@
 """Carries messages and byte streams between `dsm run` and its agent on a host, over ssh's input and output.
 
-A frame has two lengths, a JSON list ``[verb, *arguments]`` and the bytes of a stream.  The receiver
+A frame has a header, a JSON list ``[verb, *arguments]`` and the bytes of a stream.  The receiver
 acknowledges a stream's bytes when it has room for more.  A slow reader therefore stalls only the process that
 writes to it, and signals and exit statuses still get through.  Both ends send heartbeats.
+
+The background jobs of a login script can write to the same connection.  The receiver skips their text between
+frames, and a checksum detects it inside a frame.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import os
 import re
 import struct
 import sys
+import zlib
 from collections.abc import Callable, Mapping
 
 from dsm.compatibility import RELEASE
@@ -26,7 +30,10 @@ SILENCE_S = 30
 #: The stream of rank 0's standard input.
 INPUT = -1
 
-_LENGTHS = struct.Struct("<II")
+#: The marker, the lengths of the list and of the bytes, and the CRC-32 of both.
+_HEADER = struct.Struct("<4sIII")
+_MARKER = b"\xffdsm"
+_GARBLED = "another program wrote to the connection. Check the login scripts"
 #: A stream pauses when this many of its frames are unacknowledged.
 _WINDOW = 4
 
@@ -92,7 +99,8 @@ class Tunnel:
         """Send a message without blocking."""
         if not self._closed:
             text = json.dumps([verb, *arguments]).encode()
-            self._sink.write(self, _LENGTHS.pack(len(text), len(data)) + text + data)
+            body = text + data
+            self._sink.write(self, _HEADER.pack(_MARKER, len(text), len(data), zlib.crc32(body)) + body)
 
     def receive(self, reads: int = DRAIN_READS) -> None:
         """Handle the messages that have arrived."""
@@ -102,22 +110,28 @@ class Tunnel:
             if not data:
                 self.at_end = True
                 self._loop.unwatch(self._fd)
-            self._silent_s = 0
             self._received += data
             self._dispatch()
 
     def _dispatch(self) -> None:
-        received, start = self._received, _LENGTHS.size
-        while len(received) >= start and not self._closed:
-            text_bytes, data_bytes = _LENGTHS.unpack_from(received)
+        received, start = self._received, _HEADER.size
+        while not self._closed:
+            if (noise := received.find(_MARKER)) < 0:
+                if len(received) > READ_BYTES:
+                    self._broken(_GARBLED)
+                return
+            del received[:noise]
+            if len(received) < start:
+                return
+            _, text_bytes, data_bytes, checksum = _HEADER.unpack_from(received)
             middle, end = start + text_bytes, start + text_bytes + data_bytes
             if data_bytes <= READ_BYTES and len(received) < end:
                 return
-            try:
-                verb, *arguments = json.loads(received[start:middle])
-            except ValueError:
-                self._broken("another program wrote to the connection. Check the login scripts")
+            if zlib.crc32(received[start:end]) != checksum:
+                self._broken(_GARBLED)
                 return
+            self._silent_s = 0
+            verb, *arguments = json.loads(received[start:middle])
             data = bytes(received[middle:end])
             del received[:end]
             if verb == "data":

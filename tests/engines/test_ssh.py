@@ -21,11 +21,19 @@ from helpers.waiting import wait_until
 
 PREAMBLE = "import os, signal, socket, subprocess, sys\nrank = int(os.environ['DSM_RANK'])\n"
 WAIT = "subprocess.Popen(['sleep', '600']); print('up', rank, os.getpid()); signal.pause()"
+SHARE = """
+import dsm
+node = dsm.attach()
+a = node.array("a", (node.size, 512))
+a[rank] = 1
+node.barrier()
+assert a.all()
+"""
 
 
 @pytest.fixture
-def hosts():
-    with private_hosts(4) as hosts:
+def hosts(request):
+    with private_hosts(4, **getattr(request, "param", {})) as hosts:
         yield hosts
 
 
@@ -73,6 +81,7 @@ def processes_for_beta(job, size=2):
 
 
 @pytest.mark.parametrize("each", [1, pytest.param(32, marks=engines_only)])
+@pytest.mark.parametrize("hosts", [{"latency_s": 0.001, "loss": 0.01}], ids=["lossy"], indirect=True)
 def test_the_three_programs(run, each):
     names, size = ["jacobi", "columns", "lose_worker"], 2 * each
     job = run("--workers", str(size), "--on-failure", "continue", engine_programs.__file__, *names)
@@ -243,6 +252,52 @@ def test_a_job_resumes_from_its_checkpoint(run):
         assert (job.status(), job.stdout.split()) == (0, [total, total]), job.stderr
 
 
+def add_bridges(hosts, name):
+    for host in hosts.network.hosts:
+        ip("-n", host, "link", "add", name, "up", "type", "bridge")
+        ip("-n", host, "addr", "add", "172.17.0.1/16", "dev", name)
+
+
+def test_the_hosts_agree_on_a_network_that_all_of_them_share(run, hosts):
+    add_bridges(hosts, "guests")
+    for number, host in enumerate(hosts.network.hosts):
+        ip("-n", host, "addr", "add", f"192.0.2.{number + 1}/24", "dev", "net0")
+    ip("-n", hosts.network.hosts[2], "addr", "del", f"{hosts.addresses[2]}/24", "dev", "net0")
+    job = run(on="alpha,beta,gamma", code=SHARE, environment={"DSM_LOG": "info"})
+    assert job.status() == 0, job.stderr
+    assert "listens on 192.0.2.2:" in job.stderr
+
+
+@engines_only
+def test_ipv6_is_used_if_only_docker_has_an_ipv4_address(run, hosts):
+    add_bridges(hosts, "docker0")
+    for number, host in enumerate(hosts.network.hosts):
+        ip("-n", host, "addr", "flush", "dev", "net0")
+        for prefix in ("fd00", "fd01"):
+            ip("-n", host, "addr", "add", f"{prefix}::{number + 1}/64", "dev", "net0", "nodad")
+    job = run(on="alpha,beta,gamma", code=SHARE)
+    assert (job.status(), job.stderr) == (0, "")
+
+
+@engines_only
+def test_a_job_with_replicas_names_the_host_that_was_cut_off(run, hosts):
+    code = SHARE + "print('up')\nwhile len(node.alive) > 2 or rank == 1: node.barrier()"
+    job = run("--replicas", "1", on="alpha,beta,gamma", code=code, environment={"DSM_FAILURE_TIMEOUT": "4"})
+    job.wait_stdout("up", 3)
+    ip("-n", hosts.network.switch, "link", "set", "port1", "down")
+    assert job.status() == 75, job.stderr
+    assert "(host beta)" in job.stderr
+
+
+@engines_only
+def test_python_may_be_a_noisy_script_in_the_home_directory(run, hosts):
+    python = hosts.home / "my python"
+    python.write_text(f'#!/bin/sh\nseq 99999; while echo hi; do sleep 0.1; done & exec {sys.executable} "$@"')
+    python.chmod(0o700)
+    job = run(code=SHARE, environment={"DSM_PYTHON": "~/my python"})
+    assert (job.status(), job.stdout, job.stderr) == (0, "", "")
+
+
 @engines_only
 def test_a_network_that_only_the_first_host_has_is_skipped(run, hosts):
     ip("-n", hosts.network.hosts[0], "addr", "add", "192.0.2.1/32", "dev", "lo")
@@ -277,8 +332,9 @@ def test_no_worker_starts_if_a_host_is_unusable(run, on, environment, text):
         (f"echo dsm agent {dsm.__version__} big; cat", "it is big-endian"),
         (f"echo dsm agent {dsm.__version__} little; yes", "another program wrote"),
         (f'mount -n -t tmpfs none "${{0%/*/*}}"; exec {sys.executable} "$@"', "cannot enter"),
+        ("echo account expired; exit 1", "alpha: account expired"),
     ],
-    ids=["no dsm", "version", "byte order", "noise", "no directory"],
+    ids=["no dsm", "version", "byte order", "noise", "no directory", "login"],
 )
 def test_another_installation_is_refused(run, tmp_path, script, text):
     python = tmp_path / "python"

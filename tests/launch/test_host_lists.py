@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsm.launch import run
+from dsm.launch import run, ssh
 
 
 @pytest.mark.parametrize(
@@ -22,3 +22,7 @@ def test_invalid_options_are_explained(arguments, text, capsys):
     with pytest.raises(SystemExit, match="2"):
         run.main(arguments.split())
     assert text in capsys.readouterr().err
+
+
+def test_hosts_may_be_on_separate_lines():
+    assert ssh.parse_hosts("a:2\r\nb, c\n") == {"a": 2, "b": None, "c": None}

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+
+import msgspec
 import pytest
 
+import dsm
 from dsm.errors import LimitError, Status
 from dsm.manager.coordinator import Coordinator
 from dsm.manager.link import Inbox, Traffic
@@ -175,3 +179,9 @@ def test_a_node_with_another_version_or_byte_order_is_refused(node, fields, text
     node.receive(joiner, MetaKind.JOIN, meta.Join("127.0.0.1:1", **fields))
     assert f"the node at 127.0.0.1:1 {text}" in replies[0].message
     assert joiner.node == -1
+
+
+def test_an_encoded_join_states_the_version_and_byte_order():
+    """If they were omitted as defaults, the coordinator would fill in its own."""
+    fields = msgspec.msgpack.decode(meta.encode(meta.Join("127.0.0.1:1")))
+    assert (fields["release"], fields["byte_order"]) == (dsm.__version__, sys.byteorder)
