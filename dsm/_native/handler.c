@@ -30,6 +30,7 @@ struct fault {
   uint64_t address;
   uint64_t page;
   uint64_t ip;
+  const sigset_t *mask;
   uint32_t need; /* DSM_READ or DSM_WRITE */
 };
 
@@ -181,7 +182,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   if (start < load_relaxed(&dsm_worker.board->sample_until)) {
     dsm_sample_fault(fault->region->number, fault->page, fault->need == DSM_WRITE, start);
   }
-  dsm_slot_wait((uint32_t)slot, generation, -1, false, &status, &result);
+  dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
   bool marked = false;
   enum outcome outcome = MAPPED;
   /* The manager may have revoked the page again since it answered.  DSM_NONE maps whatever is wanted now; if that is
@@ -225,6 +226,7 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *c
   fault.page = (address - region->address) >> region->page_shift;
   if (access == ACCESS_UNKNOWN) access = is_readable(region, fault.page) ? ACCESS_WRITE : ACCESS_READ;
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
+  fault.mask = escape ? NULL : &context->uc_sigmask; /* an abandoned copy raises nothing, so it would lose Ctrl-C */
   serve_fault(&fault);
   return true;
 }

@@ -394,6 +394,8 @@ struct dsm_interpreter {
 };
 /* Call this before the worker starts. */
 void dsm_error_hook(const struct dsm_interpreter *interpreter);
+/* Let Ctrl-C cancel a wait for memory (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */
+void dsm_watch_interrupts(void);
 
 /* ---- the worker: source lines of faults (samples.c) ------------------------------------------------- */
 

@@ -12,6 +12,7 @@
  *   unblock.c    unblocking these signals in existing threads
  *   meeting.c    arrivals at lent barriers
  *   slots.c      questions to the manager
+ *   interrupt.c  Ctrl-C during a fault
  *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching
  *   handler.c    a page fault, from the signal to the mapped page
@@ -231,6 +232,12 @@ SIGNAL_SAFE void dsm_chain_call(int signal, siginfo_t *info, void *context);
 
 SIGNAL_SAFE void dsm_allow_our_signals(sigset_t *mask); /* remove SIGSEGV and SIGSYS from it */
 void dsm_unblock_threads(void);
+
+/* ---- interrupt.c ---- */
+
+/* Wait for the answer to a fault.  `mask` has the signals that the program had blocked; NULL: never cancel. */
+SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset_t *mask, uint32_t *status,
+                                uint64_t *result);
 
 /* ---- slots.c ---- */
 

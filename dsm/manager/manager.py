@@ -403,11 +403,11 @@ class Manager:
     # -- workers -----------------------------------------------------------------------------------------
 
     def _cancel(self, op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
-        """Cancel another call of the same worker."""
+        """Cancel another call of the same worker; with `b`, only if it is waiting for memory."""
         target = worker << SLOT_BITS | slot
         if self.residency.withdraw(lambda other: other == target):
             self.pages.wake(target, Status.CANCELLED)
-        elif not self.sync.cancel(target, number):
+        elif not b and not self.sync.cancel(target, number):
             self.pages.cancel(target)
         self.pages.wake(waiter, Status.OK)
 

@@ -108,7 +108,7 @@ class _PageFault(DSMError):
 
     def __new__(cls, *raised: object) -> Any:
         # CPython 3.11 may call the class a second time and pass the exception that the first call returned.
-        return raised[0] if raised and isinstance(raised[0], DSMError) else cls.raiser.collect()
+        return raised[0] if raised and isinstance(raised[0], BaseException) else cls.raiser.collect()
 
 
 _PageFault.__module__, _PageFault.__qualname__ = DSMError.__module__, DSMError.__qualname__
@@ -129,6 +129,8 @@ class Raiser:
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
         _install_hook()
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            _native.lib.dsm_watch_interrupts()
         sourcelines.describe_frames()
         self._watcher = Watcher({self.error_fd: self._deliver})
 
@@ -163,7 +165,7 @@ class Raiser:
         if error is not None:
             raise self._exception(error)
 
-    def collect(self) -> DSMError:
+    def collect(self) -> BaseException:
         """Return the exception for the calling thread's error."""
         error = self._take_own()
         if error is None:
@@ -229,7 +231,7 @@ class Raiser:
             _die(error.thread, self._exception(error))
         return waiting
 
-    def _exception(self, error: _native.PageError) -> DSMError:
+    def _exception(self, error: _native.PageError) -> BaseException:
         status = error.status
         if status == Status.CLOSED and regionlabels.is_lease(error.region):
             status = Status.LEASE_EXPIRED
@@ -242,6 +244,11 @@ class Raiser:
         if known == Status.LIMIT and error.peer:
             reason = _native.worker_refusal(error.peer)
         region = regionlabels.label(error.region)
+        if status == Status.CANCELLED:
+            return KeyboardInterrupt(
+                f"page {error.page} of {region} was waiting for memory. The output of the interrupted "
+                "operation may contain invalid values"
+            )
         exception = error_for(status, f"page {error.page} of {region} (at {error.address:#x}): {reason}")
         if isinstance(exception, PeerError):
             exception.region = regionlabels.name_of(error.region)
@@ -267,7 +274,7 @@ def _install_hook() -> None:
     _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
 
 
-def _die(native_id: int, exception: DSMError) -> None:
+def _die(native_id: int, exception: BaseException) -> None:
     """Kill the process with SIGBUS, because the thread is using a poison page and cannot get an exception."""
     message = f"dsm: {type(exception).__name__} in thread {native_id}, unknown to Python: {exception}\n"
     os.write(2, message.encode())

@@ -17,7 +17,7 @@ INLINE = {function.name for path in HEADERS for function in functions(path)}
 LISTED = {
     "clock_gettime", "getpid", "memcpy", "memmove", "memset", "poll", "pthread_self", "pthread_sigmask",
     "sigaction", "sigaddset", "sigemptyset", "sigfillset", "strlen", "write", "fcntl", "fstat", "getsockopt",
-    "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask",
+    "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask", "sigismember", "raise",
 }  # fmt: skip
 #: ... functions of libc that only make a system call or compute something, ...
 SYSTEM_CALLS = {
@@ -27,6 +27,7 @@ SYSTEM_CALLS = {
 #: ... and these function pointers (poison.c and samples.c explain why).
 POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}
 POINTERS |= {"line_of", "length_of", "character_of"}
+POINTERS |= {"python_handler"}  # itself a signal handler
 #: Macros and builtins for atomics and bits.
 INTRINSIC = re.compile(r"UINT64_C|(load|store|add|fence)_(relaxed|acquire|release|ordered)|atomic_\w+|__\w+")
 
