@@ -289,6 +289,7 @@ def fast_path(environ: Mapping[str, str]) -> bool:
 
 
 CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
+_DEADLOCK_S = 30.0
 
 
 class CheckpointSettings(NamedTuple):
@@ -298,6 +299,8 @@ class CheckpointSettings(NamedTuple):
     every_s: float
     resume: bool
     any_program: bool
+    #: Seconds for which all workers may be blocked during an assignment of the step; 0 means no limit.
+    deadlock_s: float
 
 
 def checkpoints(environ: Mapping[str, str]) -> CheckpointSettings | None:
@@ -319,7 +322,8 @@ def checkpoints(environ: Mapping[str, str]) -> CheckpointSettings | None:
         0 if every in ("0", "0s") else milliseconds_of(every or "10m", "--every or DSM_CHECKPOINT_EVERY")
     )
     path = os.path.realpath(os.path.expanduser(directory))
-    return CheckpointSettings(path, every_ms / 1000, resumes, resume == "force")
+    deadlock_s = _seconds(environ, "DSM_DEADLOCK_TIMEOUT", _DEADLOCK_S)
+    return CheckpointSettings(path, every_ms / 1000, resumes, resume == "force", deadlock_s)
 
 
 def _switch(environ: Mapping[str, str], name: str) -> bool:

@@ -81,7 +81,7 @@ def ask(
     op: Op, number: int, a: int = 0, b: int = 0, c: int = 0, *, what: str, timeout: float | None = None,
     brief: bool = False, granted: Callable[[int], None] | None = None,
     undo: Callable[[int], Request | None] | None = None, meaning: Meaning | None = None,
-    stop: Cancellation | None = None, begun: list[int] | None = None,
+    stop: Cancellation | None = None, begun: list[int] | None = None, watchdog: Watchdog | None = None,
 ) -> int:  # fmt: skip
     """Send a call to the manager and wait for the answer.
 
@@ -109,6 +109,8 @@ def ask(
     begun
         Contains the slot if C code has already posted the call.  If this function raises an exception and
         leaves the slot in the list, the caller must `abandon` the call.
+    watchdog
+        Decides when the wait ends, instead of `timeout` and `stop`.
 
     Returns
     -------
@@ -140,7 +142,9 @@ def ask(
             call.adopt(begun)
         else:
             call.begin()
-        if not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
+        if watchdog is not None:
+            watchdog.wait(call)
+        elif not (call.wait(deadline) if stop is None else stop.wait(call, deadline)):
             _in_thread(call.withdraw)
         call.end()
         if granted is not None and call.answer is not None and call.answer[0] in _GRANTED:
@@ -324,6 +328,19 @@ class Cancellation:
             self._cancelled = True
             if self._call is not None and not self.answered:
                 self._call.cancel()
+
+
+class Watchdog:
+    """Calls `check` in the waiting thread every `period_s` seconds.  An exception from it ends the wait."""
+
+    def __init__(self, check: Callable[[], None], period_s: float) -> None:
+        self._check = check
+        self._period_ns = int(period_s * 1e9)
+
+    def wait(self, call: _Call) -> None:
+        """Wait for the answer."""
+        while not call.wait(time.monotonic_ns() + self._period_ns):
+            self._check()
 
 
 def _undo(call: _Call, undo: Callable[[int], Request | None] | None) -> None:

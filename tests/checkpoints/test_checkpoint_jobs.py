@@ -156,6 +156,31 @@ def test_missing_and_overlapping_assignments_are_reported_while_the_job_runs(pyt
     assert "another assignment is in progress" in output
 
 
+def test_an_assignment_fails_once_all_other_ranks_are_blocked_elsewhere(python):
+    program = """
+        from dsm.worker.checkpoints import deadlock
+
+        def check_and_count(*arguments, check=deadlock.check_progress):
+            check(*arguments)
+            checks[0] += 1
+
+        deadlock.check_progress = check_and_count
+        node = dsm.attach()
+        checks = node.array("checks", 1, consistency="sequential")
+        while node.rank == 0 and checks[0] < 8:  # a slow rank is no deadlock
+            pass
+        node.step = 1
+        try:
+            if node.rank == 0:
+                node.step = 2
+        except dsm.UsageError as error:
+            print(error)
+        node.barrier("elsewhere")
+    """
+    job = python(*TWO_NODES, program=program, DSM_DEADLOCK_TIMEOUT="0.1")
+    assert "cannot set node.step: rank 1 is waiting for barrier 'elsewhere' instead" in job.stdout
+
+
 def test_the_example_is_killed_and_resumed_on_more_nodes(python, tmp_path):
     pytest.importorskip("matplotlib")
     example = ("--memory", "16M", "--spill", ".", TESTS.parent / "examples/factorize.py", "--window", "7")

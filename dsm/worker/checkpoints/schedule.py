@@ -17,7 +17,8 @@ import warnings
 from dsm.checkpointfiles.directory import CheckpointDirectory
 from dsm.checkpointfiles.manifest import read_manifest
 from dsm.config import CheckpointSettings
-from dsm.errors import BrokenBarrierError, ClosedError, UsageError
+from dsm.errors import BrokenBarrierError, ClosedError, PeerError, UsageError
+from dsm.worker.calls import Watchdog
 from dsm.worker.checkpoints.resuming import resume
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
@@ -41,6 +42,9 @@ class CheckpointSchedule:
         self._has_steps = False
         self._assigning = threading.Lock()
         self._reminder: threading.Timer | None = None
+        self._watchdog = (
+            Watchdog(self._check_progress, settings.deadlock_s / 4) if settings.deadlock_s else None
+        )
 
     def start(self) -> int:
         """Lock the directory and resume if there is a checkpoint; return the step to continue with."""
@@ -96,7 +100,7 @@ class CheckpointSchedule:
             self._has_steps = True
             self._remind(_REMINDER_S, f"node.step = {step} is still waiting for other ranks")
         try:
-            steps, due = zip(*team.each(lambda: (step, time.monotonic() >= self._due)), strict=True)
+            arrivals = team.each(lambda: (step, time.monotonic() >= self._due), self._watchdog)
         except TeamError:  # a rank has died, so its part of this step may be missing
             return
         except BrokenBarrierError as error:
@@ -104,6 +108,7 @@ class CheckpointSchedule:
             raise
         finally:
             self._cancel_reminder()
+        steps, due = zip(*arrivals, strict=True)
         if min(steps) != max(steps):
             raise UsageError(
                 f"cannot set node.step: rank {team.ranks[steps.index(min(steps))]} assigned {min(steps)}, "
@@ -123,6 +128,13 @@ class CheckpointSchedule:
                     stacklevel=4,
                 )
         self._due = time.monotonic() + self._settings.every_s
+
+    def _check_progress(self) -> None:
+        from dsm.worker.checkpoints.deadlock import check_progress  # rarely needed, and slow to import
+
+        with contextlib.suppress(PeerError):  # the barrier deals with dead and stopped nodes
+            if self._team.is_lowest_waiter():  # each check queries all nodes
+                check_progress(self._team.context.attachment.address, self._settings.deadlock_s)
 
     def _remind(self, delay_s: float, problem: str) -> None:
         """Report a problem after a delay.  It is not an error, because the first step may just be slow."""
