@@ -10,7 +10,8 @@ The package is divided into layers.  A module imports only from its own layer an
 =====  =========================================================================================
 layer  contents
 =====  =========================================================================================
-5      ``cli``, ``launch``, ``server``, ``bench``, ``testing``: the commands, and tools for tests
+5      ``cli``, ``launch``, ``server``, ``bench``, ``testing``: the commands, and tools for tests;
+       ``dask``, ``ray``: the plugin and the hook for these engines
 4      ``worker``: `attach`, `Node`, arrays, locks and references, in the processes of a program;
        ``client``: leases over the network, without a node
 3      ``manager``: the process that serves a node;
@@ -209,6 +210,8 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import the module that defines a public name the first time the name is used (PEP 562)."""
+    if name in ("dask", "ray"):  # not in __all__, because they need extras
+        return importlib.import_module(f"dsm.{name}")
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")

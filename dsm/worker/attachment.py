@@ -20,7 +20,10 @@ from dsm.worker.relatives import Place, publish
 from dsm.worker.threads import Watcher
 
 #: Advice to include in an error message when the size of the job is unknown.
-HOW_TO_START = "Start the program with `dsm run -n N`, or set DSM_RANK and DSM_SIZE for each of its processes"
+HOW_TO_START = (
+    "Start the program with `dsm run -n N`, or set DSM_RANK and DSM_SIZE for each of its processes. Under "
+    "Dask or Ray, give each task its number and the number of tasks as arguments"
+)
 
 
 class Attachment:
@@ -111,7 +114,7 @@ class Attachment:
         """Number of workers in the job; None if it is unknown."""
         if self.job_size is not None:
             return self.job_size
-        alone = self.attached.size == 1 and self.place.rank is None
+        alone = self.attached.size == 1 and self.place.rank is None and not self.place.elastic
         return self.attached.size if alone or self.place.private else None
 
     def count_workers(self) -> int:

@@ -1,6 +1,6 @@
 """Finds the node that this process belongs to, and starts it if necessary.
 
-The first matching rule selects the node:
+Under Dask or Ray, `locate` selects the node.  Otherwise, the first matching rule does:
 
 1. ``DSM_PRIVATE=1``: a separate private node for this program.
 2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended.
@@ -34,10 +34,14 @@ from dsm.worker.rendezvous import Rendezvous
 
 #: Seconds between attempts while another process has bound an address but is not listening on it.
 _BOUND_PAUSE_S = 0.002
+#: `dsm.elastic` sets this.  If it returns None, the rules apply.
+locate: Callable[[], Place | None] | None = None
 
 
 def join(raiser: Raiser) -> Attachment:
     """Attach this process to its node."""
+    if locate and (place := locate()):
+        return Attachment(place, raiser)
     return _NodeSearch(raiser).run()
 
 

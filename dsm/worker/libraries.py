@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import io
-import pickle
+import os
 import warnings
 from collections.abc import Callable
 from types import ModuleType
@@ -135,36 +135,32 @@ def _dask_serializers(module: Any, reduce: Reducer) -> None:
 
 
 def _dask_tokens(module: Any, reduce: Reducer) -> None:
-    """Add the location of a shared array to its token.
+    """Give everything that contains a shared array a new token each time, without reading the array.
 
-    Dask merges tasks whose arguments have equal tokens.  Without the location, two rows of zeros would have
-    the same token, and Dask would run only one of the tasks that write to them.
+    Dask merges tasks whose arguments have equal tokens.  That would be wrong for a task that writes to a
+    shared array, and for one that reads it after it has changed.
     """
-    by_value = module.normalize_token.dispatch(np.ndarray)
+    by_value, by_pickle = module.normalize_token.dispatch(np.ndarray), module._normalize_pickle
+    seen = 0  # Dask holds a lock while it computes a token
 
-    def location(what: Any) -> tuple[int, ...] | None:
-        shared = isinstance(what, np.ndarray) and reduce(what) is not NotImplemented
-        return (what.ctypes.data, *what.strides) if shared else None
+    def reduce_and_count(what: Any) -> Any:
+        nonlocal seen
+        reduced = reduce(what)
+        seen += reduced is not NotImplemented
+        return reduced
 
-    def normalize(array: Any) -> Any:
-        where = location(array)
-        return by_value(array) if where is None else (by_value(array), where)
+    def normalize_array(array: Any) -> Any:
+        return by_value(array) if reduce(array) is NotImplemented else os.urandom(16)
 
-    def reduce_with_location(what: Any) -> Any:
-        where = location(what)
-        if where is None:
-            return NotImplemented
-        rebuild, args, *state = what.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        return _ignore_location, (where, rebuild, args), *state
+    def normalize_pickle(what: Any) -> Any:
+        before, token = seen, by_pickle(what)
+        return token if seen == before else os.urandom(16)
 
-    module.normalize_token.register((np.ndarray, np.recarray, np.matrix), normalize)
+    module.normalize_token.register((np.ndarray, np.recarray, np.matrix), normalize_array)
     # The token of a closure or an instance is a hash of its pickle.
-    module.pickle = _PickleModule(module.pickle, reduce_with_location)
-    module.cloudpickle = _PickleModule(module.cloudpickle, reduce_with_location)
-
-
-def _ignore_location(location: object, rebuild: Callable[..., Any], args: tuple[Any, ...]) -> Any:
-    return rebuild(*args)
+    module._normalize_pickle = normalize_pickle
+    module.pickle = _PickleModule(module.pickle, reduce_and_count)
+    module.cloudpickle = _PickleModule(module.cloudpickle, reduce_and_count)
 
 
 _ADAPTERS: dict[str, Callable[[Any, Reducer], None]] = {

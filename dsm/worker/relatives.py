@@ -44,6 +44,8 @@ class Place(NamedTuple):
     size: int | None = None
     #: True if the process only borrows the rank.  A guest's exit does not break the job's barrier.
     guest: bool = False
+    #: True if workers come and go, so that the job has no size.
+    elastic: bool = False
 
 
 def publish(place: Place) -> int:

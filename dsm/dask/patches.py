@@ -1,0 +1,110 @@
+"""Changes to Dask for which it has no plugin interface.
+
+Tasks synchronize memory, `dask.array.from_array` does not copy shared arrays, and shared pages do not count
+toward a worker's memory limit.  `dsm.worker.libraries` has the changes that apply without the plugin too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from typing import Any
+
+import distributed.worker
+import numpy as np
+import psutil
+from dask.sizeof import sizeof
+from distributed.client import Client, FutureState
+
+from dsm import elastic
+from dsm.errors import DSMError
+from dsm.worker.current import current_node
+from dsm.worker.imports import when_imported
+from dsm.worker.paging import region_of
+
+
+@functools.cache
+def install() -> None:
+    """Patch Dask in this process."""
+    _synchronize_tasks()
+    _synchronize_futures()
+    _leave_on_close()
+    by_value = sizeof.dispatch(np.ndarray)
+    sizeof.register(
+        np.ndarray, lambda array: np.ndarray.__basicsize__ if _is_shared(array) else by_value(array)
+    )
+    when_imported(["dask.array.core"], _skip_copy)
+
+
+def _is_shared(what: Any) -> bool:
+    node = current_node()
+    return type(what) is np.ndarray and node is not None and region_of(what, node._regions) is not None
+
+
+def _synchronize_tasks() -> None:
+    run = distributed.worker._run_task_simple
+
+    @functools.wraps(run)
+    def run_synchronized(task: Any, *args: Any) -> Any:
+        def synchronized(data: Any) -> Any:
+            elastic.begin_task()
+            try:
+                return task(data)
+            finally:
+                elastic.before_sending()
+
+        return run(synchronized, *args)
+
+    distributed.worker._run_task_simple = run_synchronized
+
+
+def _synchronize_futures() -> None:
+    finish = FutureState.finish
+
+    def acquire_and_finish(state: Any, *args: Any, **options: Any) -> None:
+        try:
+            elastic.after_receiving()
+        except DSMError as error:
+            state.set_error(error, None)
+        else:
+            finish(state, *args, **options)
+
+    FutureState.finish = acquire_and_finish
+    elastic.run_before(Client, "_graph_to_futures", elastic.before_sending)
+
+
+def _leave_on_close() -> None:
+    close = Client._close
+
+    async def close_and_leave(client: Any, *args: Any, **options: Any) -> None:
+        try:
+            await close(client, *args, **options)
+        finally:
+            elastic.leave(client.id)
+
+    Client._close = close_and_leave
+
+
+def _skip_copy(module: Any) -> None:
+    """Change the test that makes `from_array` copy.  The program may already hold the function itself."""
+    original, from_array = module.is_arraylike, module.from_array.__code__
+
+    def is_arraylike(what: Any) -> bool:
+        return original(what) and not (sys._getframe(1).f_code is from_array and _is_shared(what))
+
+    module.is_arraylike = is_arraylike
+
+
+def private_bytes(pid: int) -> int:
+    """Return the resident memory of a process, without shared memory and mapped files."""
+    memory = psutil.Process(pid).memory_info()
+    return int(memory.rss - memory.shared)
+
+
+def check_worker_memory(nanny: Any) -> None:
+    """Let a nanny restart its worker only if the worker's private memory exceeds the limit."""
+    limits = nanny.memory_manager
+    with contextlib.suppress(psutil.Error):
+        if nanny.pid and private_bytes(nanny.pid) > limits.memory_limit * limits.memory_terminate_fraction:
+            limits.memory_monitor(nanny)

@@ -1,0 +1,79 @@
+"""`dsm.dask` and `dsm.ray` with the real engines.  The client is on alpha, and the scheduler on beta."""
+
+import importlib.util
+import os
+import subprocess
+import sys
+
+import pytest
+
+from helpers.documentation import ROOT
+from helpers.hosts import engines_only, private_hosts
+
+both = pytest.mark.parametrize("engine", ["dask", "ray"])
+
+
+def run(engine, program, **faults):
+    """Run a function of `helpers.task_programs` as the engine's client."""
+    if not importlib.util.find_spec({"dask": "distributed"}.get(engine, engine)):
+        pytest.skip(f"needs dsm[{engine}]")
+    with private_hosts(3, **faults) as hosts:
+        log = hosts.home / "engine.log"
+        log.touch()
+        variables = {"PYTHONPATH": str(ROOT / "tests"), "DASK_TEMPORARY_DIRECTORY": str(hosts.home)}
+        command = [*hosts.command(0), sys.executable, "-m", "helpers.task_programs", engine, program]
+        try:
+            subprocess.run(command, env=os.environ | variables, cwd=hosts.home, timeout=115, check=True)
+        finally:
+            print(log.read_text()[-5000:])
+
+
+@pytest.mark.parametrize("engine", ["dask", pytest.param("ray", marks=engines_only)])
+def test_the_three_programs_and_references_work_on_a_lossy_network(engine):
+    run(engine, "three_programs", latency_s=0.001, loss=0.01)
+
+
+@engines_only
+@both
+def test_the_settings_of_the_client_apply_and_tasks_synchronize_release_arrays(engine):
+    run(engine, "settings")
+
+
+@engines_only
+@both
+def test_with_replicas_nodes_join_die_and_leave_while_a_task_runs(engine):
+    run(engine, "hosts_come_and_go")
+
+
+@engines_only
+@both
+def test_an_array_outlives_the_worker_that_created_it(engine):
+    run(engine, "data_outlives_workers")
+
+
+@engines_only
+@both
+def test_a_worker_that_cannot_reach_the_cluster_names_its_host_and_the_address(engine):
+    run(engine, "unreachable")
+
+
+@engines_only
+@both
+def test_an_engine_runs_the_example_after_clients_that_died_failed_or_closed(engine):
+    run(engine, "clients_in_turn")
+
+
+@engines_only
+def test_dask_neither_reads_nor_counts_shared_pages():
+    run("dask", "large_arrays")
+
+
+def test_a_dask_cluster_can_run_inside_the_client():
+    run("dask", "one_process")
+
+
+@both
+def test_a_missing_engine_names_its_extra(engine):
+    code = f"import sys; sys.modules.update(distributed=None, ray=None); import dsm; dsm.{engine}"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert f"pip install 'dsm[{engine}]'" in done.stderr.splitlines()[-1]

@@ -1,0 +1,250 @@
+"""Clients of Dask and Ray that check their own results: ``python -m helpers.task_programs ENGINE NAME``."""
+
+import asyncio
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import dsm
+from dsm import proc
+from helpers import engine_programs
+from helpers.documentation import ROOT
+from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
+from helpers.waiting import wait_until
+
+
+def wait_for_managers(count):
+    wait_until(lambda: len(managers()) == count, TIMEOUT_S, f"{count} managers")
+
+
+def cluster_id():
+    return dsm.attach().cluster
+
+
+def check_references(engine):
+    a = dsm.attach().array(None, (4, 1000))
+    view = a[::-2, 5:]
+    for value, argument in enumerate([view, engine.put(view), engine.submit("alpha", lambda: view)], 1):
+        engine.call("beta", np.copyto, argument, value)
+        assert a.sum() == value * view.size
+        a[:] = 0
+        assert engine.call("beta", lambda: a.sum()) == 0
+    created = engine.submit("beta", lambda: {"x": dsm.attach().from_array(None, np.arange(3))})
+    engine.call("alpha", lambda result: result["x"].put(0, 7), created)
+    assert engine.get(created)["x"].tolist() == [7, 1, 2]
+
+
+def check_secret_is_hidden():
+    (secret,) = {proc.environment(pid)["DSM_SECRET"] for pid in managers()}
+    for pid in set(proc.processes_marked("HOME", str(Path.home()))):
+        assert secret not in str(proc.command_line(pid))
+        assert pid in managers() or secret not in str(proc.environment(pid))
+    files = [path for path in Path.home().parent.rglob("*") if path.is_file()]
+    assert [path for path in files if secret.encode() in path.read_bytes()] == []
+
+
+def three_programs(engine):
+    engine.environment["DASK_LOGGING__DISTRIBUTED"] = "debug"
+    engine.start(alpha=2, beta=2)
+    engine.connect()
+    places = ["alpha", "alpha", "beta", "beta"]
+    for program in (engine_programs.jacobi, engine_programs.columns, engine_programs.lose_worker):
+        futures = [engine.submit(host, program, rank, 4) for rank, host in enumerate(places)]
+        assert list(map(engine.get, futures)) == places
+    check_references(engine)
+    assert dsm.attach().nodes == (0, 1)
+    assert dsm.attach().rank == 0 != engine.call("beta", lambda: dsm.attach().rank)
+    for needs_size in (lambda: dsm.attach().size, lambda: dsm.attach().barrier()):
+        with pytest.raises(dsm.UsageError, match="Under Dask or Ray"):
+            engine.call("beta", needs_size)
+    check_secret_is_hidden()
+    engine.disconnect()
+    wait_for_managers(0)
+
+
+class Doubler:
+    def __init__(self, array):
+        self.array = array
+
+    def double(self):
+        self.array *= 2
+
+
+def settings(engine):
+    engine.start(alpha=1, beta=1)
+    os.environ.update(DSM_CONSISTENCY="release", DSM_MEMORY="64M", DSM_TLS="1")
+    engine.connect()
+    check_references(engine)
+    a = engine.call("beta", lambda: dsm.attach().array("a", 3))
+    assert dsm.attach().arrays()["a"].consistency == "release"
+    assert [proc.environment(pid)["DSM_MEMORY"] for pid in managers()] == ["64M"] * 2
+    if isinstance(engine, RayEngine):
+        actor = engine.ray.remote(resources={"beta": 1})(Doubler).remote(a)
+        for value in (1, 2, 3):
+            a[:] = value
+            engine.get(actor.double.remote())
+            assert a[0] == 2 * value
+
+
+def count(counter, stop):
+    rounds = 0
+    while not rounds or not stop.wait(0.05):
+        with dsm.attach().lock("counter"):
+            counter += 1
+        rounds += 1
+    return rounds
+
+
+def hosts_come_and_go(engine):
+    engine.start(beta=1)
+    os.environ["DSM_REPLICAS"] = "1"
+    engine.connect()
+    node = dsm.attach()
+    counter, stop = node.array("counter", 1), node.event("stop")
+    counting = engine.submit("beta", count, counter, stop)
+    wait_until(lambda: counter[0], TIMEOUT_S)
+    earlier = managers()
+    engine.add_host("gamma", 1)
+    a = engine.call("gamma", lambda: dsm.attach().from_array(None, np.ones(5000)))
+    (manager,) = managers() - earlier
+    os.kill(manager, signal.SIGKILL)
+    wait_until(lambda: node.nodes == (0, 1), TIMEOUT_S)
+    assert engine.call("gamma", lambda array: np.add(array, 1, out=array).sum(), a) == 10_000
+    assert node.nodes == (0, 1, 3)
+    if isinstance(engine, DaskEngine):
+        engine.client.retire_workers(engine.workers_on("gamma"))
+        wait_for_managers(2)
+    stop.set()
+    assert engine.get(counting) == counter[0]
+    assert a.sum() == 10_000
+
+
+def data_outlives_workers(engine):
+    engine.start(gamma=1)
+    engine.connect()
+    a, pid = engine.call("gamma", lambda: (dsm.attach().from_array(None, np.ones(5000)), os.getpid()))
+    for victim in [*(child.pid for child in proc.children(pid)), pid]:
+        os.kill(victim, signal.SIGKILL)
+    assert engine.call("gamma", np.sum, a) == 5000
+    if isinstance(engine, DaskEngine):
+        engine.client.restart(TIMEOUT_S)
+        pid = engine.call("gamma", os.getpid)
+        engine.client.retire_workers(engine.workers_on("gamma"))
+        wait_until(lambda: not proc.is_alive(pid), TIMEOUT_S)
+        assert a.sum() == 5000
+        engine.client.shutdown()
+        wait_for_managers(0)
+
+
+def unreachable(engine):
+    engine.start(beta=1)
+    os.environ["DSM_JOIN_TIMEOUT"] = "15"
+    engine.connect()
+    first = socket.gethostbyname("alpha")
+    port = dsm.elastic._enrollment.cluster_pass.invitation.addresses[0].partition(":")[2]
+    rule = f"ip rule add to {first} ipproto tcp dport {port} prohibit"
+    subprocess.run([Path.home().parent / "on-gamma", *rule.split()], check=True)
+    message = f"host gamma cannot reach .* {first}:{port}"
+    if isinstance(engine, DaskEngine):
+        with pytest.warns(UserWarning, match=message):
+            engine.add_host("gamma", 1).wait(TIMEOUT_S)
+    else:
+        engine.add_host("gamma", 1)
+        for _ in range(2):
+            with pytest.raises(dsm.NodeLostError, match=message):
+                engine.call("gamma", os.getpid)
+    assert engine.call("beta", cluster_id) == cluster_id()
+    assert len(managers()) == 2
+
+
+def clients_in_turn(engine):
+    engine.start(beta=1)
+    task = (
+        "c.submit(dsm.attach).result()"
+        if isinstance(engine, DaskEngine)
+        else "ray.get(ray.remote(dsm.attach).remote())"
+    )
+    code = f"import dsm, signal; {engine.connect_code}; {task}; print('ready', flush=True); signal.pause()"
+    killed = engine.spawn("alpha", "-c", code, stdout=subprocess.PIPE)
+    assert b"ready\n" in killed.stdout and len(managers()) == 2
+    killed.kill()
+    wait_for_managers(0)
+
+    with (
+        dsm.attach(),
+        pytest.raises(dsm.UsageError, match=r"host beta cannot join.* before the first dsm.attach"),
+    ):
+        engine.connect()
+        engine.call("beta", cluster_id)
+    engine.disconnect()
+
+    engine.connect()
+    assert engine.call("beta", cluster_id) == cluster_id()
+    if isinstance(engine, DaskEngine):
+        code = f"import dsm; {engine.connect_code}; dsm.attach().array('guest', 1)[0] = 5"
+        assert engine.spawn("gamma", "-c", code).wait(TIMEOUT_S) == 0
+        assert engine.call("beta", lambda: dsm.attach().open("guest")[0]) == 5
+    engine.disconnect()
+
+    script = ROOT / f"examples/clusters/on_{sys.argv[1]}.py"
+    example = engine.spawn("alpha", script, engine.address, stdout=subprocess.PIPE)
+    assert b"nodes: 2, checked" in example.communicate(timeout=TIMEOUT_S)[0]
+    wait_for_managers(0)
+
+
+def large_arrays(engine):
+    from dask.array import from_array, full
+
+    engine.start(beta=1)
+    engine.connect()
+    node, pid = dsm.attach(), engine.call("beta", os.getpid)
+    a = node.array("a", (40, 1 << 20), page_size=1 << 20)  # more than the worker's memory limit
+    full(a.shape, 2.0, chunks=(1, -1)).store(a, lock=False)
+    chunks = from_array(a, chunks=(10, -1)).persist()
+    assert chunks.sum().compute() == engine.client.submit(lambda: a.sum()).result() == 2 * a.size
+    assert node.statistics().pages_in == 0
+    assert sum(engine.client.nbytes().values()) < 100_000
+    engine.client.run(
+        lambda dask_worker: dask_worker.periodic_callbacks["memory_monitor"].callback(), nanny=True
+    )
+    assert engine.call("beta", os.getpid) == pid
+
+
+def one_process(_engine):
+    import dask.array
+    import distributed
+
+    distributed.utils._get_ip = lambda *_, **__: "127.0.0.1"  # it would look up the route to a public address
+    prefix = f"inproc://127.0.0.1/{os.getpid()}"
+    options = dict(processes=False, n_workers=1, host=f"{prefix}/worker", dashboard_address="127.0.0.1:0")
+    options["scheduler_kwargs"] = {"host": f"{prefix}/scheduler"}
+
+    async def asynchronously():
+        async with distributed.Client(asynchronous=True, **options) as client:
+            for _ in range(2):
+                await client.register_plugin(dsm.dask.Plugin())
+            assert await client.submit(cluster_id) == cluster_id()
+            assert "127.0.0.1:0" in proc.command_line(*managers())
+
+    asyncio.run(asynchronously())
+    wait_for_managers(0)
+
+    a = dsm.attach().array("a", (2, 1000))
+    with distributed.Client(**options) as client:
+        client.register_plugin(dsm.dask.Plugin())
+        ordinary = np.ones(1000)
+        total = dask.array.from_array(a[0], chunks=300) + dask.array.from_array(ordinary)
+        a[0] = ordinary[:] = 5
+        total.store(a[1])
+    assert (a[1] == 6).all(), "from_array copies only ordinary arrays, and an earlier cluster stays"
+
+
+if __name__ == "__main__":
+    with {"dask": DaskEngine, "ray": RayEngine}[sys.argv[1]]() as engine:
+        globals()[sys.argv[2]](engine)
