@@ -108,7 +108,7 @@ SIDEWAYS = {
         "dsm.companies.replicator",
     ),
     # A benchmark measures clusters, and starts them as the users' own tests do.
-    "dsm.bench": ("dsm.testing", "dsm.testing.cluster", "dsm.testing.cgroups"),
+    "dsm.bench": ("dsm.testing", "dsm.testing.*"),
     # A signal has the name by which `dsm run` calls it, and a private etcd starts in the same way.
     "dsm.testing": ("dsm.launch.processes", "dsm.launch.etcd"),
 }
