@@ -13,6 +13,7 @@ import os
 import struct
 
 from dsm.errors import UsageError
+from dsm.libc import libc
 
 _IN_MEMORY = "which keeps its files in memory"
 _COPIES = "which cannot reserve space for overwriting a file"
@@ -29,9 +30,6 @@ _FS_IOC_SETFLAGS = 0x40086602
 _FS_NOCOW_FL = 0x00800000
 _FALLOC_FL_KEEP_SIZE = 1
 _FALLOC_FL_PUNCH_HOLE = 2
-
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 
 
 def create_file(name: str, directory: str | None) -> int:
@@ -109,13 +107,13 @@ def _objection(directory: str) -> str | None:
 
 def _file_system(directory: str) -> int:
     fields = (ctypes.c_ulong * 32)()  # more than a struct statfs, whose first field is the type
-    if _libc.statfs(os.fsencode(directory), fields):
+    if libc.statfs(os.fsencode(directory), fields):
         raise last_error()
     return int(fields[0]) & 0xFFFFFFFF
 
 
 def _fallocate(fd: int, mode: int, low: int, high: int) -> None:
-    while _libc.fallocate(fd, mode, low, high - low):
+    while libc.fallocate(fd, mode, low, high - low):
         if ctypes.get_errno() != errno.EINTR:
             raise last_error()
 

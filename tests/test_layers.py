@@ -36,6 +36,7 @@ FLOORS = {
     "dsm.depot": 1,
     "dsm.interfaces": 2,
     "dsm.sockets": 2,
+    "dsm.libc": 1.9,
     "dsm.spill": 2,
     "dsm._native": 2,
     "dsm.backports": 2,

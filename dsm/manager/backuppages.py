@@ -22,7 +22,8 @@ import numpy as np
 from dsm._native import diffs
 from dsm._native.diffs import Buffer
 from dsm.errors import LimitError
-from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
+from dsm.libc import libc
+from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
 from dsm.manager.frames import FREE_BYTES, Frames
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all

@@ -15,6 +15,7 @@ import ctypes
 import mmap
 
 from dsm import spill
+from dsm.libc import libc
 from dsm.log import logger
 
 #: The kernel caches files in aligned pieces of up to this size, and a store needs space for its whole piece.
@@ -24,13 +25,6 @@ _MAPPED_BYTES = 4 * 1024 * 1024
 #: The kernel maps this much around a fault.  It may read ahead only for accesses that are longer.
 _SHORT_BYTES = 64 * 1024
 _MAP_FIXED = 0x10
-
-libc = ctypes.CDLL(None, use_errno=True)
-libc.mmap.restype = ctypes.c_ssize_t
-libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_int64]
-libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
-libc.mincore.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_void_p]
-libc.munmap.argtypes = libc.munlock.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 
 
 class SpillDisk:

@@ -8,7 +8,6 @@ during the copy, the node reports failure and the worker writes the range itself
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import threading
 import time
@@ -24,6 +23,7 @@ from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import UNKNOWN
 from dsm.coherence.states import State
 from dsm.errors import Status
+from dsm.libc import libc
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager.frames import Frames
@@ -40,8 +40,6 @@ from dsm.wire.membership import MetaKind
 #: How often to check whether a process is waiting to write to a loaded file.
 _WATCH_S = 0.1
 _SYNC_FILE_RANGE_WRITE = 2
-_libc = ctypes.CDLL(None)
-_libc.sync_file_range.argtypes = [ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint]
 
 Reply = Callable[[FileAnswer], None]
 
@@ -209,6 +207,6 @@ def _write_draft(question: files.WriteStripes, frames_fd: int) -> None:
         stack.callback(os.close, draft := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))
         copy_bytes(frames_fd, question.start, draft, question.offset, length)
         if question.host == proc.host_identity():
-            _libc.sync_file_range(draft, question.offset, length, _SYNC_FILE_RANGE_WRITE)
+            libc.sync_file_range(draft, question.offset, length, _SYNC_FILE_RANGE_WRITE)
         else:
             os.fdatasync(draft)

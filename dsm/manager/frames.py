@@ -23,7 +23,8 @@ from dsm._native.diffs import Buffer
 from dsm.coherence.messages import Runs
 from dsm.coherence.release.runs import runs_of
 from dsm.errors import LimitError
-from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk, libc
+from dsm.libc import libc
+from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo

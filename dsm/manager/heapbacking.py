@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from dsm.libc import libc
 from dsm.log import logger
 from dsm.manager.frames import Frames
 
@@ -20,9 +21,6 @@ from dsm.manager.frames import Frames
 STEP_NS: Final = 2_000_000
 #: Size of a piece in bytes, or the region's page size if that is larger.
 PIECE_BYTES: Final = 512 * 1024
-
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.mlock.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
 
 
 class _Job:
@@ -133,7 +131,7 @@ class Backing:
             return False
         self._claim(region.region, low // size, nbytes // size)
         if job.locks:
-            job.locks = not _libc.mlock(frames.address + low, nbytes)
+            job.locks = not libc.mlock(frames.address + low, nbytes)
             if job.locks:
                 job.locked += nbytes
             else:

@@ -15,6 +15,7 @@ import numpy as np
 
 from dsm import proc
 from dsm.errors import InternalError
+from dsm.libc import libc
 from dsm.limits import LEASE_CLEAN_BYTES, MAX_PAGE_BYTES, OS_PAGE_BYTES
 from dsm.server.leases import ServerLeases
 from dsm.types import RegionOptions
@@ -30,8 +31,6 @@ _RETURN_BYTES: Final = 64 * 1024 * 1024
 _LEAST_BYTES: Final = 16 * 1024
 
 _MADV_REMOVE = 9
-_libc = ctypes.CDLL(None, use_errno=True)
-_libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
 
 
 class ServerMemory:
@@ -79,7 +78,7 @@ class ServerMemory:
             return
         ctypes.memset(address, 0, first - address)
         ctypes.memset(last, 0, address + nbytes - last)
-        if _libc.madvise(first, last - first, _MADV_REMOVE):
+        if libc.madvise(first, last - first, _MADV_REMOVE):
             raise InternalError(f"madvise of leased memory failed: {os.strerror(ctypes.get_errno())}")
 
     def close(self) -> None:

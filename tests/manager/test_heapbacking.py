@@ -47,7 +47,7 @@ class Node:
 def node(monkeypatch):
     """A node that allocates one piece in each step, and may lock memory."""
     monkeypatch.setattr(heapbacking, "STEP_NS", 0)
-    monkeypatch.setattr(heapbacking, "_libc", SimpleNamespace(mlock=lambda address, nbytes: 0))
+    monkeypatch.setattr(heapbacking, "libc", SimpleNamespace(mlock=lambda address, nbytes: 0))
     node = Node()
     yield node
     for frames in node.frames.values():
@@ -117,7 +117,7 @@ def test_allocation_ends_when_the_region_is_destroyed(node):
 
 def test_memory_beyond_the_limit_of_locked_pages_is_still_allocated(node, monkeypatch):
     room = [0, 0, -1]
-    monkeypatch.setattr(heapbacking, "_libc", SimpleNamespace(mlock=lambda address, nbytes: room.pop(0)))
+    monkeypatch.setattr(heapbacking, "libc", SimpleNamespace(mlock=lambda address, nbytes: room.pop(0)))
     node.add(1, 8 * heapbacking.PIECE_BYTES)
     node.begin(1)
     while node.timers:
