@@ -41,7 +41,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries engines matrix lint simulate chaos histories large dashboard fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large dashboard fuzz bench clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -111,9 +111,9 @@ lint: setup  ## check the style, the format and the types of the code
 	@$(BIN)/ruff format --check --quiet $(LINTED)
 	@$(BIN)/mypy
 
-.PHONY: scale
-scale: setup  ## simulate 250 and 1,000 nodes, and compare their costs
-	@PYTHONPATH=tests $(BIN)/python -m simulator.scale
+scale: setup  ## measure 1,000 simulated nodes, and test 70 real ones
+	@PYTHONPATH=tests $(BIN)/python -m helpers.scale
+	@DSM_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/test_sparse.py $(PYTEST_ARGS)
 
 simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 	@$(BIN)/python -m dsm.testing.simulation --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
@@ -126,7 +126,7 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
-	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill tests/cluster/test_sparse.py tests/simulator/test_sparse_joining.py $(PYTEST_ARGS)
+	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill $(PYTEST_ARGS)
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)

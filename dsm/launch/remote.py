@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dsm.compatibility import mismatch
 from dsm.invitation import Invitation
 from dsm.launch import ssh
+from dsm.launch.managers import shutdown_order
 from dsm.launch.processes import ChildProcess, ExitRecord, before_exec, detach
 from dsm.launch.streams import READ_BYTES, Relay, Sink
 from dsm.launch.tunnel import GREETING_PATTERN, INPUT, Tunnel, output_streams
@@ -342,12 +343,12 @@ class HostGroup:
             node.signal_group(number)
 
     def end(self) -> None:
-        """Stop everything on all hosts.  The coordinator shuts down last."""
+        """Stop everything on all hosts."""
         for node in self._nodes:
             node.finish()
         self._loop.run_until(lambda: all(node.is_finished for node in self._nodes))
-        self._leave(self._nodes[1:])
-        self._leave(self._nodes[:1])
+        for nodes in shutdown_order(self._nodes):
+            self._leave(nodes)
 
     def _leave(self, nodes: Sequence[RemoteNode]) -> None:
         for node in nodes:

@@ -123,7 +123,9 @@ class PeerAcceptor:
     # -- the handshake -----------------------------------------------------------------------------------
 
     def _begin(self, sock: socket.socket) -> None:
-        if len(self._half_open) >= MAX_HALF_OPEN:
+        # All members without a link may dial at once, for example to reach the home of a barrier.
+        unlinked = len(self._members.nodes) - 1 - len(self._members.links) + len(self._members.unconnected)
+        if len(self._half_open) >= MAX_HALF_OPEN + max(0, unlinked):
             oldest = next(iter(self._half_open.values()))
             self._refuse(oldest, f"more than {MAX_HALF_OPEN} connections are not authenticated")
         members = self._members

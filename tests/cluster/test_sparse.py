@@ -12,9 +12,13 @@ import pytest
 import dsm
 from dsm.config import mesh_nodes
 from dsm.inspection import ask_status
+from dsm.limits import MAX_HALF_OPEN
 from dsm.testing import Cluster
 from dsm.testing.network import Network, why_not
+from dsm.wire.header import Family
+from dsm.wire.membership import MetaKind
 from helpers.companies import kill_node, node_statuses, wait_protected
+from helpers.raw_connections import OpenCluster, RawPeer
 from helpers.waiting import wait_until
 
 large_only = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="run by `make scale`")
@@ -140,10 +144,21 @@ def test_an_unreachable_peer_is_named_with_its_address(capfd):
         with pytest.raises(dsm.PageLostError):
             cluster.workers[1].call(total, {})
         assert cluster.workers[1].call(members) == [0, 1]
-    assert (
-        f"host {socket.gethostname()} cannot connect to {cluster.managers[2].listen}"
-        in capfd.readouterr().err
-    )
+    reason = f"host {socket.gethostname()} cannot connect to {cluster.managers[2].listen}"
+    assert f"dsm: node 1 cannot reach node 2: {reason}" in capfd.readouterr().err  # the worker's line
+
+
+def test_all_members_can_dial_one_node_at_once():
+    with OpenCluster(2) as cluster:
+        numbers = range(2, MAX_HALF_OPEN + 10)
+        for number in numbers:
+            joiner = cluster.peer()
+            identity = bytes.fromhex(joiner.join().cluster)
+            joiner.send(Family.METADATA, MetaKind.READY, node=number)
+        wait_until(lambda: numbers[-1] in cluster.workers[1].call(members))
+        sockets = {number: cluster.connect(1) for number in numbers}
+        for number in (numbers[-1], numbers[0]):
+            assert RawPeer(sockets[number], cluster.secret.encode(), number, identity).peer.node == 1
 
 
 def sweep(node, options):
