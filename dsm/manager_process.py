@@ -92,8 +92,8 @@ class HostPlan(NamedTuple):
     local_size: int
     #: The `time.monotonic` by which all hosts must have joined.
     deadline: float
-    #: A file to delete by then, if any.
-    invitation_file: str
+    #: Files to delete by then.
+    invitation_files: Sequence[str]
 
 
 def cluster_address(cluster: str) -> str:

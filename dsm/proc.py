@@ -186,12 +186,12 @@ def manager_sockets(pid: int | str = "self") -> dict[str, str]:
     return found
 
 
-def mappings() -> Iterator[tuple[int, int, str]]:
-    """Yield the first address, end address and name of each memory map of this process.
+def mappings(pid: int | str = "self") -> Iterator[tuple[int, int, str]]:
+    """Yield the first address, end address and name of each memory map of a process.
 
     The name is empty if the map has none.
     """
-    with open("/proc/self/maps", errors="replace") as lines:
+    with open(f"/proc/{pid}/maps", errors="replace") as lines:
         for line in lines:
             span, _, _, _, _, *name = line.split(None, 5)
             low, high = span.split("-")

@@ -88,10 +88,10 @@ class JobHost:
             self.review()
 
     def remove_invitation(self) -> None:
-        """Delete the file that invites other hosts, if this is the first node."""
-        if self._plan.invitation_file:
+        """Delete this host's files that contain the invitation."""
+        for path in self._plan.invitation_files:
             with contextlib.suppress(OSError):
-                os.unlink(self._plan.invitation_file)
+                os.unlink(path)
 
     def _watch_tasks(self) -> None:
         tasks = [self._plan.daemon]

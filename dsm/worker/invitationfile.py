@@ -17,16 +17,27 @@ from dsm.errors import UsageError
 from dsm.invitation import Invitation
 
 _NAME = re.compile(r"\.dsm-job-[0-9a-f]{32}(\.[0-9a-f]{8})?")
+_LOCAL_DIRECTORY = "/dev/shm"
 _STALE_S = 24 * 3600
 _MAX_BYTES = 1 << 16
 ADVICE = "Set DSM_RENDEZVOUS on all hosts to a writable directory that they share"
 
 
+def name_for(job: str) -> str:
+    """Return the name of the invitation for the job with this cluster-wide name."""
+    return f".dsm-job-{hashlib.blake2s(os.fsencode(job), digest_size=16).hexdigest()}"
+
+
 def path_for(job: str) -> str:
-    """Return the path of the file for the job with this cluster-wide name."""
+    """Return the path of the job's file in the shared directory."""
     directory = os.path.abspath(os.path.expanduser(os.environ.get("DSM_RENDEZVOUS") or "~"))
-    digest = hashlib.blake2s(os.fsencode(job), digest_size=16).hexdigest()
-    return os.path.join(directory, f".dsm-job-{digest}")
+    return os.path.join(directory, name_for(job))
+
+
+def local_copy(job: str) -> str:
+    """Return the path at which Slurm may put a copy of the file on each host, and delete stale copies."""
+    _remove_stale(_LOCAL_DIRECTORY)
+    return os.path.join(_LOCAL_DIRECTORY, name_for(job))
 
 
 def write(path: str, invitation: Invitation) -> None:

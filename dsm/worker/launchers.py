@@ -100,12 +100,14 @@ def is_first_host(job: LaunchedJob) -> bool:
     """Return whether rank 0 runs on this host."""
     if job.command == "srun":
         return "0" in _slurm_ranks()
-    if job.command == "mpiexec":
-        return _hydra_option(job, "--proxy-id") == "0"
     assert job.daemon is not None
-    wanted = {job.rank_variable: "0", "PMIX_NAMESPACE": _required("PMIX_NAMESPACE")}
+    wanted, local_rank = {job.rank_variable: "0"}, "MPI_LOCALRANKID"
+    if job.command == "mpirun":
+        wanted["PMIX_NAMESPACE"], local_rank = _required("PMIX_NAMESPACE"), "OMPI_COMM_WORLD_LOCAL_RANK"
+    elif not _is_intel():
+        return _hydra_option(job, "--proxy-id") == "0"
     # The first test needs no process, but recognizes only consecutive ranks.
-    return job.rank == _number("OMPI_COMM_WORLD_LOCAL_RANK", 0) or any(
+    return job.rank == _number(local_rank, 0) or any(
         wanted.items() <= proc.environment(child.pid).items() for child in proc.children(job.daemon)
     )
 
@@ -121,11 +123,23 @@ def cluster_wide_name(job: LaunchedJob) -> str:
     if job.command == "srun":
         parts = [_required("SLURM_JOB_ID"), _required("SLURM_STEP_ID")]
         optional = ["SLURM_CLUSTER_NAME", "SLURM_RESTART_COUNT", "SLURM_SRUN_COMM_PORT"]
+    elif job.command == "mpiexec" and _is_intel():
+        parts, optional = [_required("I_MPI_HYDRA_UUID")], []
     elif job.command == "mpiexec":
         parts, optional = [_hydra_option(job, "--control-port"), _hydra_option(job, "--pgid")], []
     else:
         parts, optional = [_required("PMIX_NAMESPACE")], ["OMPI_MCA_orte_hnp_uri"]
     return " ".join([job.command, *parts, *(os.environ.get(name, "") for name in optional)])
+
+
+def pmix_marker() -> str:
+    """Return the path of a file that exists if dsm uses PMIx on this host.  Open MPI deletes it."""
+    directory = os.environ.get("PMIX_SERVER_TMPDIR")
+    return f"{directory}/dsm-{os.environ.get('PMIX_NAMESPACE')}" if directory else ""
+
+
+def _is_intel() -> bool:
+    return "I_MPI_HYDRA_UUID" in os.environ
 
 
 def _slurm_ranks() -> list[str]:

@@ -2,7 +2,8 @@
 
 On each host, the first rank to bind the node's address starts the node.  The host of rank 0 starts the first
 node.  Its invitation reaches the other hosts by a broadcast if the program has initialized mpi4py, and
-otherwise through a file.  `dsm.manager.jobhost` takes over from there.
+otherwise through a file or, if that fails, through the launcher (`couriers`).  `dsm.manager.jobhost` takes
+over from there.
 
 Only the ranks that start a node or broadcast import the modules for invitations, so the others start faster.
 """
@@ -10,17 +11,18 @@ Only the ranks that start a node or broadcast import the modules for invitations
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from dsm import _native, config
-from dsm.errors import DSMError, NodeLostError, error_for, status_of
+from dsm.errors import DSMError, NodeLostError, UsageError, error_for, status_of
 from dsm.limits import MAX_CONTROL_BYTES
 from dsm.manager_process import HostPlan, ManagerStart, claim_address, peer_of
 from dsm.wire import control
@@ -31,10 +33,13 @@ from dsm.worker.relatives import Place
 
 if TYPE_CHECKING:
     from dsm.invitation import Invitation
+    from dsm.worker.couriers import Courier
 
 #: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
 #: before the other hosts fail and the launcher kills the job.
 _REACH_SHARE = 0.8
+#: The part of the timeout, and the most seconds, to wait for a file in the home directory alone.
+_FILE_SHARE, _FILE_S = 0.4, 60.0
 _BROADCAST_BYTES = 1 << 14
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
 #: Seconds for one attempt to reach the addresses in a file, which may be stale.
@@ -52,16 +57,33 @@ class Rendezvous:
         self._began, timeout_s = time.monotonic(), config.join_timeout(os.environ)
         self._deadline = self._began + timeout_s
         self._reach_deadline = self._began + timeout_s * _REACH_SHARE
+        channel = os.environ.get("DSM_RENDEZVOUS")
+        self._uses_file = channel != "launcher"
+        #: When to start using the launcher's channel.  Only the rank itself may use it, not a child.
+        self._courier_time = self._began + (min(timeout_s * _FILE_SHARE, _FILE_S) if self._uses_file else 0)
+        if (channel and self._uses_file) or place.guest:
+            self._courier_time = math.inf
+        #: Why a channel has failed, to explain a timeout.
+        self._problems: dict[str, str] = {}
 
     def attach(self, raiser: Raiser) -> Attachment:
         """Attach to this host's node, once all hosts have joined."""
         job = self._job
         try:
+            if config.metadata(os.environ) == "etcd":
+                raise UsageError(
+                    "DSM_METADATA=etcd asks for a private etcd, which other hosts cannot reach. Set it to "
+                    "etcd://HOST:PORT, or unset it"
+                )
             world = self._mpi_world()
             found = self._meet(raiser, None if world is None else self._broadcast(world))
         except DSMError as error:
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
-            raise error_for(status_of(error), f"cannot attach {who}: {error}") from None
+            reasons = "\n".join([str(error), *self._problems.values()])
+            raise error_for(status_of(error), f"cannot attach {who}: {reasons}") from None
+        finally:
+            if job.command == "mpirun" and not self._place.guest and os.path.exists(launchers.pmix_marker()):
+                self._ask_launcher(lambda _: None)  # Open MPI fails unless all ranks of a host connect
         if launchers.may_kill_idle_hosts(job) and not self._place.guest:
             try:
                 _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
@@ -91,35 +113,74 @@ class Rendezvous:
         from dsm.invitation import start_first, start_invited
         from dsm.worker import invitationfile
 
-        path = "" if received else invitationfile.path_for(launchers.cluster_wide_name(self._job))
+        name = "" if received else launchers.cluster_wide_name(self._job)
+        path = invitationfile.path_for(name)
+        copies = [invitationfile.local_copy(name)] if name and self._job.command == "srun" else []
         if received is None and launchers.is_first_host(self._job):
-            with self._manager(listener, path) as start:
-                invitationfile.write(path, start_first(start))
+            with self._manager(listener, [path, *copies]) as start:
+                self._invite(start_first(start), path)
             return
         failure: DSMError = NodeLostError(
-            f"the host of rank 0 did not create {path} in time. {invitationfile.ADVICE}. If that host "
-            "attaches much later, set DSM_JOIN_TIMEOUT"
+            f"no invitation from the host of rank 0 arrived {f'at {path} ' if self._uses_file else ''}in "
+            f"time. Check rank 0 for errors. {invitationfile.ADVICE}. If the hosts attach at very different "
+            "times, raise DSM_JOIN_TIMEOUT"
         )
         for _ in self._attempts(self._reach_deadline):
-            if invitation := received or invitationfile.read(path):
+            if invitation := received or self._look_up(path):
                 seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
                 try:
                     route = find_route(list(invitation.addresses), os.environ, seconds)
                 except NodeLostError as error:
                     failure = NodeLostError(f"{error} (the first node is on {invitation.host})")
                     continue
-                with self._manager(listener) as start:
+                with self._manager(listener, copies) as start:
                     start_invited(invitation, route, start)
                 return
         raise failure
 
+    def _invite(self, invitation: Invitation, path: str) -> None:
+        from dsm.worker import invitationfile
+
+        self._use_file(lambda: invitationfile.write(path, invitation))
+        if self._courier_time < math.inf:
+            for _ in self._attempts(self._courier_time):
+                if self._uses_file and not os.path.exists(path):  # all hosts have joined
+                    return
+            self._ask_launcher(lambda courier: courier.send(invitation))
+
+    def _look_up(self, path: str) -> Invitation | None:
+        from dsm.worker import invitationfile
+
+        found = self._use_file(lambda: invitationfile.read(path))
+        if found is None and time.monotonic() >= self._courier_time:
+            return self._ask_launcher(lambda courier: courier.receive())
+        return found
+
+    def _use_file(self, action: Callable[[], Invitation | None]) -> Invitation | None:
+        try:
+            return action() if self._uses_file else None
+        except UsageError as error:
+            if self._courier_time == math.inf:
+                raise
+            self._uses_file, self._courier_time, self._problems["file"] = False, self._began, str(error)
+            return None
+
+    def _ask_launcher(self, action: Callable[[Courier], Invitation | None]) -> Invitation | None:
+        from dsm.worker.couriers import courier_of
+
+        try:
+            return action(courier_of(self._job))
+        except OSError as error:
+            self._problems["launcher"] = f"{self._job.command} cannot pass the invitation on: {error}"
+            return None
+
     @contextlib.contextmanager
-    def _manager(self, listener: socket.socket, invitation_file: str = "") -> Iterator[ManagerStart]:
+    def _manager(self, listener: socket.socket, files: Sequence[str] = ()) -> Iterator[ManagerStart]:
         job = self._job
         assert job.daemon is not None
         # Only Open MPI's daemon outlives the ranks of all hosts, so only there can the node wait for it.
         variable = "" if job.command == "mpirun" else job.rank_variable
-        plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, invitation_file)
+        plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, files)
         options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
         with listener.dup() as copy:
             yield ManagerStart(options, copy, timeout_s=_left(self._deadline))

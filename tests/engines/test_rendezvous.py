@@ -1,14 +1,16 @@
 """The hosts of a launcher's job find each other, fail together, and keep their pages until all finish."""
 
+import contextlib
 import importlib.util
 import os
+import sys
 import textwrap
 
 import pytest
 
 from dsm.testing.network import ip
 from helpers.hosts import assert_idle, engines_only
-from helpers.launchers import mpich, openmpi, slurm
+from helpers.launchers import Launcher, mpich, openmpi, slurm
 
 every_engine = pytest.mark.parametrize("engine", [slurm, openmpi, mpich])
 needs_mpi4py = pytest.mark.skipif(not importlib.util.find_spec("mpi4py"), reason="mpi4py is not installed")
@@ -27,6 +29,15 @@ REFUSED = """
 """
 
 
+def intel(hosts):
+    directory = f"{sys.prefix}/impi"
+    if not os.path.isdir(directory):
+        pytest.skip(f"Intel MPI is not installed: run `pip install --no-deps --prefix {directory} impi_rt`")
+    command = directory + "/bin/mpiexec.hydra -n {size} -ppn {half} -hosts alpha,beta"
+    shell = {"I_MPI_HYDRA_BOOTSTRAP": "ssh", "I_MPI_HYDRA_BOOTSTRAP_EXEC": hosts.remote_shell}
+    return contextlib.nullcontext(Launcher(hosts, command, I_MPI_ROOT=directory, **shell))
+
+
 @pytest.fixture
 def run(engine, hosts):
     """Run a program, check that it leaves nothing behind, and return its sorted lines."""
@@ -36,13 +47,15 @@ def run(engine, hosts):
             done = launcher.run(*launcher.python(size, *wrapper), "-c", PRELUDE + textwrap.dedent(program))
             assert done.returncode == status, done.stdout + done.stderr
             assert_idle(hosts, launcher.daemons)
-            assert not list(hosts.home.glob(".dsm*"))
+            assert not list(hosts.home.parent.glob("*/.dsm*"))
             return sorted(done.stdout.splitlines())
 
         yield run
 
 
-@pytest.mark.parametrize("engine", [slurm, *(pytest.param(e, marks=engines_only) for e in (openmpi, mpich))])
+@pytest.mark.parametrize(
+    "engine", [slurm, *(pytest.param(e, marks=engines_only) for e in (openmpi, mpich, intel))]
+)
 @pytest.mark.parametrize("early", [0, pytest.param(1, marks=engines_only)])
 def test_a_host_that_finishes_early_keeps_its_pages(run, early):
     program = f"""
@@ -197,7 +210,7 @@ def test_a_stale_file_is_replaced(run):
 
 
 @engines_only
-@pytest.mark.parametrize("engine", [openmpi, mpich])
+@pytest.mark.parametrize("engine", [openmpi, mpich, intel])
 def test_the_launcher_still_ends_the_job_when_a_rank_is_killed(engine, hosts):
     program = """
 dsm.attach().barrier()
@@ -210,3 +223,37 @@ say("survived")
         done = launcher.run(*launcher.python(2), "-c", PRELUDE + program)
     assert done.returncode != 0
     assert "survived" not in done.stdout
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm, openmpi, mpich, intel])
+@pytest.mark.parametrize("setting", ["DSM_RENDEZVOUS=launcher", "HOME=/nonexistent", "HOME=/dev/shm"])
+def test_the_launcher_replaces_the_shared_directory(run, setting):
+    program = """
+        node = dsm.attach()
+        node.barrier()
+        if rank == 3:  # the launcher must not kill this rank when the others exit
+            select.select([], [], [], 1)
+        say(len(node.nodes))
+    """
+    assert run(program, "env", setting, "DSM_JOIN_TIMEOUT=15", size=4) == ["2"] * 4
+
+
+@engines_only
+@needs_mpi4py
+@pytest.mark.parametrize("engine", [openmpi, mpich])
+def test_mpi_can_start_after_the_launcher_has_passed_the_invitation(run, engine):
+    program = """
+        node = dsm.attach()
+        from mpi4py import MPI
+        say(MPI.COMM_WORLD.allgather(node.cluster).count(node.cluster))
+    """
+    mpich_over_tcp = [f"MPI4PY_LIBMPI={sys.prefix}/mpich/lib/libmpi.so.12", "UCX_TLS=tcp,self"]
+    settings = mpich_over_tcp if engine is mpich else []
+    assert run(program, "env", "DSM_RENDEZVOUS=launcher", *settings, size=4) == ["4"] * 4
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_a_private_etcd_is_refused(run):
+    assert ["etcd://HOST:PORT" in line for line in run(REFUSED, "env", "DSM_METADATA=etcd")] == [True] * 2
