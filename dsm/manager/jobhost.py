@@ -152,7 +152,7 @@ class JobHost:
             self._report(meta.HostReport("exited"), self._loop.stop)
         elif self._lingering and self._lingering.keys() == self._tasks.keys():
             scripts = tuple(each.rank for task, (_, each) in self._lingering.items() if each.pid != task)
-            self._report(meta.HostReport("lingering", scripts=scripts), self._let_exit)
+            self._report(meta.HostReport("lingering", ranks=scripts), self._let_exit)
 
     def _report(self, report: meta.HostReport, then: Callable[[], None]) -> None:
         if self._reported != report.stage:

@@ -310,7 +310,8 @@ class Manager:
 
     def follow_job(self, daemon: int, plan: HostPlan | None = None) -> None:
         """Watch the ranks that a launcher's daemon has started.  With a `plan`, stop when the job ends."""
-        self.scripts = RankScripts(self.loop, self._client, self.members.node, daemon)
+        local_size = plan.local_size if plan else self._ranks
+        self.scripts = RankScripts(self.loop, self._client, self.members.node, daemon, local_size)
         if plan is not None:
             self._host = JobHost(plan, self.loop, self.sessions, self.members, self._client, self._finish)
             self.on_empty = self._host.review

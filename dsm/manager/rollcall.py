@@ -21,9 +21,14 @@ class RollCall:
         self._size = size
         self._live_nodes = live_nodes
         self._waiting: dict[int, tuple[meta.HostReport, Answer]] = {}
+        self._launched: dict[int, tuple[meta.HostReport, Answer]] = {}
 
     def report(self, worker: WorkerId, body: meta.HostReport, answer: Answer) -> None:
-        """Record a node's report, which replaces its previous one."""
+        """Record a node's report, which replaces its previous one unless either has the stage launched."""
+        if body.stage == "launched":
+            self._launched[worker[0]] = body, answer
+            self._find_absent_ranks()
+            return
         self._waiting[worker[0]] = body, answer
         self._review()
 
@@ -31,6 +36,20 @@ class RollCall:
         """Stop waiting for a dead node."""
         self._waiting.pop(node, None)
         self._review()
+
+    def _find_absent_ranks(self) -> None:
+        """Once all hosts have listed their ranks, announce the others as missing."""
+        reports = {node: report for node, (report, _) in sorted(self._launched.items())}
+        if sum(report.local_size for report in reports.values()) < self._size:
+            return
+        absent = set(range(self._size)).difference(*(report.ranks for report in reports.values()))
+        # If several hosts lack ranks, this only guesses which rank was where.
+        nodes = [node for node, each in reports.items() for _ in range(each.local_size - len(each.ranks))]
+        for rank, node in zip(sorted(absent), nodes, strict=False):
+            if rank not in self._ranks.missing:
+                self._ranks.cancel_reservation(rank, node)
+        while self._launched:
+            self._launched.popitem()[1][1](meta.Finished())
 
     def _review(self) -> None:
         if joined := self._at("joined"):
@@ -50,4 +69,4 @@ class RollCall:
             for answer in answers:
                 answer(meta.Finished())
 
-        self._ranks.reserve_all([rank for report in reports.values() for rank in report.scripts], answer_all)
+        self._ranks.reserve_all([rank for report in reports.values() for rank in report.ranks], answer_all)

@@ -222,11 +222,12 @@ class ReserveRank(msgspec.Struct, frozen=True, tag=True):
 class HostReport(msgspec.Struct, frozen=True, tag=True):
     """A host has reached a stage of its job.  The answer follows when the other hosts have reached it."""
 
-    stage: Literal["joined", "lingering", "exited"]
-    #: With "joined": the number of ranks on the host.
+    stage: Literal["joined", "launched", "lingering", "exited"]
+    #: With "joined" and "launched": the number of ranks on the host.
     local_size: Annotated[int, msgspec.Meta(ge=0)] = 0
-    #: With "lingering": the ranks whose scripts may start another program.
-    scripts: tuple[int, ...] = ()
+    #: With "lingering": the ranks whose scripts may start another program.  With "launched": the ranks that
+    #: are running or have attached.
+    ranks: tuple[int, ...] = ()
 
 
 class WorkerGone(msgspec.Struct, frozen=True, tag=True):

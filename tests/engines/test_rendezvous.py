@@ -257,3 +257,22 @@ def test_mpi_can_start_after_the_launcher_has_passed_the_invitation(run, engine)
 @pytest.mark.parametrize("engine", [slurm])
 def test_a_private_etcd_is_refused(run):
     assert ["etcd://HOST:PORT" in line for line in run(REFUSED, "env", "DSM_METADATA=etcd")] == [True] * 2
+
+
+@engines_only
+@every_engine
+@pytest.mark.parametrize(
+    ("seconds", "attaches"), [(0, False), (10, False), (10, True)], ids=["exits", "exits-late", "is-late"]
+)
+def test_a_barrier_waits_for_an_unattached_rank_as_long_as_it_runs(run, seconds, attaches):
+    program = f"""
+        if rank == 3:
+            select.select([], [], [], {seconds})
+            {attaches} or sys.exit()
+        try:
+            dsm.attach().barrier()
+            say("passed")
+        except dsm.BrokenBarrierError as error:
+            say("rank 3 on node 1" in str(error))
+    """
+    assert run(program, size=4) == (["passed"] * 4 if attaches else ["True"] * 3)
