@@ -39,7 +39,7 @@ def install() -> None:
 
 def _is_shared(what: Any) -> bool:
     node = current_node()
-    return type(what) is np.ndarray and node is not None and region_of(what, node._regions) is not None
+    return isinstance(what, np.ndarray) and node is not None and region_of(what, node._regions) is not None
 
 
 def _synchronize_tasks() -> None:

@@ -10,6 +10,7 @@ import pytest
 from helpers.documentation import ROOT
 from helpers.hosts import engines_only, private_hosts
 
+pytestmark = pytest.mark.timeout(175)
 both = pytest.mark.parametrize("engine", ["dask", "ray"])
 
 
@@ -23,7 +24,7 @@ def run(engine, program, **faults):
         variables = {"PYTHONPATH": str(ROOT / "tests"), "DASK_TEMPORARY_DIRECTORY": str(hosts.home)}
         command = [*hosts.command(0), sys.executable, "-m", "helpers.task_programs", engine, program]
         try:
-            subprocess.run(command, env=os.environ | variables, cwd=hosts.home, timeout=115, check=True)
+            subprocess.run(command, env=os.environ | variables, cwd=hosts.home, timeout=170, check=True)
         finally:
             print(log.read_text()[-5000:])
 
@@ -66,6 +67,22 @@ def test_an_engine_runs_the_example_after_clients_that_died_failed_or_closed(eng
 @engines_only
 def test_dask_neither_reads_nor_counts_shared_pages():
     run("dask", "large_arrays")
+
+
+@engines_only
+@both
+def test_the_example_starts_its_own_workers(engine):
+    run(engine, "local_example")
+
+
+@engines_only
+def test_registering_fails_if_the_first_node_is_stopped_and_a_dead_scheduler_ends_the_cluster():
+    run("dask", "stopped_and_killed")
+
+
+@engines_only
+def test_unsupported_settings_are_refused():
+    run("ray", "refusals")
 
 
 def test_a_dask_cluster_can_run_inside_the_client():

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm import proc
+from dsm import elastic, proc
 from helpers import engine_programs
 from helpers.documentation import ROOT
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
@@ -25,6 +25,14 @@ def wait_for_managers(count):
 
 def cluster_id():
     return dsm.attach().cluster
+
+
+def run_example(engine, *arguments):
+    script = ROOT / f"examples/clusters/on_{sys.argv[1]}.py"
+    example = engine.spawn("alpha", script, *arguments, stdout=subprocess.PIPE)
+    output, _ = example.communicate(timeout=TIMEOUT_S)
+    assert example.returncode == 0
+    return output
 
 
 def check_references(engine):
@@ -147,7 +155,7 @@ def unreachable(engine):
     os.environ["DSM_JOIN_TIMEOUT"] = "15"
     engine.connect()
     first = socket.gethostbyname("alpha")
-    port = dsm.elastic._enrollment.cluster_pass.invitation.addresses[0].partition(":")[2]
+    port = elastic._enrollment.cluster_pass.invitation.addresses[0].partition(":")[2]
     rule = f"ip rule add to {first} ipproto tcp dport {port} prohibit"
     subprocess.run([Path.home().parent / "on-gamma", *rule.split()], check=True)
     message = f"host gamma cannot reach .* {first}:{port}"
@@ -192,9 +200,7 @@ def clients_in_turn(engine):
         assert engine.call("beta", lambda: dsm.attach().open("guest")[0]) == 5
     engine.disconnect()
 
-    script = ROOT / f"examples/clusters/on_{sys.argv[1]}.py"
-    example = engine.spawn("alpha", script, engine.address, stdout=subprocess.PIPE)
-    assert b"nodes: 2, checked" in example.communicate(timeout=TIMEOUT_S)[0]
+    assert b"nodes: 2, checked" in run_example(engine, engine.address)
     wait_for_managers(0)
 
 
@@ -214,6 +220,43 @@ def large_arrays(engine):
         lambda dask_worker: dask_worker.periodic_callbacks["memory_monitor"].callback(), nanny=True
     )
     assert engine.call("beta", os.getpid) == pid
+
+
+def local_example(engine):
+    engine.environment["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+    assert b"nodes: 1, checked" in run_example(engine)
+
+
+def stopped_and_killed(engine):
+    engine.start(beta=1)
+    os.environ["DSM_JOIN_TIMEOUT"] = "3"
+    elastic.found("test")
+    (first,) = managers()
+    os.kill(first, signal.SIGSTOP)
+    with pytest.raises(dsm.NodeLostError, match=f"host beta .*{socket.gethostbyname('alpha')}:"):
+        engine.connect()
+    os.kill(first, signal.SIGCONT)
+    elastic.leave("test")
+    del os.environ["DSM_JOIN_TIMEOUT"]
+
+    engine.client.register_plugin(dsm.dask.Plugin())
+    assert engine.call("beta", cluster_id) == cluster_id()
+    engine.client._timeout = 1  # how long it tries to reconnect
+    engine.scheduler.kill()
+    wait_for_managers(0)
+
+
+def refusals(_engine):
+    for name, value in {
+        "DSM_METADATA": "etcd",
+        "DSM_CHECKPOINT": ".",
+        "DSM_MEMORY": "lots",
+        "RAY_kill_child_processes_on_worker_exit_with_raylet_subreaper": "true",
+    }.items():
+        os.environ[name] = value
+        with pytest.raises(dsm.UsageError, match=name):
+            dsm.ray.Hook()()
+        del os.environ[name]
 
 
 def one_process(_engine):
