@@ -34,8 +34,8 @@ from dsm.worker.attach import attach
 from dsm.worker.current import current_node
 from dsm.worker.relatives import Place
 
-#: The client's variables that the other processes use as defaults.
-_FORWARDED = re.compile(r"DSM_(?!SECRET|CHECKPOINT|(NODE|RANK|SIZE|PRIVATE|RESUME)$)")
+#: The client's variables that the other processes use as defaults.  The invitation covers TLS.
+_FORWARDED = re.compile(r"DSM_(?!SECRET|TLS|CHECKPOINT|(NODE|RANK|SIZE|PRIVATE|RESUME)$)")
 #: The share of DSM_JOIN_TIMEOUT within which the first node must accept a connection.
 _ROUTE_SHARE = 0.6
 #: Seconds between attempts while another process is starting this host's node.
