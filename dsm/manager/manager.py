@@ -289,6 +289,7 @@ class Manager:
         self.loop.before_wait.append(partial(self._inbox.route_strays, members.reach))
         self._acceptor.to_peering = self._peering.accepted
         self._peering.on_connected = self.residency.evictor.offers.link_opened
+        self._peering.on_failure = self._warn_user
         members.on_change = self._take_epoch
         members.on_link_lost = self.pages.link_lost
         members.on_node_lost = self._node_lost
@@ -343,6 +344,11 @@ class Manager:
         if reason:
             log.logger.warning("this node shuts down: %s", reason)
         self.stop()
+
+    def _warn_user(self, text: str) -> None:
+        for session in self.sessions.workers.values():
+            if session.warn(text):
+                return
 
     # -- time --------------------------------------------------------------------------------------------
 
