@@ -134,95 +134,49 @@ def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, caps
     assert capsys.readouterr().err.startswith("dsm bench: sort: ")
 
 
-#: Runs in its own process, because multiprocessing starts a helper process that ends with it.
-SMALL = """
-import contextlib, importlib, sys
-from dsm.bench import rows
-from dsm.testing.starting import ForkServer
-quick = sys.argv[2] == "quick"
-if quick:
-    rows.placements = lambda: [("unpinned", None)]
-from dsm.bench import ROWS, basic, files, jacobi, memory, objects, pages, programs, release, watched
-from dsm.bench import replicas
-rows.ROUNDS, replicas._RELEASES = 1, 2
-from dsm.bench import faults, steps, topology
-faults._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
-steps._CASES = {"mapped": (True, "1")}
-from dsm.bench import locks
-locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
-basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
-files._SAVE_BYTES, files._CALLS = 1 << 20, 10
-jacobi._SIZE, jacobi._SWEEPS = 64, 3
-from dsm.bench import columns
-columns._SHAPE, columns._PASSES = (40, 40), 2
-release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
-pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
-from dsm.bench import direct
-direct._BYTES = 4 << 20
-from dsm.bench import limited
-limited._BYTES = 4 << 20
-from dsm.bench import spill
-spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
-from dsm.bench import hosts
-hosts._WORKERS = 2
-from dsm.bench import access
-access._ROW_COUNT = 16
-watched._SECONDS = 0.05
-from dsm.bench import barriers
-barriers._BARRIERS = 20
-from dsm.bench import dashboard
-dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05
-memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20
-memory._FEW, memory._MANY, memory._CLIENT_S = 2, 4, 0.1
-programs._NODES, programs._PLACEMENTS = (2,), ("0",)
-programs.OPTIONS["sort"] = programs.PLACED["sort"] = ("--keys", "100000")
-for name in set(programs.PLACED) - {"sort"}:
-    del programs.PLACED[name]
-if __name__ == "__main__":
-    import msgspec
-    module = importlib.import_module(f"dsm.bench.{ROWS[sys.argv[1]]}")
-    with ForkServer() if quick else contextlib.nullcontext():
-        print(msgspec.json.encode(list(module.ROWS[sys.argv[1]](lambda text: None))).decode())
-"""
+#: One of the programs is enough: they differ only in their options.  The last test measures `hit`.
+MEASURED = [name for name in ROWS if name == "sort" or name not in ("hit", *programs.OPTIONS)]
 
 
-#: One of the programs is enough: they differ only in their options.
-MEASURED = [name for name in ROWS if name == "sort" or name not in programs.OPTIONS]
-
-
-@pytest.fixture
-def unbuilt_clone(tmp_path):
+@pytest.fixture(scope="module")
+def unbuilt_clone(tmp_path_factory):
     """A directory whose package dsm cannot be imported."""
-    package = tmp_path / "clone" / "dsm"
-    package.mkdir(parents=True)
+    package = tmp_path_factory.mktemp("clone") / "dsm"
+    package.mkdir()
     (package / "__init__.py").write_text("raise ImportError('this clone is not built')")
     return package.parent
 
 
+@pytest.fixture(scope="module")
+def small_rows(unbuilt_clone):
+    """One process for all rows, because starting it takes longer than most of them."""
+    command = [sys.executable, Path(__file__).with_name("small_rows.py"), "full" if EVERYTHING else "quick"]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, cwd=unbuilt_clone, stdin=pipe, stdout=pipe, text=True) as process:
+        yield process
+        try:
+            process.communicate(timeout=30)
+        finally:
+            process.kill()
+
+
 @pytest.mark.parametrize("name", MEASURED)
-def test_every_row_can_be_measured_in_an_unbuilt_clone(name, unbuilt_clone, tmp_path):
+def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     if name == "dashboard":
         pytest.importorskip("aiohttp")
     if name == "start-hosts" and hosts.missing():
         pytest.skip(hosts.missing())
-    script = tmp_path / "small.py"
-    script.write_text(SMALL)
-    # By default, only one row starts its clusters without the fork server.
-    # That row is `steps`, because a forked process cannot preload its library.
-    mode = "full" if EVERYTHING or name == "steps" else "quick"
-    done = subprocess.run(
-        [sys.executable, script, name, mode], cwd=unbuilt_clone, timeout=100, capture_output=True, text=True
-    )
-    assert done.returncode == 0, done.stderr
-    rows = json.loads(done.stdout)
+    print(name, file=small_rows.stdin, flush=True)
+    rows = json.loads(small_rows.stdout.readline())
+    assert isinstance(rows, list), rows
     assert rows
     assert all(row["value"] > 0 for row in rows)
     assert all(row["floor"] is None or row["floor"] > 0 for row in rows)
 
 
-def test_json_has_the_promised_keys(tmp_path):
+def test_json_has_the_promised_keys(unbuilt_clone, tmp_path):
     file = tmp_path / "rows.json"
-    command = [sys.executable, "-m", "dsm", "bench", "hit", "--json", str(file)]
-    subprocess.run(command, check=True, timeout=60, capture_output=True)
+    command = [sys.executable, "-P", "-m", "dsm", "bench", "hit", "--json", str(file)]
+    subprocess.run(command, cwd=unbuilt_clone, check=True, timeout=60, capture_output=True)
     rows = json.loads(file.read_text())
-    assert rows and all(list(row) == KEYS for row in rows)
+    assert rows and all(list(row) == KEYS and row["value"] > 0 and row["floor"] > 0 for row in rows)

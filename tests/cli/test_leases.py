@@ -173,7 +173,6 @@ def test_watch_repeats_the_list_until_ctrl_c(server):
         (("lease", "1X", "1s"), 2, "nbytes is '1X'"),
         (("lease", "0", "1s"), 2, "0 bytes"),
         (("lease", "1K", "0s"), 2, "duration is '0s'"),
-        (("lease", "1K", "1s", "--server", "127.0.0.1:1"), 1, "no lease server answers"),
         (("lease", "1K", "1s", "--server", "a:b:c"), 1, "no lease server answers"),
         (("lease", "1K", "1s", "--server", "host:port"), 2, "HOST:PORT"),
         (("leases", "--timeout", "0"), 2, "timeout"),
@@ -183,6 +182,13 @@ def test_watch_repeats_the_list_until_ctrl_c(server):
 )
 def test_an_error_is_one_line_and_an_exit_status(dsm, words, status, message):
     assert message in dsm(*words, status=status)
+
+
+def test_a_refused_connection_is_reported(dsm):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        options = ("--server", f"127.0.0.1:{closed.getsockname()[1]}", "--timeout", "1")
+        assert "no lease server answers" in dsm("lease", "1K", "1s", *options, status=1)
 
 
 def test_errors_name_the_file(dsm, token, server):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dsm.testing import Cluster, ForkServer
+from helpers import timeouts
 
 SHAPES = [(1, 3), (2, 1), (2, 2), (3, 1), (4, 1)]
 
@@ -35,4 +36,11 @@ def four():
 def slow_managers():
     """Start managers that wait for slow peers and can be paused (see `helpers.manager_patches`)."""
     with ForkServer(["pytest", "helpers.processes", "helpers.manager_patches"]):
+        yield
+
+
+@pytest.fixture
+def short_timeouts(tmp_path_factory):
+    """See `helpers.timeouts`.  Request it with `usefixtures`, so that it precedes the cluster."""
+    with timeouts.shortened(tmp_path_factory.mktemp("timeouts")):
         yield

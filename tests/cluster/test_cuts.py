@@ -14,7 +14,7 @@ import dsm
 from dsm.limits import PAGE_TIMEOUT_S, PEER_SILENCE_S
 from dsm.testing import Cluster, Network
 from dsm.testing.network import why_not
-from helpers import processes
+from helpers import processes, timeouts
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
@@ -109,6 +109,7 @@ def test_after_a_longer_cut_the_same_access_works(cluster, network):
     assert [worker.call(live) for worker in cluster.workers] == [(0, 1, 2)] * 3
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_a_page_of_a_host_that_stays_cut_off_is_lost_before_the_deadline(network):
     """A host that is silent for `PEER_SILENCE_S` counts as dead, which is sooner than a page times out."""
     with Cluster(nodes=3, network=network) as cluster:
@@ -162,15 +163,16 @@ def take_all(node):
     return said
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_a_node_that_was_declared_dead_can_no_longer_write_or_lock(cluster, network):
     first, second, third = cluster.workers
     first.call(write, "shared", 5)
     assert second.call(hold_and_write) == 5
+    cut = time.monotonic()
     network.cut(0, 1)
     cluster.managers[1].process.send_signal(signal.SIGSTOP)
-    cut = time.monotonic()
     wait_until(lambda: first.call(live) == (0, 2), 2 * PEER_SILENCE_S, "node 1 is declared dead")
-    assert time.monotonic() - cut > PEER_SILENCE_S / 2
+    assert time.monotonic() - cut > timeouts.PEER_SILENCE_S / 2
     assert third.call(live) == (0, 2)
     # Node 1 itself was the home of some of the locks.
     assert third.call(take_all) == {"OwnerDiedError", "PageLostError"}

@@ -69,6 +69,7 @@ def manager(host, address, secret, *options):
     return process, ours, said["socket"]
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_pages_move_between_hosts_and_are_lost_without_a_network(network):
     secret = uuid.uuid4().hex
     hosts, addresses = [network.command(node) for node in (0, 1)], [network.address(node) for node in (0, 1)]

@@ -16,7 +16,7 @@ import pytest
 import dsm
 from dsm.coherence.messages import Kind
 from dsm.coherence.rows import ROW, parse
-from dsm.limits import JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING, MAX_NODES
+from dsm.limits import MAX_HALF_OPEN, MAX_JOINING, MAX_NODES
 from dsm.types import RegionOptions, SyncObject
 from dsm.wire import control
 from dsm.wire import membership as meta
@@ -25,7 +25,9 @@ from dsm.wire.handshake import NO_NODE, NodeHandshake
 from dsm.wire.header import VERSION, Family
 from dsm.wire.membership import MetaKind
 from helpers import raw_connections
+from helpers.matrix import EVERYTHING
 from helpers.raw_connections import OpenCluster, RawPeer, read_to_end
+from helpers.timeouts import JOIN_TIMEOUT_S
 from helpers.waiting import wait_until
 
 
@@ -102,6 +104,7 @@ def test_a_replayed_handshake_is_refused(cluster):
     cluster.log.wait("CHALLENGE instead of HELLO")
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_a_handshake_may_break_off_at_every_byte(cluster):
     for cut in range(102):
         sock = cluster.connect()
@@ -161,6 +164,7 @@ def live(node):
     return list(node.nodes)
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_a_node_that_hangs_while_it_joins_is_dropped_and_the_next_one_admitted(cluster):
     silent = cluster.peer()
     hung = cluster.peer()
@@ -282,12 +286,25 @@ def _rows(count=8, **values):
     return rows.tobytes()
 
 
-@pytest.mark.parametrize(
-    "rows",
-    [_rows(7), _rows(9), _rows()[:-1], b"x", _rows(state=200), _rows(home=MAX_NODES), _rows(level=3)],
-    ids=["few", "many", "cut", "one byte", "no state", "no node", "no level"],
-)
-def test_invalid_rows_of_a_page_table_close_the_link(cluster, rows):
+INVALID_ROWS = {
+    "few": _rows(7),
+    "many": _rows(9),
+    "cut": _rows()[:-1],
+    "one byte": b"x",
+    "no state": _rows(state=200),
+    "no node": _rows(home=MAX_NODES),
+    "no level": _rows(level=3),
+}
+
+
+@pytest.mark.parametrize("name", INVALID_ROWS)
+def test_invalid_rows_of_a_page_table_are_recognized(name):
+    assert parse(INVALID_ROWS[name], 8) is None
+
+
+@pytest.mark.parametrize("name", INVALID_ROWS if EVERYTHING else ["no node"])
+def test_invalid_rows_of_a_page_table_close_the_link(cluster, name):
+    rows = INVALID_ROWS[name]
     stranger, number = member(cluster)
     asking = cluster.workers[0].start(raw_connections.rows_by_node, number)
     while not isinstance(body := stranger.message(), meta.PageTableQuestion):
@@ -372,6 +389,7 @@ def test_invalid_questions_are_refused_and_the_link_stays_open(cluster):
 
 
 @pytest.mark.parametrize("joined", [False, True])
+@pytest.mark.usefixtures("short_timeouts")
 def test_a_header_with_a_huge_length_closes_the_link(cluster, joined):
     families = {
         Family.COHERENCE: list(Kind),

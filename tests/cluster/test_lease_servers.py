@@ -338,6 +338,7 @@ def test_the_death_of_a_server_that_fills_ends_the_wait(fresh, who):
     assert fresh.workers[0].call(listed) == []
 
 
+@pytest.mark.usefixtures("short_timeouts")
 def test_opening_a_lease_does_not_wait_forever_for_a_stopped_server(fresh):
     fresh.workers[1].process.send_signal(signal.SIGSTOP)
     wait_until(lambda: processes.process_state(fresh.workers[1].pid) == "T")

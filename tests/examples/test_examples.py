@@ -63,6 +63,8 @@ OPTIONS = {
     "terrain": {"--size": (4, 333), "--sweeps": (1, 6)},
     "tsp": {"--cities": (3, 32)},
 }
+#: These have their own test on several nodes under the default consistency.
+OWN_TEST = {"kmeans", "lease_cache", "survive", "terrain", "tsp"}
 CHECKED = re.compile(r"^(checked: |\d+ items, each exactly once)", re.MULTILINE)
 MOVED = re.compile(r"(\d+) pages moved")
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -81,7 +83,7 @@ def chosen_runs(name):
     """Return the runs of the suite.  The largest is repeated on two nodes under the default consistency."""
     rows = covering(matrix(name))
     default = rows[0] | {"--consistency": "sequential"}
-    if default in matrix(name) and default not in rows:
+    if default in matrix(name) and default not in rows and name not in OWN_TEST:
         rows.append(default | {"nodes": 2, "more": 0})
     return rows
 
@@ -165,7 +167,7 @@ def test_no_example_hides_a_module_of_the_standard_library():
 
 
 def test_the_chosen_runs_have_every_value():
-    rows, chosen = matrix("kmeans"), chosen_runs("kmeans")
+    rows, chosen = matrix("matmul"), chosen_runs("matmul")
     assert len(chosen) == 3
     for option in rows[0]:
         assert {row[option] for row in chosen[:2]} == {row[option] for row in rows}
@@ -175,20 +177,31 @@ def test_the_chosen_runs_have_every_value():
 def test_the_result_is_right(name, row, tmp_path):
     nodes, workers = row["nodes"], row["nodes"] + row["more"]
     options = {key: value for key, value in row.items() if key.startswith("--")}
-    output = launch(
-        workers, nodes, EXAMPLES / f"{name}.py", *arguments(options), *check_flag(name), cwd=tmp_path
-    )
+    program = [EXAMPLES / f"{name}.py", *arguments(options), *check_flag(name)]
+    if workers == 1 and not EVERYTHING:
+        output = run(["python", *program], tmp_path)
+    else:
+        output = launch(workers, nodes, *program, cwd=tmp_path)
     assert CHECKED.search(output), output
     assert nodes > 1 or set(MOVED.findall(output)) <= {"0"}
 
 
-@pytest.mark.parametrize("name", [name for name in NAMES if name != "bounded_queue"])
-def test_it_runs_without_dsm_run(name, tmp_path):
-    command = ["python", EXAMPLES / f"{name}.py", *arguments(largest(name)), *consistency(name, MODELS[-1])]
-    assert CHECKED.search(run([*command, "--check"], tmp_path))
+def test_the_chosen_runs_include_one_without_dsm_run():
+    alone = {name for name in NAMES for row in chosen_runs(name) if row["nodes"] + row["more"] == 1}
+    assert EVERYTHING or alone == set(NAMES) - {"bounded_queue"}
 
 
 if EVERYTHING:  # this takes some minutes
+
+    @pytest.mark.parametrize("name", [name for name in NAMES if name != "bounded_queue"])
+    def test_it_runs_without_dsm_run(name, tmp_path):
+        command = [
+            "python",
+            EXAMPLES / f"{name}.py",
+            *arguments(largest(name)),
+            *consistency(name, MODELS[-1]),
+        ]
+        assert CHECKED.search(run([*command, "--check"], tmp_path))
 
     @pytest.mark.parametrize("model", MODELS)
     @pytest.mark.parametrize("each", [1, 2, 3])

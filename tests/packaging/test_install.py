@@ -71,8 +71,8 @@ def python(tmp_path):
     return place / "bin" / "python"
 
 
-@pytest.fixture
-def unoptimized(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def _unoptimized(tmp_path, monkeypatch):
     """Compile with -O0, which is faster.  CFLAGS cannot do that, because the shim's own flags follow them."""
     if not EVERYTHING:
         compiler = tmp_path / "compiler"
@@ -93,7 +93,6 @@ def _works(python, tmp_path):
     return Path(package), Path(shim)
 
 
-@pytest.mark.usefixtures("unoptimized")
 def test_install_from_the_sources(sources, python, tmp_path):
     _pip(python, "install", "--no-deps", "--no-compile", sources, cwd=tmp_path)
     package, shim = _works(python, tmp_path)
@@ -101,7 +100,6 @@ def test_install_from_the_sources(sources, python, tmp_path):
     assert shim == package / "_native"
 
 
-@pytest.mark.usefixtures("unoptimized")
 def test_editable_install_is_found_next_to_the_clone(sources, python, tmp_path):
     # Python searches tmp_path first, where the clone is a folder called dsm without an __init__.py.
     _pip(python, "install", "--no-deps", "--editable", sources, cwd=tmp_path)
@@ -112,8 +110,22 @@ def test_editable_install_is_found_next_to_the_clone(sources, python, tmp_path):
     assert _run(python, "-c", "import dsm.added; print(dsm.added.VALUE)", cwd=tmp_path) == "7\n"
 
 
-def test_wheel(sources, python, tmp_path):
-    _pip(python, "wheel", "--no-deps", "--wheel-dir", tmp_path / "dist", sources, cwd=tmp_path)
+def test_a_wheel_builds_from_the_sdist_alone(sources, python, tmp_path):
+    build = "from setuptools.build_meta import build_sdist; import sys; build_sdist(sys.argv[1])"
+    (tmp_path / "dist").mkdir()
+    _run(python, "-c", build, tmp_path / "dist", cwd=sources)
+    (sdist,) = (tmp_path / "dist").glob("dsm-*.tar.gz")
+    with tarfile.open(sdist) as archive:
+        names = {name.partition("/")[2] for name in archive.getnames()}
+    native = {
+        path.name for path in (sources / "dsm" / "_native").iterdir() if path.suffix in (".h", ".c", ".cdef")
+    }
+    assert {f"dsm/_native/{name}" for name in native - {"_shim.c"}} <= names
+    assert {"LICENSE", "Makefile", "README.md", ".ci/prerequisites.sh", "examples/terrain.py"} <= names
+
+    _pip(
+        python, "wheel", "--no-deps", "--no-cache-dir", "--wheel-dir", tmp_path / "dist", sdist, cwd=tmp_path
+    )
     (wheel,) = (tmp_path / "dist").glob("dsm-*.whl")
     assert wheel.name.endswith(f"-cp311-abi3-linux_{platform.machine()}.whl"), (
         "one wheel serves every CPython from 3.11 on"
@@ -131,22 +143,5 @@ def test_wheel(sources, python, tmp_path):
         for name in names
         if (name.endswith((".c", ".h")) and "/bench/" not in name) or name.startswith(("tests", "examples"))
     ]
-    _pip(python, "install", "--no-deps", wheel, cwd=tmp_path)
-    _works(python, tmp_path)
-
-
-@pytest.mark.usefixtures("unoptimized")
-def test_sdist_builds_by_itself(sources, python, tmp_path):
-    build = "from setuptools.build_meta import build_sdist; import sys; build_sdist(sys.argv[1])"
-    (tmp_path / "dist").mkdir()
-    _run(python, "-c", build, tmp_path / "dist", cwd=sources)
-    (sdist,) = (tmp_path / "dist").glob("dsm-*.tar.gz")
-    with tarfile.open(sdist) as archive:
-        names = {name.partition("/")[2] for name in archive.getnames()}
-    native = {
-        path.name for path in (sources / "dsm" / "_native").iterdir() if path.suffix in (".h", ".c", ".cdef")
-    }
-    assert {f"dsm/_native/{name}" for name in native - {"_shim.c"}} <= names
-    assert {"LICENSE", "Makefile", "README.md", ".ci/prerequisites.sh", "examples/terrain.py"} <= names
-    _pip(python, "install", "--no-deps", "--no-compile", sdist, cwd=tmp_path)
+    _pip(python, "install", "--no-deps", "--no-compile", wheel, cwd=tmp_path)
     _works(python, tmp_path)

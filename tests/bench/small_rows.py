@@ -1,0 +1,90 @@
+"""Measures the rows named on standard input with little work; prints each result or traceback as JSON.
+
+This is a separate process, because multiprocessing starts a helper that ends only with its parent.  Spawned
+children import this file again, so the slow imports are inside the functions.
+"""
+
+import importlib
+import sys
+import traceback
+
+
+def shrink():
+    from dsm.bench import (
+        access,
+        barriers,
+        basic,
+        columns,
+        dashboard,
+        direct,
+        faults,
+        files,
+        hosts,
+        jacobi,
+        limited,
+        locks,
+        memory,
+        npyfiles,
+        objects,
+        pages,
+        programs,
+        release,
+        replicas,
+        rows,
+        spill,
+        steps,
+        topology,
+        watched,
+    )
+
+    rows.ROUNDS, replicas._RELEASES = 1, 2
+    faults._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
+    steps._CASES = {"mapped": (True, "1")}
+    locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
+    basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
+    files._SAVE_BYTES, files._CALLS = 1 << 20, 10
+    jacobi._SIZE, jacobi._SWEEPS = 64, 3
+    columns._SHAPE, columns._PASSES = (40, 40), 2
+    release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
+    pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
+    direct._BYTES = 4 << 20
+    limited._BYTES = 4 << 20
+    spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
+    hosts._WORKERS = 2
+    access._ROW_COUNT = 16
+    watched._SECONDS = 0.05
+    barriers._BARRIERS = 20
+    dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05
+    memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20
+    memory._FEW, memory._MANY, memory._CLIENT_S = 2, 4, 0.1
+    programs._NODES, programs._PLACEMENTS = (2,), ("0",)
+    programs.OPTIONS["sort"] = programs.PLACED["sort"] = ("--keys", "100000")
+    for name in set(programs.PLACED) - {"sort"}:
+        del programs.PLACED[name]
+    npyfiles._ITEMS = 1 << 19
+
+
+def main(quick):
+    import msgspec
+
+    from dsm.bench import ROWS, rows
+    from dsm.testing import starting
+
+    if quick:
+        rows.placements = lambda: [("unpinned", None)]
+    shrink()
+    with starting.ForkServer() as server:
+        for name in map(str.strip, sys.stdin):
+            # A forked process cannot preload the library that `steps` needs.
+            starting._current = server if quick and name != "steps" else None
+            try:
+                result = list(
+                    importlib.import_module(f"dsm.bench.{ROWS[name]}").ROWS[name](lambda text: None)
+                )
+            except Exception:
+                result = traceback.format_exc()
+            print(msgspec.json.encode(result).decode(), flush=True)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1] == "quick")
