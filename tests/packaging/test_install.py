@@ -9,7 +9,6 @@ import platform
 import shutil
 import subprocess
 import sys
-import sysconfig
 import tarfile
 import venv
 import zipfile
@@ -21,7 +20,7 @@ from helpers.matrix import EVERYTHING
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-pytest.importorskip("setuptools", minversion="77")  # required by pyproject.toml, installed by `make setup`
+setuptools = pytest.importorskip("setuptools", minversion="77")  # installed by `make setup`
 
 _TRY = """
 import dsm, dsm._native
@@ -66,7 +65,7 @@ def python(tmp_path):
     place = tmp_path / "environment"
     venv.create(place)
     version = f"python{sys.version_info.major}.{sys.version_info.minor}"
-    seen = sysconfig.get_path("purelib")
+    seen = str(Path(setuptools.__file__).parents[1])
     (place / "lib" / version / "site-packages" / "ours.pth").write_text(seen + "\n")
     return place / "bin" / "python"
 
