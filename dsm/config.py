@@ -17,6 +17,8 @@
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
 ``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
+``DSM_TLS``                          on or off: whether to encrypt the traffic between nodes
+``DSM_TLS_CERT``, ``…KEY``, ``…CA``  the site's certificate, private key and authorities
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 
@@ -286,6 +288,23 @@ def fast_path(environ: Mapping[str, str]) -> bool:
         DSM_FAST_PATH is neither on nor off.
     """
     return _switch(environ, "DSM_FAST_PATH")
+
+
+def tls(environ: Mapping[str, str]) -> bool:
+    """Return whether to use TLS.  By default, naming one of its files turns it on.
+
+    Raises
+    ------
+    UsageError
+        DSM_TLS is neither on nor off.
+    """
+    return _switch(environ, "DSM_TLS") if environ.get("DSM_TLS") else bool(tls_files(environ))
+
+
+def tls_files(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the absolute paths of the TLS files that are set, by variable."""
+    names = filter(environ.get, ("DSM_TLS_CERT", "DSM_TLS_KEY", "DSM_TLS_CA"))
+    return {name: os.path.abspath(os.path.expanduser(environ[name])) for name in names}
 
 
 CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")

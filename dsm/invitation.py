@@ -14,10 +14,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dsm import proc
+from dsm import config, proc
 from dsm.errors import UsageError
 from dsm.interfaces import Route, candidate_hosts, find_route
 from dsm.manager_process import ManagerStart, claim_address, manager_environment, start_detached
+from dsm.tls.settings import job_variables
 from dsm.wire.address import parse_address, show_address
 from dsm.wire.secret import make_secret
 
@@ -33,6 +34,15 @@ class Invitation(msgspec.Struct, frozen=True):
     #: The first node's ``host:port`` on each of its networks.
     addresses: tuple[str, ...]
     secret: str
+    #: The managers' TLS variables, which may include the job's private key.
+    tls: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def draft(cls, secret: str | None = None) -> Invitation:
+        """Return the invitation to a new cluster on this host, still without addresses."""
+        return cls(
+            socket.gethostname(), (), secret or make_secret(), tuple(job_variables(os.environ).items())
+        )
 
     def __repr__(self) -> str:
         return f"<Invitation from {self.host}>"
@@ -57,7 +67,8 @@ class Invitation(msgspec.Struct, frozen=True):
 
     def environment(self) -> dict[str, str]:
         """Return the environment for a manager of this cluster."""
-        return manager_environment(self.secret)
+        # A host may have a certificate of its own, but it cannot turn TLS off.
+        return manager_environment(self.secret) | dict(self.tls) | config.tls_files(os.environ)
 
     def local_address(self) -> str:
         """Return the default local socket of this cluster's node on any host, as a value for DSM_NODE."""
@@ -68,7 +79,7 @@ class Invitation(msgspec.Struct, frozen=True):
 def start_first(start: ManagerStart) -> Invitation:
     """Start the first node of a new cluster.  Its socket defaults to `Invitation.local_address`."""
     hosts = candidate_hosts(os.environ)
-    draft = Invitation(socket.gethostname(), (), make_secret())
+    draft = Invitation.draft()
     start = start._replace(listener=start.listener or claim_address(draft.local_address()))
     ready = start_detached(start, ["--listen", show_address(covering_host(hosts), 0)], draft.environment())
     _, port = parse_address(ready.listen)

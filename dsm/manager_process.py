@@ -30,6 +30,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from dsm.config import tls_files
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
 from dsm.interpreter import PACKAGE_ROOT
 
@@ -42,7 +43,7 @@ DRAINED_STATUS = 76
 #: How much of a private manager's error output a message quotes.
 _QUOTED_BYTES = 4000
 #: Variables that say which job and cluster a process belongs to.  A new manager must not inherit them.
-_PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE")
+_PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE", "DSM_SECRET_PEM")
 
 
 class RosterReport(NamedTuple):
@@ -141,6 +142,7 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
         environment["DSM_SECRET"] = secret
     if spill := environment.get("DSM_SPILL"):  # a private manager runs in another working directory
         environment["DSM_SPILL"] = os.path.abspath(os.path.expanduser(spill))
+    environment.update(tls_files(environment))
     if PACKAGE_ROOT not in (sysconfig.get_path("purelib"), sysconfig.get_path("platlib")):
         known = environment.get("PYTHONPATH")
         environment["PYTHONPATH"] = f"{known}{os.pathsep}{PACKAGE_ROOT}" if known else PACKAGE_ROOT

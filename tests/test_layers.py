@@ -48,6 +48,7 @@ FLOORS = {
     "dsm.checkpointfiles": 2,
     "dsm.inspection": 2,
     "dsm.callbacks": 2.5,
+    "dsm.tls": 2.5,
     "dsm.invitation": 2.75,
     "dsm.manager": 3,
     "dsm.depotclient": 3,

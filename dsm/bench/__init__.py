@@ -26,6 +26,7 @@ the same run.
 `servers`     starts the servers for the previous two
 `objects`     a one-sided get, against a TCP stream
 `direct`      copies between the frames of nodes on one host; all other rows use TCP
+`encryption`  faults and a scan with TLS
 `starting`    the start of a worker, against the import of numpy
 `hosts`       the start of 64 workers on two simulated hosts, against the import of numpy
 `programs`    the examples on several nodes, each run under `tally`
@@ -67,6 +68,7 @@ ROWS = {
     "pages": "pages",
     "get": "objects",
     "direct": "direct",
+    "tls": "encryption",
     "limit": "limited",
     "spill": "spill",
     "start": "starting",

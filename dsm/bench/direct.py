@@ -11,7 +11,8 @@ from dsm.testing import Cluster
 _BYTES = 128 << 20
 
 
-def _scan_ms(cluster: Cluster) -> float:
+def scan_ms(cluster: Cluster) -> float:
+    """Return how long node 0 takes to read an array that node 1 has written."""
     reader, owner = cluster.workers
     owner.call(fill, "scan", _BYTES)
     seconds: float = reader.call(scan_seconds, "scan", _BYTES)
@@ -28,8 +29,8 @@ def _direct(progress: Progress) -> Iterator[BenchRow]:
             Cluster(nodes=2, cpus=cpus, direct_copy=False) as tcp,
         ):
             for _ in rounds(f"direct, {placement}", progress):
-                values.append(_scan_ms(direct))
-                bases.append(_scan_ms(tcp))
+                values.append(scan_ms(direct))
+                bases.append(scan_ms(tcp))
         yield combine(name, "ms", values, bases, target=1.0, placement=placement, fabric="direct copy")
 
 

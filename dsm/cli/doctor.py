@@ -25,6 +25,7 @@ from dsm.cli.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
 from dsm.etcd import EtcdClient
 from dsm.spill import check_directory
+from dsm.tls.settings import job_variables, node_identity
 from dsm.units import show_bytes
 from dsm.wire.secret import load_secret
 
@@ -90,6 +91,7 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
         "spill": spill,
         "ports": lambda: ports(listen),
         "secret": secret,
+        "tls": tls,
         "log": log,
         "timeout": page_timeout,
         "leases": lease_bytes,
@@ -200,6 +202,22 @@ def metadata() -> Iterator[Finding]:
         yield Finding(BAD, "DSM_METADATA is etcd, but etcd is not installed", "apt-get install etcd-server")
     else:
         yield Finding(OK, "etcd is not installed; only --metadata etcd needs it")
+
+
+def tls() -> Iterator[Finding]:
+    """Check DSM_TLS, and that a node could use the certificate."""
+    try:
+        variables = job_variables(os.environ)
+        identity = node_identity(variables)
+    except DSMError as error:
+        yield Finding(BAD, str(error), command_in(str(error)))
+        return
+    if identity:
+        yield Finding(
+            OK, f"TLS is on, with {variables.get('DSM_TLS_CERT', 'a new certificate for each job')}"
+        )
+    else:
+        yield Finding(OK, "TLS is off; --tls or DSM_TLS=on encrypts the traffic between hosts")
 
 
 def secret() -> Iterator[Finding]:

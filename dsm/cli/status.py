@@ -109,8 +109,9 @@ def render(cluster: ClusterStatus) -> str:
     tables = _Tables(cluster)
     nodes = plural(len(cluster.nodes) + len(cluster.silent), "node")
     workers = plural(sum(len(node.workers) for node in cluster.nodes), "worker")
+    tls = ", TLS" if any(node.tls for node in cluster.nodes) else ""
     blocks = [
-        f"cluster {cluster.cluster[:12]}, epoch {cluster.epoch}, {nodes}, {workers}",
+        f"cluster {cluster.cluster[:12]}, epoch {cluster.epoch}, {nodes}, {workers}{tls}",
         tables.nodes(),
         tables.memory(),
         tables.companies(),

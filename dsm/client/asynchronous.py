@@ -13,11 +13,12 @@ import inspect
 import math
 import os
 import socket
+import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from dsm.callbacks import Callback, check_callback
 from dsm.client import lease as leases
@@ -40,9 +41,14 @@ from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
 from dsm.log import logger
 from dsm.objects.asynccalls import AsyncObjectCalls
+from dsm.tls.connection import translate
+from dsm.tls.settings import lease_identity
 from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
+from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
 from dsm.wire.leaseservice import LeaseOp, unpack_figures
+
+if TYPE_CHECKING:
+    from dsm.tls.identity import TlsIdentity
 
 __all__ = ["AsyncLeaseClient", "AsyncRemoteLease", "connect_async"]
 
@@ -64,7 +70,8 @@ class Transport(asyncio.Protocol):
     """
 
     def __init__(self, secret: bytes | None, loop: asyncio.AbstractEventLoop) -> None:
-        self._handshake: LeaseHandshake | None = LeaseHandshake(secret, os.urandom(NONCE_BYTES))
+        self._secret = secret
+        self._handshake: LeaseHandshake | None = None
         self._protocol = ClientProtocol()
         self._loop = loop
         #: The process that connected.  Forked children inherit the socket and the loop's epoll.
@@ -87,14 +94,20 @@ class Transport(asyncio.Protocol):
     # -- called by asyncio -------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport) and self._handshake is not None
+        assert isinstance(transport, asyncio.Transport)
+        secret = self._secret
+        if secret and (tls := transport.get_extra_info("ssl_object")):
+            secret = bound_secret(secret, tls.getpeercert(binary_form=True))
+        self._handshake = LeaseHandshake(secret, os.urandom(NONCE_BYTES))
         self._transport = transport
-        sock = transport.get_extra_info("socket")
+        sock = self._sock = transport.get_extra_info("socket")  # a lost TLS transport no longer has it
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._write(self._handshake.start())
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if isinstance(exc, ssl.SSLError) and self._handshake is not None:
+            exc = translate(exc)
         self.close(exc or ConnectionResetError("the server closed the connection"))
 
     def pause_writing(self) -> None:
@@ -151,7 +164,7 @@ class Transport(asyncio.Protocol):
 
     def active_at(self) -> float:
         """Return the time at which the server last sent or accepted any bytes."""
-        if self._transport is not None:
+        if self._transport is not None and self.lost is None:
             sent = self._written - self._transport.get_write_buffer_size()
             if sent > self._sent:
                 self._sent = sent
@@ -183,9 +196,8 @@ class Transport(asyncio.Protocol):
             self.lost = error
         owner = self._transport is not None and os.getpid() == self._pid
         if owner:
-            assert self._transport is not None
             with contextlib.suppress(OSError):  # forked children may keep the socket open
-                self._transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+                self._sock.shutdown(socket.SHUT_RDWR)
         if self._loop.is_closed():  # no task can be waiting for it
             return
         if owner:
@@ -212,12 +224,19 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     connection is handled in the same way as by `dsm.LeaseClient`.
     """
 
-    def __init__(self, address: tuple[str, int], secret: bytes | None, timeout: float | None) -> None:
+    def __init__(
+        self,
+        address: tuple[str, int],
+        secret: bytes | None,
+        timeout: float | None,
+        tls: TlsIdentity | None = None,
+    ) -> None:
         self._address = address
+        self._tls = tls
         self._secret = secret
         self._timeout = timeout
         self._depot = AsyncDepotClient(
-            DepotClient(ServerConnection(address, secret, timeout).dial_depot, timeout)
+            DepotClient(ServerConnection(address, secret, timeout, tls).dial_depot, timeout)
         )
         self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -276,7 +295,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     async def clone(self) -> AsyncLeaseClient:
         """Return a client of the same server with its own connection."""
-        client = AsyncLeaseClient(self._address, self._secret, self._timeout)
+        client = AsyncLeaseClient(self._address, self._secret, self._timeout, self._tls)
         await client._connected()
         client._depot = AsyncDepotClient(self._depot.client)
         return client
@@ -389,7 +408,9 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         try:
             async with asyncio.timeout(self._timeout):
                 _, transport = await loop.create_connection(
-                    lambda: Transport(self._secret, loop), *self._address
+                    lambda: Transport(self._secret, loop),
+                    *self._address,
+                    ssl=self._tls.client if self._tls else None,
                 )
                 try:
                     await transport.ready
@@ -397,6 +418,8 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
                     transport.close(ConnectionResetError("the connection was closed"))
                     raise
                 return transport
+        except ssl.SSLError as error:
+            raise connect_failure(self.address, translate(error), self._timeout) from None
         except (OSError, ValueError, DSMError) as error:
             raise connect_failure(self.address, error, self._timeout) from None
 
@@ -527,6 +550,8 @@ async def connect_async(
     >>> lease = await client.lease("1K", "60s")  # doctest: +SKIP
     >>> parts = await asyncio.gather(*(lease.get(i, 1) for i in range(100)))  # doctest: +SKIP
     """
-    client = AsyncLeaseClient(server_address(address), server_secret(secret), checked_timeout(timeout))
+    server = server_address(address)
+    tls = lease_identity(os.environ, server[0], is_server=False)
+    client = AsyncLeaseClient(server, server_secret(secret), checked_timeout(timeout), tls)
     await client._connected()
     return client

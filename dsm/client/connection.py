@@ -14,7 +14,7 @@ import socket
 import threading
 import time
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from dsm.client.options import Secret, checked_timeout, server_address, server_secret
 from dsm.client.protocol import (
@@ -30,9 +30,13 @@ from dsm.client.protocol import (
 )
 from dsm.errors import DSMError, UsageError, WireError
 from dsm.sockets import authenticate, hang_up, limit_waits, shut_down, tune
+from dsm.tls.settings import lease_identity
 from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
+from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
 from dsm.wire.leaseservice import NO_TOKEN, REPLY_BYTES, LeaseOp
+
+if TYPE_CHECKING:
+    from dsm.tls.identity import TlsIdentity
 
 #: Requests and replies up to this size are sent or received with a single call.
 _AT_ONCE: Final = COPY_BYTES
@@ -60,12 +64,21 @@ class ServerConnection:
         The server's secret, or None.
     timeout
         How many seconds to wait for an unresponsive server, or None to wait forever.
+    tls
+        The client's certificate, or None for plain TCP.
     """
 
-    def __init__(self, address: tuple[str, int], secret: bytes | None, timeout: float | None) -> None:
+    def __init__(
+        self,
+        address: tuple[str, int],
+        secret: bytes | None,
+        timeout: float | None,
+        tls: TlsIdentity | None = None,
+    ) -> None:
         self.address = address
         self.secret = secret
         self.timeout = timeout
+        self.tls = tls
         #: Held while the socket is used.  The lock knows its owner, so `ask` can refuse a call that
         #: interrupts another call in the same thread.
         self.lock = threading.RLock()
@@ -80,11 +93,13 @@ class ServerConnection:
     @classmethod
     def from_options(cls, address: str | None, secret: Secret, timeout: float | None) -> ServerConnection:
         """Return a connection for the arguments of `dsm.connect`."""
-        return cls(server_address(address), server_secret(secret), checked_timeout(timeout))
+        server = server_address(address)
+        tls = lease_identity(os.environ, server[0], is_server=False)
+        return cls(server, server_secret(secret), checked_timeout(timeout), tls)
 
     def clone(self) -> ServerConnection:
         """Return a new connection to the same server.  It connects on first use."""
-        return ServerConnection(self.address, self.secret, self.timeout)
+        return ServerConnection(self.address, self.secret, self.timeout, self.tls)
 
     # -- requests ----------------------------------------------------------------------------------------
 
@@ -241,7 +256,10 @@ class ServerConnection:
             sock = self._sock = socket.create_connection(self.address, self.timeout)
             self._check_open()
             tune(sock)
-            authenticate(sock, LeaseHandshake(self.secret, os.urandom(NONCE_BYTES)))
+            if self.tls:
+                sock = self._sock = self._secure(self.tls, sock)
+            else:
+                authenticate(sock, LeaseHandshake(self.secret, os.urandom(NONCE_BYTES)))
             limit_waits(sock, self.timeout)
             self._check_open()
         except (OSError, ValueError, DSMError) as error:
@@ -254,6 +272,17 @@ class ServerConnection:
         self._protocol = ClientProtocol()
         self._used_ns = time.monotonic_ns()
         return sock
+
+    def _secure(self, tls: TlsIdentity, sock: socket.socket) -> socket.socket:
+        """Perform both handshakes; return a local socket that carries the plain bytes."""
+        from dsm.tls.bridge import bridge_in_thread
+
+        outer = self._sock = tls.wrap(sock)
+        self._check_open()
+        next(outer.shake_hands(), None)
+        secret = self.secret and bound_secret(self.secret, outer.peer_certificate)
+        authenticate(outer, LeaseHandshake(secret, os.urandom(NONCE_BYTES)))
+        return bridge_in_thread(outer.bridge)
 
     def dial_depot(self) -> socket.socket:
         """Return a new connection to the depot of the server's cluster."""

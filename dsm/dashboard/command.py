@@ -89,6 +89,7 @@ def _announce(listener: socket.socket, open_browser: bool) -> None:
     address = ipaddress.ip_address(host)
     if not address.is_loopback:
         _tell("anyone who can reach this port can see the names of arrays and lines of your program")
+        _tell("the dashboard is not encrypted, even if the cluster uses TLS; an SSH tunnel is safer")
     url = f"http://{show_address('localhost' if address.is_unspecified else host, port)}/"
     print(f"dashboard at {url}", flush=True)
     # Without a display, a text browser would take over the terminal.

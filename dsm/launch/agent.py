@@ -23,7 +23,6 @@ from __future__ import annotations
 import math
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -45,7 +44,6 @@ from dsm.manager_process import manager_command
 from dsm.parent import continue_on_parent_death, kill_on_parent_death
 from dsm.spill import check_directory
 from dsm.wire.address import parse_address, show_address
-from dsm.wire.secret import make_secret
 
 
 class _HostAgent:
@@ -166,7 +164,7 @@ class _HostAgent:
             self._invitation = Invitation.decode(invitation)
             route = find_route(self._invitation.addresses, os.environ)
             return ["--listen", show_address(route.local_host, 0), "--join", route.peer]
-        self._invitation = Invitation(socket.gethostname(), (), secret or make_secret())
+        self._invitation = Invitation.draft(secret)
         self._offered = candidate_hosts(os.environ)
         return ["--listen", show_address(covering_host(self._offered), 0)]
 

@@ -23,6 +23,7 @@ from dsm.limits import MESH_NODES
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager_process import RosterReport, manager_environment, parse_ready
+from dsm.tls.settings import job_variables
 from dsm.wire.secret import make_secret
 
 #: How many seconds a manager has to start up and to shut down, respectively.
@@ -235,6 +236,8 @@ class ManagerGroup:
         """
         self._environment.update(environment or {})
         try:
+            if environment is None and self._nodes > 1:
+                self._environment.update(job_variables(os.environ))
             self._etcd = provide_etcd(self._environment)
         except DSMError as error:
             self._failed(None, str(error))

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from dsm import log
+from dsm import config, log
 from dsm.companies.planning import survives
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
@@ -24,6 +24,7 @@ from dsm.launch.options import add_shared_options, apply_shared_options
 from dsm.launch.signals import Signals
 from dsm.loop import Loop
 from dsm.manager_process import DRAINED_STATUS, manager_command, manager_environment
+from dsm.tls.settings import file_variables
 from dsm.units import show_bytes
 from dsm.wire.secret import create_secret_file, load_secret
 from dsm.wire.status import ClusterStatus
@@ -174,6 +175,9 @@ def instructions(manager: LaunchedManager, secret: Path | None, first: str | Non
         f"node {manager.node} listens on {manager.listen}"
         + (f"; the secret is in {secret}" if secret else "")
     ]
+    if config.tls(os.environ):
+        option += " --tls"
+        lines[0] += f"; the TLS certificate is in {os.environ['DSM_TLS_CERT']}"
     lines.append(f"attach a program on this host:  DSM_NODE={manager.socket} python program.py")
     if _is_loopback(host.strip("[]")):
         lines.append(f"join from this host:            dsm node --listen localhost:0 --join {first}{option}")
@@ -303,6 +307,7 @@ def main(arguments: Sequence[str]) -> int:
         log.configure(os.environ)
         check_reachable(options.listen, options.join)
         secret = _secret_file(options.secret_file, options.join is not None)
+        os.environ.update(file_variables(os.environ, str(secret) if secret else None, not options.join))
     except UsageError as error:
         parser.error(str(error))
     environment = manager_environment(None if secret else os.environ["DSM_SECRET"])

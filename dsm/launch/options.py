@@ -38,6 +38,11 @@ def add_shared_options(parser: argparse.ArgumentParser) -> None:
         help="where to keep members and names: embedded (in node 0; the default), etcd (start a private "
         "one) or etcd://HOST:PORT,...; with etcd, the cluster can outlive node 0",
     )
+    parser.add_argument(
+        "--tls",
+        action="store_true",
+        help="encrypt the traffic between nodes, with a new certificate or the one in DSM_TLS_CERT",
+    )
 
 
 def apply_shared_options(
@@ -57,10 +62,13 @@ def apply_shared_options(
         if not 0 <= options.replicas <= limits.MAX_REPLICAS:
             parser.error(f"--replicas is {options.replicas}: pass a number from 0 to {limits.MAX_REPLICAS}")
         os.environ["DSM_REPLICAS"] = str(options.replicas)
+    if options.tls:
+        os.environ["DSM_TLS"] = "on"
     texts = {"DSM_METADATA": options.metadata, "DSM_MEMORY": options.memory, "DSM_SPILL": options.spill}
     os.environ.update({name: text for name, text in texts.items() if text is not None})
     try:
         config.metadata(os.environ)
+        config.tls(os.environ)
         config.memory_limit(os.environ)
         if is_local and (directory := config.spill_directory(os.environ)):
             check_directory(directory)

@@ -27,6 +27,7 @@ from dsm.manager.manager import Manager
 from dsm.manager.resources import shortage
 from dsm.manager_process import DRAINED_STATUS, HostPlan, Ready, RosterReport, error_line, ready_line
 from dsm.parent import continue_on_parent_death
+from dsm.tls.settings import node_identity
 from dsm.wire.companies import NO_LEADER
 from dsm.wire.secret import load_secret
 
@@ -175,7 +176,8 @@ def main(argv: list[str]) -> int:
     try:
         has_secret = options.listen or options.join or os.environ.get("DSM_SECRET")
         secret = load_secret(os.environ) if has_secret else None
-        manager = Manager(name, secret, options.ranks, listener)
+        tls = node_identity(os.environ) if options.listen or options.join else None
+        manager = Manager(name, secret, options.ranks, listener, tls)
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
         manager.start(options.listen, options.join)

@@ -14,6 +14,7 @@ import contextlib
 import secrets
 import socket
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from dsm.errors import DSMError, Status, UsageError, WireError
 from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_JOINING, MAX_NODES
@@ -26,8 +27,18 @@ from dsm.wire import address
 from dsm.wire import membership as meta
 from dsm.wire.address import show_address
 from dsm.wire.control import Failed
-from dsm.wire.handshake import NO_NODE, NONCE_BYTES, DepotHandshake, NodeHandshake, StreamHandshake
+from dsm.wire.handshake import (
+    NO_NODE,
+    NONCE_BYTES,
+    DepotHandshake,
+    NodeHandshake,
+    StreamHandshake,
+    bound_secret,
+)
 from dsm.wire.membership import MetaKind
+
+if TYPE_CHECKING:
+    from dsm.tls.identity import TlsIdentity
 
 #: Every other node may dial while this one is stopped.
 _BACKLOG = MAX_HALF_OPEN + MAX_NODES
@@ -61,11 +72,29 @@ class PeerAcceptor:
         Where the links deliver their messages.
     log
         For warnings about refused connections.
+    tls
+        If set, every connection begins with a TLS handshake.
     """
 
-    def __init__(self, loop: Loop, secret: bytes, members: Membership, inbox: Inbox, log: LimitedLog) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        secret: bytes,
+        members: Membership,
+        inbox: Inbox,
+        log: LimitedLog,
+        tls: TlsIdentity | None,
+    ) -> None:
         self._loop = loop
-        self._secret = secret
+        certificate = tls.certificate if tls else b""
+        self._secret = bound_secret(secret, certificate)
+        self._depot_key = bound_secret(depot_key(secret), certificate)
+        self._tls = None
+        if tls:
+            from dsm.tls.listening import TlsAcceptor
+
+            self._tls = TlsAcceptor(loop, tls, NodeHandshake, log, self._begin)
+        self._accept = self._tls.begin if self._tls else self._begin
         self._members = members
         self._inbox = inbox
         self._log = log
@@ -109,11 +138,11 @@ class PeerAcceptor:
     def start(self) -> None:
         """Start accepting connections."""
         if self._listener is not None:
-            self._loop.accept(self._listener, self._begin, self._exhausted)
+            self._loop.accept(self._listener, self._accept, self._exhausted)
 
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
         if sock is not None:
-            self._begin(sock)
+            self._accept(sock)
             return
         self._log.warn(
             "connections that could not be accepted",
@@ -159,9 +188,9 @@ class PeerAcceptor:
                 self._refuse(half, "it closed the connection before it was authenticated")
                 return
             if half.silent and self.to_depot and data.startswith(DepotHandshake.magic):
-                half.engine = DepotHandshake(depot_key(self._secret), secrets.token_bytes(NONCE_BYTES))
+                half.engine = DepotHandshake(self._depot_key, secrets.token_bytes(NONCE_BYTES))
             elif half.silent and data.startswith(StreamHandshake.magic):
-                half.engine = StreamHandshake(depot_key(self._secret), secrets.token_bytes(NONCE_BYTES))
+                half.engine = StreamHandshake(self._depot_key, secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:
@@ -169,7 +198,7 @@ class PeerAcceptor:
         except BlockingIOError:
             return
         except (DSMError, OSError) as error:
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(DSMError, OSError):
                 half.sock.send(half.engine.refusal)
             self._refuse(half, str(error))
             return
@@ -190,6 +219,8 @@ class PeerAcceptor:
     # -- nodes without a number --------------------------------------------------------------------------
 
     def _authenticated(self, half: _HalfOpen) -> None:
+        if self._tls and isinstance(half.engine, DepotHandshake):
+            half.sock = self._tls.unwrap(half.sock)
         if isinstance(half.engine, StreamHandshake):
             self.to_stream(half.sock)
             return
@@ -248,6 +279,8 @@ class PeerAcceptor:
             half.sock.close()
         for link in self._unnumbered:
             link.close()
+        if self._tls:
+            self._tls.close()
         if self._listener is not None:
             self._loop.unwatch(self._listener.fileno())
             self._listener.close()

@@ -6,11 +6,13 @@ An acceptor hangs up on handshakes that are too slow or too many, so both try ag
 
 from __future__ import annotations
 
+import errno
+import os
 import secrets
 import socket
 import time
 from collections.abc import Callable, Generator
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from dsm.errors import AuthenticationError, DSMError, LimitError
 from dsm.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
@@ -18,7 +20,19 @@ from dsm.loop import IN, OUT, Loop
 from dsm.manager.acceptor import parse_address
 from dsm.manager.link import notice_silence
 from dsm.manager.membership import Membership
-from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NONCE_BYTES, NodeHandshake
+from dsm.wire.handshake import (
+    NO_CLUSTER,
+    NO_NODE,
+    NONCE_BYTES,
+    DepotHandshake,
+    Handshake,
+    NodeHandshake,
+    bound_secret,
+)
+
+if TYPE_CHECKING:
+    from dsm.tls.connection import TlsSocket
+    from dsm.tls.identity import TlsIdentity
 
 #: The pauses after successive hang-ups.
 _PAUSES_S = (0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28)
@@ -40,7 +54,8 @@ _Steps = Generator[int, None, Dialed]
 class Dialer:
     """Connects to other nodes."""
 
-    def __init__(self, loop: Loop, secret: bytes, members: Membership) -> None:
+    def __init__(self, loop: Loop, secret: bytes, members: Membership, tls: TlsIdentity | None) -> None:
+        self._tls = tls
         self._loop = loop
         self._secret = secret
         self._members = members
@@ -52,6 +67,7 @@ class Dialer:
         while True:
             try:
                 sock = socket.create_connection(parse_address(address), timeout=HANDSHAKE_TIMEOUT_S)
+                sock = self._tls.wrap(sock) if self._tls else sock
             except OSError as error:
                 raise AuthenticationError(
                     f"cannot connect to {name}: {error}. Check that its manager is running."
@@ -82,27 +98,53 @@ class Dialer:
         name = f"node {node} at {address}"
         claim = self._members.node
         return _Dial(
-            self._loop, address, lambda sock: self._shake_hands(sock, name, node, claim), done
+            self._loop, self._tls, address, lambda sock: self._shake_hands(sock, name, node, claim), done
         ).cancel
+
+    def start_depot(
+        self, address: str, key: bytes, done: Callable[[Dialed | DSMError], None]
+    ) -> Callable[[], None]:
+        """Like `start`, but connect to the depot on node 0."""
+
+        def shake_hands(sock: socket.socket) -> _Steps:
+            secret = yield from self._secure(sock, key)
+            client = DepotHandshake(secret, secrets.token_bytes(NONCE_BYTES))
+            yield from _authenticate(sock, client)
+            return Dialed(0, sock, client.leftover)
+
+        return _Dial(self._loop, self._tls, address, shake_hands, done).cancel
+
+    def _secure(self, sock: socket.socket, secret: bytes) -> Generator[int, None, bytes]:
+        """Perform the TLS handshake if there is one; return the secret for this connection."""
+        if not self._tls:
+            return secret
+        sock = cast("TlsSocket", sock)
+        yield from sock.shake_hands()
+        return bound_secret(secret, sock.peer_certificate)
 
     def _shake_hands(self, sock: socket.socket, name: str, node: int | None, claim: int) -> _Steps:
         cluster = NO_CLUSTER if claim == NO_NODE else self._members.cluster
-        client = NodeHandshake(self._secret, secrets.token_bytes(NONCE_BYTES), node=claim, cluster=cluster)
-        output = client.start()
-        while not client.done:
-            try:
-                if output:
-                    output = output[sock.send(output) :]
-                elif data := sock.recv(4096):
-                    output = client.feed(data)
-                else:
-                    raise EOFError("it closed the connection")
-            except BlockingIOError:
-                yield OUT if output else IN
+        secret = yield from self._secure(sock, self._secret)
+        client = NodeHandshake(secret, secrets.token_bytes(NONCE_BYTES), node=claim, cluster=cluster)
+        yield from _authenticate(sock, client)
         if client.peer is None or client.peer.node >= MAX_NODES or node not in (None, client.peer.node):
             found = "an unknown node" if client.peer is None else f"node {client.peer.node}"
             raise AuthenticationError(f"expected {name}, but found {found}; was it restarted?")
         return Dialed(client.peer.node, sock, client.leftover)
+
+
+def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int, None, None]:
+    output = client.start()
+    while not client.done:
+        try:
+            if output:
+                output = output[sock.send(output) :]
+            elif data := sock.recv(4096):
+                output = client.feed(data)
+            else:
+                raise EOFError("it closed the connection")
+        except BlockingIOError:
+            yield OUT if output else IN
 
 
 class _Dial:
@@ -111,11 +153,13 @@ class _Dial:
     def __init__(
         self,
         loop: Loop,
+        tls: TlsIdentity | None,
         address: str,
         shake_hands: Callable[[socket.socket], _Steps],
         done: Callable[[Dialed | DSMError], None],
     ) -> None:
         self._loop = loop
+        self._tls = tls
         self._address = address
         self._shake_hands = shake_hands
         self._done = done
@@ -138,7 +182,8 @@ class _Dial:
         if self._is_cancelled:
             return
         try:
-            sock = self._sock = socket.socket(socket.AF_INET6 if "[" in self._address else socket.AF_INET)
+            sock = socket.socket(socket.AF_INET6 if "[" in self._address else socket.AF_INET)
+            sock = self._sock = self._tls.wrap(sock) if self._tls else sock
         except OSError as error:
             self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))
             return
@@ -150,10 +195,13 @@ class _Dial:
         sock.setblocking(False)
         notice_silence(sock)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_S * 1000)
-        try:
-            sock.connect(socket.getaddrinfo(*parse_address(self._address), flags=socket.AI_NUMERICHOST)[0][4])
-        except BlockingIOError:
+        target = socket.getaddrinfo(*parse_address(self._address), flags=socket.AI_NUMERICHOST)[0][4]
+        code = sock.connect_ex(target)
+        while code in (errno.EINPROGRESS, errno.EALREADY):
             yield OUT
+            code = socket.socket.connect_ex(sock, target)  # a TLS socket allows only one call
+        if code:
+            raise OSError(code, os.strerror(code))
         dialed = yield from self._shake_hands(sock)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)  # see `Link.check_silence`
         return dialed
@@ -169,6 +217,8 @@ class _Dial:
             self._close()
             if isinstance(error, _HANG_UPS) and (pause := next(self._pauses, 0)):
                 self._loop.call_later(pause, self._begin)
+            elif isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+                self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))
             else:
                 advice = "Check that the node is running, and that all hosts can connect to each other"
                 self._done(AuthenticationError(self._explain(error, advice)))

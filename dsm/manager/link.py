@@ -3,7 +3,7 @@
 A `Link` sends messages in order over one non-blocking TCP socket, and delivers the messages that arrive to
 the node's `Inbox`.  The manager's wait does the I/O in C (``links.c``): it sends the queued messages,
 receives, checks headers, and reports whole messages.  Pages are sent directly from their frames, and long
-payloads are received directly into them.
+payloads are received directly into them.  With TLS, C uses a local socket that a `TlsBridge` serves.
 
 Data that the peer has not read waits in a queue.  Frames in the queue need no extra memory, but messages do,
 so a link is closed when its queued messages take more than `MAX_UNREAD_BYTES`.  A peer that is merely
@@ -21,7 +21,7 @@ import termios
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm import _native
 from dsm._native import Board, ffi, lib
@@ -31,6 +31,9 @@ from dsm.loop import Loop
 from dsm.wire.address import show_address
 from dsm.wire.handshake import VERSION
 from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, unpack
+
+if TYPE_CHECKING:
+    from dsm.tls.bridge import TlsBridge
 
 #: Size of a link's receive buffer.
 _BUFFER_BYTES = 256 * 1024
@@ -114,8 +117,10 @@ class Link:
 
     def __init__(self, loop: Loop, sock: socket.socket | None, inbox: Inbox, leftover: bytes = b"") -> None:
         self.loop = loop
-        #: Exists only if `is_attached`.
+        #: The TCP connection, and the socket that C uses.  They exist only if `is_attached`.
         self.sock: socket.socket
+        self._plain: socket.socket
+        self._bridge: TlsBridge | None = None
         self.is_attached = False
         self._node = -1
         #: The peer's address, for log lines.
@@ -146,6 +151,9 @@ class Link:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         notice_silence(sock)
+        if hasattr(sock, "bridge"):  # a `TlsSocket`; importing the class would slow down every start
+            sock, self._bridge = sock.bridge(self.loop)
+        self._plain = sock
         self.loop.watch(sock.fileno(), self._ready)
         _native.check(lib.dsm_link_attach(self._c, sock.fileno()), "open a link")
 
@@ -199,6 +207,8 @@ class Link:
         """Send as much of the queue as the socket accepts.  The next wait reports a failure."""
         if not _flush(self._c):
             self._referenced.clear()
+        if self._bridge is not None:
+            self._bridge.flush()
 
     @property
     def unread(self) -> int:
@@ -282,6 +292,8 @@ class Link:
         state = self._c
         if state.send_error == errno.EOVERFLOW:
             return f"it is not reading: the messages queued for it take more than {MAX_UNREAD_BYTES} bytes"
+        if self._bridge is not None and self._bridge.failure:
+            return f"receiving failed: {self._bridge.failure}"
         if state.receive_error:
             return f"receiving failed: {os.strerror(state.receive_error)}"
         if state.send_error not in (0, errno.EPIPE, errno.ECONNRESET):
@@ -361,10 +373,16 @@ class Link:
         """Close the connection without reporting it to the inbox."""
         if not self.closed:
             self.closed = True
+            if self._bridge is not None:
+                # The local socket holds less than TCP does, so flushed messages may still be in the queue.
+                while self._bridge.flush() and self._c.blocked:
+                    self._c.blocked = False
+                    _flush(self._c)
+                self._bridge.close()
             lib.dsm_link_close(self._c)
             if self.is_attached:
-                self.loop.unwatch(self.sock.fileno())
-                self.sock.close()
+                self.loop.unwatch(self._plain.fileno())
+                self._plain.close()
             self._referenced.clear()
             self._sink = ffi.NULL
 

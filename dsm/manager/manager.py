@@ -12,6 +12,7 @@ import signal
 import socket
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
@@ -34,6 +35,7 @@ from dsm.manager.administration import AdminRequests
 from dsm.manager.allowance import Allowance, MemoryWatch
 from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
+from dsm.manager.depotbridge import bridge_to_depot
 from dsm.manager.dialing import Dialer
 from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
@@ -73,6 +75,9 @@ from dsm.wire.calls import Op
 from dsm.wire.header import Family
 from dsm.wire.membership import MetaKind
 
+if TYPE_CHECKING:
+    from dsm.tls.identity import TlsIdentity
+
 
 class Manager:
     """The manager of one node.
@@ -87,10 +92,17 @@ class Manager:
         Ranks of the job; 0 without a launcher.
     listener
         The local socket, if it is already bound.
+    tls
+        The node's certificate, if the cluster uses TLS.
     """
 
     def __init__(
-        self, name: str, secret: bytes | None, ranks: int, listener: socket.socket | None = None
+        self,
+        name: str,
+        secret: bytes | None,
+        ranks: int,
+        listener: socket.socket | None = None,
+        tls: TlsIdentity | None = None,
     ) -> None:
         self._pidfd = os.pidfd_open(os.getpid())
         self.node_fd = os.memfd_create("dsm-node", os.MFD_CLOEXEC)
@@ -106,9 +118,10 @@ class Manager:
         limited = self._limited = LimitedLog(log.logger.warning, self.loop.call_later)
         secret = self._secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
-        self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited)
+        self.members.tls = tls is not None
+        self._acceptor = PeerAcceptor(self.loop, secret, self.members, inbox, limited, tls)
         self.members.mesh = mesh_nodes(os.environ)
-        dialer = Dialer(self.loop, secret, self.members)
+        dialer = self._dialer = Dialer(self.loop, secret, self.members, tls)
         self._joining = Joining(self.loop, dialer, self.members, inbox)
         new_link = partial(Link, self.loop, None, inbox)
         self._peering = Peering(self.members, new_link, dialer.start, self.loop.call_later)
@@ -252,12 +265,18 @@ class Manager:
     def _create_depot(self, join: str | None) -> None:
         """Run the depot, or tell workers where it is."""
         can_move = bool(self.members.etcd)
+        if join and self.members.tls:  # the loop must not wait for a name server
+            join = self.members.links[self.members.coordinator].peer
 
         def gateway() -> int | None:
             return self.members.node if can_move or self.members.roster.replicas else None
 
         def redirect(session: WorkerSession, number: int, _body: control.OpenDepot) -> None:
-            session.answer(number, control.DepotRoute(join or "", self._depot_key, gateway()))
+            route = control.DepotRoute(join or "", self._depot_key, gateway())
+            if self.members.tls:
+                bridge_to_depot(self.loop, self._dialer, session, number, route)
+            else:
+                session.answer(number, route)
 
         parts = self.loop, self._limited, self._heaps, self._depot_key
         if can_move:
@@ -447,6 +466,7 @@ class Manager:
                 cluster=self.members.cluster.hex(),
                 launched=self._ranks > 0,
                 depot_key=self._depot_key,
+                tls=self.members.tls,
             )
             fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
             if self._host is None:

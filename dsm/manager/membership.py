@@ -76,6 +76,8 @@ class Membership:
         self.coordinator = 0
         #: The URL of the etcd that keeps the metadata; empty for the embedded store.
         self.etcd = ""
+        #: Whether the links use TLS.
+        self.tls = False
         #: Returns why this node cannot reach etcd; empty if it can.
         self.etcd_trouble: Callable[[], str] = lambda: ""
         #: What to add to this host's monotonic clock to get that of the cluster's founder.

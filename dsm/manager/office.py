@@ -23,6 +23,7 @@ from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.rpc import CoordinatorClient
 from dsm.memory.addresses import largest_region
+from dsm.tls.settings import check_etcd
 from dsm.wire import membership as meta
 
 if TYPE_CHECKING:
@@ -90,6 +91,8 @@ class CoordinatorOffice:
                 "with the same --metadata, or this one with --metadata embedded."
             )
         if url:
+            if self._members.tls:
+                check_etcd(url)
             # Importing an HTTP client would slow down the start of every other manager.
             from dsm.manager.metadata.keyspace import Keyspace
             from dsm.manager.succession import Succession

@@ -183,6 +183,7 @@ class StatusRequests:
             members=tuple(members.nodes),
             roster=members.roster,
             etcd=members.etcd,
+            tls=members.tls,
             etcd_trouble=members.etcd_trouble(),
             backup_bytes=self._pages.backup_bytes,
             workers=part.limited(part.workers()),

@@ -5,13 +5,15 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import shlex
 import signal
 import sys
 import threading
 
-from dsm import log
+from dsm import config, log
 from dsm.errors import DSMError, UsageError
 from dsm.server.server import Server
+from dsm.tls.settings import file_variables
 from dsm.units import bytes_of, show_bytes
 from dsm.wire.address import DEFAULT_PORT
 from dsm.wire.secret import create_secret_file, load_secret
@@ -37,6 +39,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--secret-file",
         metavar="F",
         help="file with the clients' secret; created if missing (default: DSM_SECRET, DSM_SECRET_FILE)",
+    )
+    parser.add_argument(
+        "--tls",
+        action="store_true",
+        help="require TLS, with DSM_TLS_CERT or else F.pem, which is created if missing",
     )
     parser.add_argument("--json", action="store_true", help="print the address as one line of JSON")
 
@@ -66,6 +73,11 @@ def run(options: argparse.Namespace) -> int:
     try:
         log.configure(os.environ)
         secret = _secret(options.secret_file)
+        if options.tls:
+            os.environ["DSM_TLS"] = "on"
+        secret_file = options.secret_file or os.environ.get("DSM_SECRET_FILE") or None
+        if options.tls or secret_file:
+            os.environ.update(file_variables(os.environ, secret_file, create=True))
         server = Server(options.listen, bytes_of(options.size, "--size"), secret)
         with server:
             print(_as_json(server) if options.json else _as_text(server, options), flush=True)
@@ -107,9 +119,11 @@ def _as_json(server: Server) -> str:
 def _as_text(server: Server, options: argparse.Namespace) -> str:
     secret = f" --secret-file {options.secret_file}" if options.secret_file else ""
     node = os.environ.get("DSM_NODE", "")
+    files = config.tls_files(os.environ) if config.tls(os.environ) else {}
+    tls = "".join(f"{name}={shlex.quote(path)} " for name, path in files.items())
     return (
         f"leasing {show_bytes(server.size)} at {', '.join(server.addresses)}\n"
-        f"lease some:             dsm lease 1K 60s --server {server.address}{secret}\n"
+        f"lease some:             {tls}dsm lease 1K 60s --server {server.address}{secret}\n"
         f"map it into a program:  DSM_NODE={node} python program.py\n"
         f"end this server:        Ctrl-C, or kill {os.getpid()}"
     )

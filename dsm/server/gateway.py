@@ -16,6 +16,7 @@ from dsm.errors import DSMError, Status
 from dsm.sockets import hang_up, shut_down
 from dsm.wire import leaseservice as wire
 from dsm.wire.leaseservice import LeaseOp
+from dsm.worker.depot import DirectDepotSocket
 
 _RELAY_BYTES = 256 * 1024
 
@@ -69,7 +70,7 @@ class DepotGateway:
 
 def _connect(client: socket.socket, depot: socket.socket) -> None:
     """Let a client talk to the depot until one of them disconnects."""
-    if depot.family == socket.AF_UNIX:
+    if isinstance(depot, DirectDepotSocket):
         socket.send_fds(depot, [b"\0"], [client.fileno()])
         depot.recv(1)
         return

@@ -8,7 +8,6 @@ from __future__ import annotations
 import atexit
 import contextlib
 import errno
-import ipaddress
 import os
 import socket
 import threading
@@ -21,8 +20,9 @@ from dsm.limits import OS_PAGE_BYTES
 from dsm.log import logger
 from dsm.server.memory import ServerMemory
 from dsm.server.service import Service
+from dsm.tls.settings import lease_identity
 from dsm.units import bytes_of
-from dsm.wire.address import parse_address, show_address
+from dsm.wire.address import is_loopback, parse_address, show_address
 from dsm.wire.secret import checked_secret
 from dsm.worker.threads import block_signals
 
@@ -36,6 +36,8 @@ _NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 class Server:
     """Leases memory over TCP.  Clients can use `dsm.connect` or ``dsm lease``, or be written in any language.
+
+    If DSM_TLS_CERT is set, the server accepts only clients that use TLS.
 
     Parameters
     ----------
@@ -76,7 +78,7 @@ class Server:
         if not self._nbytes:
             raise UsageError("cannot serve leases: size is 0. Pass a size of at least 1")
         self._secret = None if secret is None else checked_secret(secret, "secret=")
-        if self._secret is None and not _is_loopback(self._listen[0]):
+        if self._secret is None and not is_loopback(self._listen[0] or "localhost"):
             raise UsageError(
                 f"cannot listen on {listen!r} without a secret: other hosts can connect. Pass secret= "
                 "(`dsm serve --secret-file F`), or listen on 127.0.0.1"
@@ -104,13 +106,17 @@ class Server:
                 from dsm.worker.attach import attach
 
                 self._node = attach()
+            host = self._listen[0] or ("0.0.0.0" if self._secret else "localhost")
+            tls = lease_identity(
+                os.environ, host, is_server=True, is_required=self._node._attachment.attached.tls
+            )
             with contextlib.ExitStack() as undo:
                 listeners = _bind(*self._listen, open_to_all=self._secret is not None)
                 for listener in listeners:
                     undo.callback(listener.close)
                 memory = ServerMemory(self._node, self._nbytes)
                 undo.callback(memory.close)
-                service = Service(listeners, memory, self._secret)
+                service = Service(listeners, memory, self._secret, tls)
                 undo.callback(service.close)
                 service.join(self._node)
                 undo.pop_all()
@@ -223,15 +229,6 @@ def _after_fork() -> None:
 
 
 os.register_at_fork(after_in_child=_after_fork)
-
-
-def _is_loopback(host: str) -> bool:
-    if host in ("", "localhost"):
-        return True
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _check_node(node: object) -> None:

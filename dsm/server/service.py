@@ -12,9 +12,9 @@ import socket
 import time
 from typing import TYPE_CHECKING, Final
 
-from dsm.errors import NodeLostError
+from dsm.errors import AuthenticationError, NodeLostError
 from dsm.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
-from dsm.log import logger
+from dsm.log import LimitedLog, logger
 from dsm.loop import Loop
 from dsm.server.agent import ObjectAgent
 from dsm.server.channel import ServerContext
@@ -26,9 +26,10 @@ from dsm.server.loopcalls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
 from dsm.sockets import tune
 from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason
+from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bound_secret
 
 if TYPE_CHECKING:
+    from dsm.tls.identity import TlsIdentity
     from dsm.worker.node import Node
 
 #: Maximum time to spend on ending leases in one round.
@@ -48,13 +49,21 @@ class Service:
         The memory to lease.
     secret
         The secret that clients must know, or None.
+    tls
+        If set, every connection begins with a TLS handshake.
     """
 
-    def __init__(self, listeners: list[socket.socket], memory: ServerMemory, secret: bytes | None) -> None:
+    def __init__(
+        self,
+        listeners: list[socket.socket],
+        memory: ServerMemory,
+        secret: bytes | None,
+        tls: TlsIdentity | None = None,
+    ) -> None:
         self.leases = ServerLeases(memory.address, memory.nbytes)
         self.leases.on_end = self._on_end
         self.memory = memory
-        self._secret = secret
+        self._secret = bound_secret(secret, tls.certificate) if secret and tls else secret
         self._listeners = listeners
         self._loop = Loop(SPIN_NS)
         self._loop.on_round = self._on_round
@@ -64,8 +73,14 @@ class Service:
         self._agent: ObjectAgent | None = None
         self.calls = LoopCalls(self._loop)
         self.context = ServerContext(self._loop, self.leases, memory)
+        self._tls = None
+        if tls:
+            from dsm.tls.listening import TlsAcceptor
+
+            log = LimitedLog(logger.warning, self._loop.call_later)
+            self._tls = TlsAcceptor(self._loop, tls, LeaseHandshake, log, self._accept)
         for listener in listeners:
-            self._loop.accept(listener, self._accept, self._exhausted)
+            self._loop.accept(listener, self._tls.begin if self._tls else self._accept, self._exhausted)
 
     def join(self, node: Node) -> None:
         """Give clients access to the cluster's leases, and let workers map this server's leases."""
@@ -113,6 +128,8 @@ class Service:
     def _close_descriptors(self, forked: bool) -> None:
         if self.context.gateway is not None:
             self.context.gateway.close(forked)
+        if self._tls:
+            self._tls.close(forked)
         self._loop.close()
         self.calls.close(forked=forked)
         for listener in self._listeners:
@@ -131,7 +148,9 @@ class Service:
             return
         try:
             tune(sock)
-            self.begin(sock, show_address(*sock.getpeername()[:2]))
+            name = show_address(*sock.getpeername()[:2])
+            sock = self._tls.unwrap(sock) if self._tls else sock
+            self.begin(sock, name)
         except OSError as error:  # the client has disconnected, or the system cannot watch another descriptor
             logger.warning("cannot accept a lease client: %s", error.strerror)
             sock.close()
@@ -150,7 +169,9 @@ class Service:
     def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
         """Reject a client because this process has run out of descriptors."""
         logger.warning("cannot accept a lease client: %s", error.strerror)
-        if sock is not None:
+        if sock is not None and self._tls:
+            sock.close()  # a plain refusal would look like a server without TLS
+        elif sock is not None:
             _turn_away(sock)
 
     # -- leases ------------------------------------------------------------------------------------------
@@ -201,6 +222,6 @@ class Service:
 
 
 def _turn_away(sock: socket.socket) -> None:
-    with contextlib.suppress(OSError):
+    with contextlib.suppress(OSError, AuthenticationError):
         sock.send(LeaseHandshake.refuse(Reason.TOO_MANY_CONNECTIONS))
     sock.close()

@@ -39,6 +39,7 @@ from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.manager_process import manager_command, manager_environment, wait_ready
 from dsm.testing.network import Network
 from dsm.testing.starting import Process, start
+from dsm.tls.settings import job_variables
 
 #: Timeout in seconds for starting a process, and the default timeout for calls.
 DEFAULT_TIMEOUT_S = 60.0
@@ -227,6 +228,8 @@ class Cluster:
         each node, and its last one also applies to nodes that are added later.
     spill : path, optional
         Directory for pages that do not fit in memory, as in ``dsm run --spill``; default: DSM_SPILL.
+    tls : bool, optional
+        Whether the nodes use TLS, as in ``dsm run --tls``; default: DSM_TLS.
 
     Attributes
     ----------
@@ -252,6 +255,7 @@ class Cluster:
         direct_copy: bool | None = None,
         memory: int | str | Sequence[int | str] | None = None,
         spill: str | os.PathLike[str] | None = None,
+        tls: bool | None = None,
     ) -> None:
         if nodes < 1 or workers < 0:
             raise UsageError(
@@ -265,6 +269,9 @@ class Cluster:
             self._settings["DSM_DIRECT_COPY"] = "on" if direct_copy else "off"
         if spill is not None:
             self._settings["DSM_SPILL"] = os.fspath(spill)
+        if tls is not None:
+            self._settings["DSM_TLS"] = "on" if tls else "off"
+        self._settings |= job_variables(os.environ | self._settings)
         self._memory = list(memory) if isinstance(memory, list | tuple) else [memory] * nodes
         if len(self._memory) != nodes:
             raise UsageError(

@@ -49,3 +49,13 @@ def parse_address(
 def show_address(host: str, port: int) -> str:
     """Return an address in the form that `parse_address` reads."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is localhost or a numeric loopback address."""
+    import ipaddress  # slow to import, and workers rarely need it
+
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -66,6 +66,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     launched: bool
     #: Distinguishes a worker from a remote client at the depot.
     depot_key: bytes = b""
+    #: Whether the cluster uses TLS.  Workers then never connect to another node themselves.
+    tls: bool = False
 
 
 class FindAncestor(msgspec.Struct, frozen=True, tag=True):
@@ -183,7 +185,10 @@ class OpenDepot(msgspec.Struct, frozen=True, tag=True):
 
 
 class DepotRoute(msgspec.Struct, frozen=True, tag=True):
-    """The coordinator's address and the depot's key.  Workers on the first node get a socket instead."""
+    """The coordinator's address and the depot's key.  Workers on the first node get a socket instead.
+
+    With TLS, the answer also has a socket, which the manager has connected to that address.
+    """
 
     address: str = ""
     key: bytes = b""

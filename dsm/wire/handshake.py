@@ -18,7 +18,7 @@ CHALLENGE are followed by the sender's identity.  A lease server without a secre
 - Each connection uses fresh nonces, which both MACs cover, so replayed messages prove nothing.
 - REFUSE is not authenticated.  It only improves the client's error message.
 
-The handshake authenticates the two ends.  It does not encrypt or sign the messages that follow.
+The handshake authenticates the two ends.  Only TLS (`dsm.tls`) protects the messages that follow.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ CLUSTER_BYTES: Final = 16
 NO_CLUSTER: Final = bytes(CLUSTER_BYTES)
 #: The node number that a joining node sends, because it has none yet.
 NO_NODE: Final = 0xFFFF
+#: The first byte that a TLS client sends.
+TLS_RECORD: Final = b"\x16"
 
 #: magic, version, type, reason, body.
 _MESSAGE = struct.Struct("<4sBBH32s")
@@ -70,6 +72,7 @@ class Reason(IntEnum):
     OTHER_CLUSTER = 4
     IMPOSSIBLE_NODE = 5
     NODE_NOT_ADMITTED = 6
+    TLS_REQUIRED = 7
 
 
 #: The error that the client raises for each reason.
@@ -96,7 +99,20 @@ _REFUSALS: Final[dict[int, tuple[type[DSMError], str]]] = {
         "this node's number belongs to a live node, or to one that was declared dead. Start this node again "
         "to get another number",
     ),
+    Reason.TLS_REQUIRED: (
+        AuthenticationError,
+        "it requires TLS. Start a node with --tls, or set DSM_TLS_CERT for a client",
+    ),
 }
+
+
+def bound_secret(secret: bytes, certificate: bytes) -> bytes:
+    """Return the secret for a handshake inside TLS, given the server's certificate (empty without TLS).
+
+    If a third party decrypts and forwards the connection, the two ends see different certificates, so the
+    handshake fails.
+    """
+    return hmac.digest(secret, b"dsm tls server\0" + certificate, "sha256") if certificate else secret
 
 
 class _State(IntEnum):
@@ -219,6 +235,9 @@ class Handshake:
     def _next_message(self) -> bytes:
         """Return the next message, or empty bytes if it is incomplete.  Reject invalid input early."""
         data = self._received
+        if self._state is _State.HELLO and data.startswith(TLS_RECORD):
+            text = "the other side uses TLS, but this side does not. Use --tls or DSM_TLS on both sides"
+            raise _RefusedError(WireError(text), Reason.OTHER_VERSION)
         if data[:4] != self.magic[: len(data)]:
             raise WireError(
                 f"the other side does not speak {self.protocol}: it sent {data[:4]!r}. Check the address"

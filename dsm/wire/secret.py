@@ -49,8 +49,8 @@ def load_secret(environ: Mapping[str, str]) -> bytes:
     )
 
 
-def create_secret_file(path: str) -> None:
-    """Write a new secret to a new file that only this user can read.
+def create_secret_file(path: str, text: str = "") -> None:
+    """Write `text`, or else a new secret, to a new file that only this user can read.
 
     Raises
     ------
@@ -63,7 +63,7 @@ def create_secret_file(path: str) -> None:
         raise UsageError(f"cannot create the secret file {path}: {error.strerror}") from None
     with os.fdopen(descriptor, "w", encoding="ascii") as file:
         os.fchmod(descriptor, 0o600)  # the umask may have removed bits
-        file.write(make_secret() + "\n")
+        file.write(text or make_secret() + "\n")
 
 
 def checked_secret(value: str | bytes, source: str) -> bytes:

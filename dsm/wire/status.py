@@ -287,6 +287,8 @@ class NodeStatus(msgspec.Struct, frozen=True):
     #: The URL of the etcd that keeps the metadata, and why this node cannot reach it; otherwise empty.
     etcd: str = ""
     etcd_trouble: str = ""
+    #: Whether the node's links use TLS.
+    tls: bool = False
     #: Memory of the shelves and savepoint archives on this node.
     backup_bytes: int = 0
     memory: MemoryStatus = MemoryStatus()

@@ -61,6 +61,8 @@ class MappedObject(ObjectMemory):
             return 0
         if region.options.replicas:  # a stream could reveal bytes that no backup has
             return 0
+        if attachment.attached.tls:  # workers have no key, so the pages take the encrypted links
+            return 0
         home, _ = attachment.session.call(control.LocateNode(int(region.options.home)), control.NodeAddress)
         if not home.address:
             return 0
