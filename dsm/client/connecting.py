@@ -36,7 +36,7 @@ def connect(
     NodeLostError
         No server answers at the address.
     AuthenticationError
-        The secrets differ, or only one side has one.
+        The secrets differ, or only one side has one, or TLS (DSM_TLS_CERT) fails.
     WaitTimeoutError
         The server did not answer in time.
     UsageError

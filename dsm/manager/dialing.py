@@ -70,7 +70,8 @@ class Dialer:
                 sock = self._tls.wrap(sock) if self._tls else sock
             except OSError as error:
                 raise AuthenticationError(
-                    f"cannot connect to {name}: {error}. Check that its manager is running."
+                    f"host {socket.gethostname()} cannot connect to {name}: {error}. Check that its manager "
+                    "is running, or set DSM_INTERFACE to a network that all hosts share."
                 ) from None
             steps = self._shake_hands(sock, name, node, claim)
             try:
