@@ -232,6 +232,7 @@ def test_required_dependencies_are_all_that_is_imported():
                 top not in sys.stdlib_module_names
                 and top not in REQUIRED | {"dsm"}
                 and FLOORS[_home(module)] < 5
+                and (module, top) != ("dsm.tls.certificates", "cryptography")  # the extra dsm[tls]
             ):
                 foreign[f"{path.name}:{line}"] = top
     assert foreign == {}

@@ -200,10 +200,16 @@ def test_another_version_is_named_from_the_first_bytes():
 
 
 @both_protocols
-@pytest.mark.parametrize("garbage", [b"G", b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01", b"DSMX", b"SSH-2.0-x"])
+@pytest.mark.parametrize("garbage", [b"G", b"GET / HTTP/1.1\r\n\r\n", b"DSMX", b"SSH-2.0-x"])
 def test_other_protocols_are_rejected_at_their_first_bytes(client, server, garbage):
     with pytest.raises(WireError, match="does not speak dsm's"):
         server().feed(garbage)
+
+
+@both_protocols
+def test_a_tls_client_is_recognized(client, server):
+    with pytest.raises(WireError, match="the other side uses TLS"):
+        server().feed(b"\x16\x03\x01")
 
 
 def test_nodes_and_lease_clients_reject_each_other():
