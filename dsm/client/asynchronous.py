@@ -13,7 +13,6 @@ import inspect
 import math
 import os
 import socket
-import ssl
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -41,10 +40,9 @@ from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
 from dsm.log import logger
 from dsm.objects.asynccalls import AsyncObjectCalls
-from dsm.tls.connection import translate
 from dsm.tls.settings import lease_identity
 from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
+from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
 from dsm.wire.leaseservice import LeaseOp, unpack_figures
 
 if TYPE_CHECKING:
@@ -70,8 +68,7 @@ class Transport(asyncio.Protocol):
     """
 
     def __init__(self, secret: bytes | None, loop: asyncio.AbstractEventLoop) -> None:
-        self._secret = secret
-        self._handshake: LeaseHandshake | None = None
+        self._handshake: LeaseHandshake | None = LeaseHandshake(secret, os.urandom(NONCE_BYTES))
         self._protocol = ClientProtocol()
         self._loop = loop
         #: The process that connected.  Forked children inherit the socket and the loop's epoll.
@@ -94,20 +91,18 @@ class Transport(asyncio.Protocol):
     # -- called by asyncio -------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        secret = self._secret
-        if secret and (tls := transport.get_extra_info("ssl_object")):
-            secret = bound_secret(secret, tls.getpeercert(binary_form=True))
-        self._handshake = LeaseHandshake(secret, os.urandom(NONCE_BYTES))
+        assert isinstance(transport, asyncio.Transport) and self._handshake is not None
         self._transport = transport
-        sock = self._sock = transport.get_extra_info("socket")  # a lost TLS transport no longer has it
+        sock = transport.get_extra_info("socket")
+        if sock.family == socket.AF_UNIX:  # a TLS bridge, which is already authenticated
+            self._handshake = None
+            self.ready.set_result(None)
+            return
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._write(self._handshake.start())
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if isinstance(exc, ssl.SSLError) and self._handshake is not None:
-            exc = translate(exc)
         self.close(exc or ConnectionResetError("the server closed the connection"))
 
     def pause_writing(self) -> None:
@@ -164,7 +159,7 @@ class Transport(asyncio.Protocol):
 
     def active_at(self) -> float:
         """Return the time at which the server last sent or accepted any bytes."""
-        if self._transport is not None and self.lost is None:
+        if self._transport is not None:
             sent = self._written - self._transport.get_write_buffer_size()
             if sent > self._sent:
                 self._sent = sent
@@ -196,8 +191,9 @@ class Transport(asyncio.Protocol):
             self.lost = error
         owner = self._transport is not None and os.getpid() == self._pid
         if owner:
+            assert self._transport is not None
             with contextlib.suppress(OSError):  # forked children may keep the socket open
-                self._sock.shutdown(socket.SHUT_RDWR)
+                self._transport.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
         if self._loop.is_closed():  # no task can be waiting for it
             return
         if owner:
@@ -404,13 +400,28 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
             self._transport = transport
             return transport
 
+    async def _connect_with_tls(self, loop: asyncio.AbstractEventLoop) -> Transport:
+        """Connect through a bridge.  asyncio's own TLS would hide the progress of a slow upload."""
+        blocking = ServerConnection(self._address, self._secret, self._timeout, self._tls)
+
+        def connect() -> socket.socket:
+            with blocking.lock:
+                return blocking.connect()
+
+        try:
+            sock = await asyncio.to_thread(connect)
+        except asyncio.CancelledError:
+            loop.run_in_executor(None, blocking.close)
+            raise
+        return (await loop.create_connection(lambda: Transport(None, loop), sock=sock))[1]
+
     async def _connect(self, loop: asyncio.AbstractEventLoop) -> Transport:
+        if self._tls:
+            return await self._connect_with_tls(loop)
         try:
             async with asyncio.timeout(self._timeout):
                 _, transport = await loop.create_connection(
-                    lambda: Transport(self._secret, loop),
-                    *self._address,
-                    ssl=self._tls.client if self._tls else None,
+                    lambda: Transport(self._secret, loop), *self._address
                 )
                 try:
                     await transport.ready
@@ -418,8 +429,6 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
                     transport.close(ConnectionResetError("the connection was closed"))
                     raise
                 return transport
-        except ssl.SSLError as error:
-            raise connect_failure(self.address, translate(error), self._timeout) from None
         except (OSError, ValueError, DSMError) as error:
             raise connect_failure(self.address, error, self._timeout) from None
 

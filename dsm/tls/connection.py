@@ -14,7 +14,7 @@ from dsm.tls.bridge import HANG_UPS, WOULD_BLOCK, TlsBridge
 
 
 class TlsSocket(ssl.SSLSocket):
-    """`send`, `recv` and `shake_hands` raise the errors that `translate` returns."""
+    """`send`, `recv` and `shake_hands` raise the errors that `_translate` returns."""
 
     _pair: tuple[socket.socket, ...] = ()
 
@@ -29,7 +29,7 @@ class TlsSocket(ssl.SSLSocket):
             except ssl.SSLWantWriteError:
                 yield OUT
             except ssl.SSLError as error:
-                raise translate(error) from None
+                raise _translate(error) from None
         self._pair = socket.socketpair()  # now, while the caller can still handle a lack of descriptors
 
     @property
@@ -50,13 +50,13 @@ class TlsSocket(ssl.SSLSocket):
         try:
             return super().send(data, flags)
         except ssl.SSLError as error:
-            raise translate(error) from None
+            raise _translate(error) from None
 
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         try:
             return super().recv(buflen, flags)
         except ssl.SSLError as error:
-            raise translate(error) from None
+            raise _translate(error) from None
 
     def shutdown(self, how: int) -> None:
         socket.socket.shutdown(self, how)  # the inherited method would also turn encryption off
@@ -67,7 +67,7 @@ class TlsSocket(ssl.SSLSocket):
         super().close()
 
 
-def translate(error: ssl.SSLError) -> Exception:
+def _translate(error: ssl.SSLError) -> Exception:
     """Return the error that a plain socket would raise, or else an `AuthenticationError` with advice."""
     if isinstance(error, WOULD_BLOCK):
         return BlockingIOError()
