@@ -93,7 +93,7 @@ class PeerAcceptor:
         if tls:
             from dsm.tls.listening import TlsAcceptor
 
-            self._tls = TlsAcceptor(loop, tls, NodeHandshake, log, self._begin)
+            self._tls = TlsAcceptor(loop, tls, NodeHandshake, log, self._begin, self._most_half_open)
         self._accept = self._tls.begin if self._tls else self._begin
         self._members = members
         self._inbox = inbox
@@ -151,10 +151,13 @@ class PeerAcceptor:
 
     # -- the handshake -----------------------------------------------------------------------------------
 
-    def _begin(self, sock: socket.socket) -> None:
+    def _most_half_open(self) -> int:
         # All members without a link may dial at once, for example to reach the home of a barrier.
         unlinked = len(self._members.nodes) - 1 - len(self._members.links) + len(self._members.unconnected)
-        if len(self._half_open) >= MAX_HALF_OPEN + max(0, unlinked):
+        return MAX_HALF_OPEN + max(0, unlinked)
+
+    def _begin(self, sock: socket.socket) -> None:
+        if len(self._half_open) >= self._most_half_open():
             oldest = next(iter(self._half_open.values()))
             self._refuse(oldest, f"more than {MAX_HALF_OPEN} connections are not authenticated")
         members = self._members

@@ -40,19 +40,21 @@ class TlsAcceptor:
         protocol: type[Handshake],
         log: LimitedLog,
         accepted: Callable[[TlsSocket], None],
+        most_half_open: Callable[[], int] = lambda: MAX_HALF_OPEN,
     ) -> None:
         self._loop = loop
         self._identity = identity
         self._protocol = protocol
         self._log = log
         self._accepted = accepted
+        self._most_half_open = most_half_open
         #: The remaining steps of each connection, oldest first.
         self._callers: dict[_TlsCaller, Generator[int, None, bool]] = {}
         self._bridges: weakref.WeakSet[TlsBridge] = weakref.WeakSet()
 
     def begin(self, sock: socket.socket) -> None:
         """Take a new, non-blocking connection."""
-        if len(self._callers) >= MAX_HALF_OPEN:
+        if len(self._callers) >= self._most_half_open():
             self._refuse(
                 next(iter(self._callers)), f"more than {MAX_HALF_OPEN} TLS handshakes are incomplete"
             )
