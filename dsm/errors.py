@@ -58,7 +58,7 @@ class UnknownLeaseError(UsageError, KeyError):
 
 
 class NotPermittedError(UsageError, PermissionError):
-    """The key does not belong to the lease, or it allows only reading."""
+    """The array or object is read-only for this process, or a lease's key is wrong or allows only reading."""
 
 
 class HeapCorruptionError(UsageError):

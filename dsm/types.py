@@ -84,6 +84,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     replicas: int | None = None
     #: If set, untouched pages come from this file instead of `fill`.
     source: SourceFile | None = None
+    #: The only rank that may write; None if all workers may.
+    writer: int | None = None
 
     @property
     def starts_as_zeros(self) -> bool:

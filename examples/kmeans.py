@@ -96,7 +96,7 @@ def main():
 
     node = dsm.attach()
     array = partial(node.array, consistency=options.consistency)
-    data = array("data", (points, 64), page_size=options.page_size)
+    data = array("data", (points, 64), page_size=options.page_size, writer=0)  # read-only for the others
     labels = array("labels", points, "i8")
     centroids = array("centroids", (clusters, 64))
     total = array("total", (clusters, 65))

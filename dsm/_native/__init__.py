@@ -492,6 +492,14 @@ def region_close(region: int) -> None:
     check(lib.dsm_region_close(region), f"close region {region}")
 
 
+def region_refuse_stores(region: int, status: int, accessed: bool) -> None:
+    """Make this process's stores to a region fail with `status`, or allow them again with 0.
+
+    Pass `accessed` if pages may already be mapped for writing.
+    """
+    check(lib.dsm_region_refuse_stores(region, status, accessed), f"protect region {region}")
+
+
 def region_apply(region: int, page: int, count: int, pin: int = -1) -> None:
     """Map pages with their wanted access.  `pin` is 1 to pin them, 0 to unpin them, or -1 for neither."""
     code = lib.dsm_region_apply(region, page, count, pin)

@@ -12,7 +12,8 @@
  *   4  map_page maps the page as the wanted table now allows, together with following pages of the same level.  The
  *      handler returns, and the kernel runs the instruction again.
  *
- * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).
+ * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).  So does a thread
+ * that writes to a region that is read-only for this process.
  *
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.
@@ -205,6 +206,12 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
 /* ---- the handler ---- */
 
 SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
+  uint32_t refusal = fault->need == DSM_WRITE ? load_relaxed(&fault->region->refusal) : 0;
+  if (refusal) { /* the level may be DSM_WRITE because of another worker, so DSM_NONE forces the poison */
+    abandon_copy();
+    dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0);
+    return;
+  }
   bool marked = false;
   enum outcome outcome = map_page(fault->region, fault->page, fault->need, &marked);
   if (outcome == NOT_WANTED) {

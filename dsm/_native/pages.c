@@ -144,6 +144,7 @@ SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, ui
 
 SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   int protection = level == DSM_WRITE ? PROT_READ | PROT_WRITE : level == DSM_READ ? PROT_READ : PROT_NONE;
+  if (load_ordered(&region->refusal)) protection &= ~PROT_WRITE;
   add_relaxed(&dsm_worker.board->mprotects, 1);
   void *start = (void *)(region->address + (page << region->page_shift));
   if (mprotect(start, count << region->page_shift, protection) != 0) return -errno;

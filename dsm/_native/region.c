@@ -236,6 +236,7 @@ static void close_locked(struct dsm_region *region, uint32_t status) {
   if (load_ordered(&region->state) != DSM_OPEN) return;
   store_ordered(&region->status, status);
   set_state(region, DSM_CLOSING);
+  store_ordered(&region->refusal, 0);
   make_inaccessible(region); /* first, because its pages may be expiring */
   int64_t maps = dsm_borders(region, 0, region->pages) + DSM_MAPS_OF_A_REGION;
   atomic_fetch_sub(&dsm_worker.maps, maps);
@@ -319,18 +320,58 @@ static int apply(struct dsm_region *region, uint64_t page, uint64_t end, int pin
   return 0;
 }
 
-int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
-  sigset_t old;
-  dsm_lock(&old);
+/* Block all signals and enter an open region; NULL if there is none. */
+static struct dsm_region *enter_number(uint32_t number, sigset_t *old) {
+  dsm_lock(old);
   struct dsm_region *region = dsm_registry_number(number);
-  int result = -ENOENT;
   bool entered = region && dsm_region_enter(region, DSM_OPEN);
   /* The region stays open until dsm_region_leave.  Release the mutex: a thread that holds it must not wait for the page
    * locks that this one takes. */
   pthread_mutex_unlock(&dsm_worker.mutex);
-  if (entered) {
+  return entered ? region : NULL;
+}
+
+int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
+  sigset_t old;
+  struct dsm_region *region = enter_number(number, &old);
+  int result = -ENOENT;
+  if (region) {
     bool inside = page < region->pages && count <= region->pages - page;
     result = inside ? apply(region, page, page + count, pin) : -EINVAL;
+    dsm_region_leave(region);
+  }
+  dsm_restore_signals(&old);
+  return result;
+}
+
+/* ---- read-only regions ---- */
+
+/* Make all pages inaccessible.  The next fault maps them again without asking the manager. */
+static int unmap_pages(struct dsm_region *region) {
+  uint32_t attempt = 0;
+  for (uint64_t page = 0; (page = dsm_next_mapped(region, page, region->pages)) < region->pages;) {
+    dsm_page_lock(region, page);
+    uint64_t now = dsm_expiry_now(region);
+    uint64_t after = dsm_lock_run(region, page, region->pages, dsm_wanted_level(region, page, now), false, now);
+    if (dsm_change_access(region, page, after, DSM_NONE, -1) == 0) {
+      page = after;
+    } else {
+      if (++attempt == DSM_MAP_ATTEMPTS) return -ENOMEM;
+      dsm_maps_free(attempt);
+    }
+  }
+  return 0;
+}
+
+/* Levels keep following the node's wanted table, so the manager treats this worker like any other.  Only the kernel's
+ * protection differs (dsm_protect). */
+int dsm_region_refuse_stores(uint32_t number, uint32_t status, int accessed) {
+  sigset_t old;
+  struct dsm_region *region = enter_number(number, &old);
+  int result = -ENOENT;
+  if (region) {
+    store_ordered(&region->refusal, status);
+    result = accessed ? unmap_pages(region) : 0;
     dsm_region_leave(region);
   }
   dsm_restore_signals(&old);

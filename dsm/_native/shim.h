@@ -355,6 +355,9 @@ int dsm_region_close(uint32_t region);
 /* Map these pages as wanted now.  `pin`: 1 keeps them mapped when memory maps run out, 0 ends that, -1 changes nothing.
  */
 int dsm_region_apply(uint32_t region, uint64_t page, uint64_t count, int pin);
+/* Make this process's stores to a region fail with `status`, or allow them again with 0.  `accessed` also revokes
+ * the pages that are already mapped, none of which may be pinned. */
+int dsm_region_refuse_stores(uint32_t region, uint32_t status, int accessed);
 /* 1 with *region and *offset if `address` is in a region of this process, open or closed. */
 int dsm_region_find(uint64_t address, uint32_t *region, uint64_t *offset);
 /* The end of the closed region at `address`, which a new region may replace; 0 if there is none. */

@@ -70,6 +70,7 @@ struct dsm_region {
   uint64_t expiry_guard_ns;   /* how long access may outlast its expiry; 0: copies do not expire */
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */
   bool on_disk;               /* the frames are in a spill file */
+  _Atomic uint32_t refusal;   /* not 0: no page is writable, whatever its level, and a store fails with this status */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */

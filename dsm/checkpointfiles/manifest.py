@@ -58,6 +58,7 @@ class SavedRegion(msgspec.Struct):
     checksum: int = 0
     #: True if its pages came from a file on demand, so that it may not fit into memory.
     on_demand: bool = False
+    writer: int | None = None
 
 
 class SavedHeap(msgspec.Struct):

@@ -147,14 +147,15 @@ def _data_objects(depot: DepotStatus) -> list[str]:
     ]
     objects = [
         (it.number, it.tag or "-", show_bytes(it.nbytes), it.pool or "(wrapped)",
-         "-" if it.node is None else str(it.node), str(it.references), it.name or "")
+         "-" if it.node is None else str(it.node), str(it.references), it.name or "",
+         "" if it.remote_writes else "read-only for remote clients")
         for it in depot.objects
     ]  # fmt: skip
     more = sum(it.objects for it in depot.types) - len(objects)
     return [
         table(("pool", "kind", "manager", "objects", "allocated", "peak", "managed", ""), pools),
         table(("type", "registered", "objects", "size"), types),
-        table(("object", "type", "size", "pool", "node", "references", "name"), objects),
+        table(("object", "type", "size", "pool", "node", "references", "name", ""), objects),
         f"not listed: {plural(more, 'newer object')}" if more else "",
     ]
 
@@ -243,6 +244,9 @@ class _Tables:
                 for node, part in parts.items()
             )
             lost = sum(max(0, part.lost) for part in parts.values())
+            notes = [f"{plural(lost, 'page')} lost with a node"] if lost else []
+            if first.writer is not None:
+                notes.append(f"read-only except for rank {first.writer}")
             rows.append(
                 (
                     str(number),
@@ -251,7 +255,7 @@ class _Tables:
                     str(first.pages),
                     show_bytes(first.page_size),
                     here,
-                    f"{plural(lost, 'page')} lost with a node" if lost else "",
+                    "; ".join(notes),
                 )
             )
         return table(("region", "name", "size", "pages", "page", "node:here/exclusive", ""), rows)

@@ -55,6 +55,7 @@ class RegionView(msgspec.Struct):
     consistency: str
     replicas: int
     memory_bytes: int
+    writer: int | None = None
 
 
 class PartyView(msgspec.Struct):

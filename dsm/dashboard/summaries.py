@@ -45,6 +45,7 @@ def regions(known: Iterable[RegionInfo], parts: Sequence[NodeActivity]) -> list[
             it.options.consistency,
             it.options.replicas or 0,
             sum(part.resident.get(it.region, 0) for part in parts),
+            it.options.writer,
         )
         for it in known
     ]

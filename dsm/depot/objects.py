@@ -43,6 +43,10 @@ class StoredObject:
     record: wire.ObjectRecord
     #: The session that has the memory of a wrapped object.
     owner: int | None
+    #: The session that created the object.
+    creator: int
+    #: The name under which it became read-only for remote clients; None while they may write.
+    protected_as: str | None = None
     holds: int = 0
     jobs: int = 0
     #: The jobs that are writes, by serial number.
@@ -97,7 +101,7 @@ class ObjectService(DepotService):
             wire.PublishObject: self._publish,
             wire.NeedObject: self._wait,
             wire.WantObject: self._wait,
-            wire.DropName: lambda _, request: self._drop(request.name),
+            wire.DropName: self._drop,
             wire.ListNames: self._list,
             wire.RegisterTag: self._register,
             wire.ListTags: lambda *_: self._types(),
@@ -112,10 +116,12 @@ class ObjectService(DepotService):
         journal = self._switchboard.journal
         journal.keep("tag", ObjectTypeInfo, self._tags)
         journal.kinds["object"] = RecordKind(
-            tuple[wire.ObjectRecord, int | None],
+            tuple[wire.ObjectRecord, int | None, int, str | None],
             lambda: zip(self.objects),
-            lambda number: (it := self.objects.get(number)) and (it.record, it.owner),
-            lambda _, saved: self._insert(*saved),
+            lambda number: (
+                (it := self.objects.get(number)) and (it.record, it.owner, it.creator, it.protected_as)
+            ),
+            lambda _, saved: self._insert(StoredObject(*saved)),
         )
         journal.kinds["name"] = RecordKind(
             int,
@@ -161,8 +167,21 @@ class ObjectService(DepotService):
         if token in self._tokens[session]:
             raise WireError("malformed depot request: the token is in use")
 
+    def _is_worker(self, call: DepotCall, proof: bytes) -> bool:
+        return hmac.compare_digest(proof, wire.worker_proof(self._key, call.session))
+
+    def _controls(self, call: DepotCall, proof: bytes, stored: StoredObject) -> bool:
+        return call.session == stored.creator or self._is_worker(call, proof)
+
+    def _check_writable(self, call: DepotCall, proof: bytes, stored: StoredObject, action: str) -> None:
+        if stored.protected_as is not None and not self._controls(call, proof, stored):
+            raise NotPermittedError(
+                f"cannot {action} object {stored.protected_as!r}: it is read-only for remote clients. "
+                "Publish a deep copy under another name"
+            )
+
     def _check_worker(self, call: DepotCall, proof: bytes) -> None:
-        if not hmac.compare_digest(proof, wire.worker_proof(self._key, call.session)):
+        if not self._is_worker(call, proof):
             raise NotPermittedError("only a worker of this cluster can provide shared memory for objects")
 
     def _create(self, call: DepotCall, request: wire.CreateObject) -> object:
@@ -203,15 +222,15 @@ class ObjectService(DepotService):
         record = replace(
             record, pool=pool, node=block.node if block else self._switchboard.sessions[session].node
         )
-        stored = self._insert(record, None if block else session)
+        stored = self._insert(StoredObject(record, None if block else session, session))
         self._mark("object", record.number)
         self._count(tag, 1, record.size)
         return self._take(session, record.number, stored)
 
-    def _insert(self, record: wire.ObjectRecord, owner: int | None) -> StoredObject:
-        stored = self.objects[record.number] = StoredObject(record, owner)
-        if owner is not None:
-            self._wrapped[owner].add(record.number)
+    def _insert(self, stored: StoredObject) -> StoredObject:
+        self.objects[stored.record.number] = stored
+        if stored.owner is not None:
+            self._wrapped[stored.owner].add(stored.record.number)
         return stored
 
     def _hold(self, call: DepotCall, request: wire.HoldObject) -> wire.ObjectRecord:
@@ -256,13 +275,25 @@ class ObjectService(DepotService):
 
     def _publish(self, call: DepotCall, request: wire.PublishObject) -> None:
         name, stored = request.name, self._find(request.number)
-        if name in stored.names:
-            return
+        protects = not request.remote_writes and stored.protected_as is None
+        if protects and not self._controls(call, request.proof, stored):
+            raise NotPermittedError(
+                f"cannot make {name!r} read-only: this client did not create the object. Publish a deep copy"
+            )
+        if name not in stored.names:
+            self._add_name(call, request, stored)
+        if protects:
+            stored.protected_as = name
+            self._mark("object", request.number)
+
+    def _add_name(self, call: DepotCall, request: wire.PublishObject, stored: StoredObject) -> None:
+        name = request.name
+        self._check_writable(call, request.proof, stored, "add a name to")
         if name in self.names and not request.replace:
             raise UsageError(
                 f"cannot publish {name!r}: another object has that name. Drop the name, or pass replace=True"
             )
-        self._drop(name)
+        self._drop(call, request)
         _check_room(len(self.names), MAX_OBJECTS, "published names")
         self._name(name, stored)
         self._mark("name", name)
@@ -307,9 +338,12 @@ class ObjectService(DepotService):
         if not self._waiters[waiter.name]:
             del self._waiters[waiter.name]
 
-    def _drop(self, name: str) -> bool:
-        stored = self.names.pop(name, None)
+    def _drop(self, call: DepotCall, request: wire.DropName | wire.PublishObject) -> bool:
+        name = request.name
+        stored = self.names.get(name)
         if stored is not None:
+            self._check_writable(call, request.proof, stored, "drop or replace")
+            del self.names[name]
             stored.names.remove(name)
             self._mark("name", name)
             self._collect(stored)
@@ -344,9 +378,8 @@ class ObjectService(DepotService):
         listed = []
         for stored in itertools.islice(self.objects.values(), MAX_ENTRIES):
             it, name = stored.record, min(stored.names, default=None)
-            listed.append(
-                DataObjectStatus(f"{it.number:x}", it.tag, it.size, it.pool, it.node, stored.references, name)
-            )
+            about = f"{it.number:x}", it.tag, it.size, it.pool, it.node, stored.references, name
+            listed.append(DataObjectStatus(*about, remote_writes=stored.protected_as is None))
         return DepotStatus(list(map(self.pools.describe, self.pools.totals)), self._types(), listed)
 
     # -- relayed jobs ------------------------------------------------------------------------------------
@@ -370,6 +403,8 @@ class ObjectService(DepotService):
         }
         if (length, len(request.data)) != sizes[action] or request.offset + length > stored.record.size:
             raise WireError("malformed depot request: the access has the wrong size or is out of bounds")
+        if action != "get":
+            self._check_writable(call, request.proof, stored, "write to")
         job = "access", replace(stored.record, schema=b""), action, request.offset, length, request.data
         return self.relay.start(call, self._server(call, stored), replace(request, data=b""), job, length)
 

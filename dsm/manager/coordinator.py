@@ -16,7 +16,7 @@ from typing import Any, get_args
 
 from msgspec.structs import replace
 
-from dsm.errors import DSMError, Status, UnknownNameError, UsageError, status_of
+from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.limits import MAX_CONTROL_BYTES
 from dsm.manager import validation
 from dsm.manager.acceptor import PeerAcceptor
@@ -196,6 +196,8 @@ class Coordinator:
         region = self._store.find_region(body.key)
         if self._creators.get(region.region) != worker:
             refuse_region(region.options)
+        if body.unless_protected and region.options.writer is not None:
+            raise NotPermittedError(f"cannot destroy {body.key!r}: only rank {region.options.writer} may")
         if worker[1] >= 0 and region.options.use == "extent" and region.options.heap is not None:
             raise UsageError(
                 f"cannot destroy region {region.region}: it belongs to heap {region.options.heap!r} and may "

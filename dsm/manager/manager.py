@@ -467,6 +467,7 @@ class Manager:
                 launched=self._ranks > 0,
                 depot_key=self._depot_key,
                 tls=self.members.tls,
+                shares_rank=reply.shares_rank,
             )
             fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
             if self._host is None:

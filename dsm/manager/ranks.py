@@ -81,7 +81,7 @@ class JobRanks:
             if present:
                 self.announce(lambda: answer(meta.RankTaken(rank, size)))
                 return
-        answer(meta.RankTaken(rank, size))
+        answer(meta.RankTaken(rank, size, wanted is not None and self._holders.get(rank) != worker))
 
     def release(self, worker: WorkerId, finished: bool) -> None:
         """Announce that the rank of a worker is missing, although the worker is still attached."""

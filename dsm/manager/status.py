@@ -339,6 +339,7 @@ class _Part:
                 lost,
                 region.options.consistency,
                 region.options.replicas or 0,
+                region.options.writer,
             )
 
     def transactions(self) -> Iterable[TransactionStatus]:

@@ -171,11 +171,25 @@ class CommonObjectCalls(TransferCalls[F]):
     # -- the name directory ------------------------------------------------------------------------------
 
     @operation
-    def publish(self, name: str, obj: DataObject, *, replace: bool = False) -> Steps[None]:
+    def publish(
+        self, name: str, obj: DataObject, *, replace: bool = False, remote_writes: bool = True
+    ) -> Steps[None]:
         """Publish an object under a name.  The name keeps the object alive until you `drop` it.
+
+        Parameters
+        ----------
+        name, obj
+            The name, and the object that it will refer to.
+        replace
+            True to take the name from another object.
+        remote_writes
+            False makes the object read-only for remote clients other than its creator, for the rest of its
+            life.  They also cannot drop or replace its names.  Workers are not affected.
 
         Raises
         ------
+        NotPermittedError
+            A remote client tried to replace a read-only object, or to protect one that it did not create.
         UsageError
             Another object has that name, and `replace` is false.  Or a remote client has changed a new object
             since `DataObject.handle` uploaded it, and has not pushed the changes.
@@ -193,7 +207,8 @@ class CommonObjectCalls(TransferCalls[F]):
             )
         body.uploaded_checksum = None
         body.memory.protect()
-        yield wire.PublishObject(name, body.reference.record.number, bool(replace))
+        number, proof = body.reference.record.number, self._object_session().proof
+        yield wire.PublishObject(name, number, bool(replace), bool(remote_writes), proof)
 
     @operation
     def need(self, name: str, timeout: float | None = None) -> Steps[DataObject]:
@@ -213,7 +228,7 @@ class CommonObjectCalls(TransferCalls[F]):
     @operation
     def drop(self, name: str) -> Steps[bool]:
         """Remove a published name; return whether it existed.  References to the object stay valid."""
-        return bool((yield wire.DropName(required_name(name, "the object"))))
+        return bool((yield wire.DropName(required_name(name, "the object"), self._object_session().proof)))
 
     @operation
     def names(self, pattern: str = "*") -> Steps[list[str]]:

@@ -456,12 +456,10 @@ class ObjectPlan:
         record = self._record(reference.token)
         if pool._runner._blocking_depot() is not runner._blocking_depot():
             raise UsageError(f"cannot use {pool!r}: another node or client opened it. Pass its name")
-        proof = b""
         if cluster is not None:
-            proof = cluster.proof(session.link.session)
             block, fresh = cluster.allocate(pool._number, record.padded_size)
             record = replace(record, block=block)
-        answer = yield wire.CreateObject(record, pool._number, proof, session.timeout)
+        answer = yield wire.CreateObject(record, pool._number, session.proof, session.timeout)
         if cluster is not None:
             try:
                 cluster.zero(block, fresh)  # only now, so that the depot frees it if this process dies
@@ -469,7 +467,7 @@ class ObjectPlan:
                 yield wire.ReleaseObjects([reference.token])
                 reference, block = ObjectReference(session), cluster.allocate_zeros(block.heap, block.nbytes)
                 record = replace(record, number=reference.token, block=block)
-                answer = yield wire.CreateObject(record, pool._number, proof, session.timeout)
+                answer = yield wire.CreateObject(record, pool._number, session.proof, session.timeout)
         return self._finish(runner, reference.granted(answer))
 
     def adopt(
@@ -480,7 +478,9 @@ class ObjectPlan:
         reference = ObjectReference(session)
         record = self._record(reference.token)
         answer = yield wire.CreateObject(record, None, b"", 0)
-        memory = session.wrapped[record.number] = ObjectMemory(memoryview(bytearray(record.border)), data)
+        refusal = session.cluster.refusal(data) if session.cluster else ""
+        memory = ObjectMemory(memoryview(bytearray(record.border)), data, refusal)
+        session.wrapped[record.number] = memory
         callbacks = session.callbacks
 
         def unused() -> None:

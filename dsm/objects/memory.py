@@ -27,11 +27,15 @@ def byte_view(buffer: Any, what: str) -> memoryview:
 
 
 class ObjectMemory:
-    """An object in private memory.  A wrapped object has its data in `adopted` and the rest in `first`."""
+    """An object in private memory.  A wrapped object has its data in `adopted` and the rest in `first`.
 
-    def __init__(self, first: memoryview, adopted: memoryview | None = None) -> None:
+    If `refusal` is not empty, the adopted data is read-only, and a write fails with that message.
+    """
+
+    def __init__(self, first: memoryview, adopted: memoryview | None = None, refusal: str = "") -> None:
         self._first = first
-        self._adopted = adopted
+        self._adopted = adopted.toreadonly() if adopted is not None and refusal else adopted
+        self._refusal = refusal or "cannot change the object: it wraps read-only memory. Use a deep copy"
         self._mutex = threading.Lock()
 
     def view(self, offset: int, length: int) -> memoryview:
@@ -49,7 +53,7 @@ class ObjectMemory:
         if action == "get":
             self._copy(target, view, write=False)
         elif view.readonly:
-            raise NotPermittedError("cannot change the object: it wraps read-only memory. Use a deep copy")
+            raise NotPermittedError(self._refusal)
         elif action == "put":
             self._copy(view, memoryview(source), write=True)
         else:
@@ -79,6 +83,7 @@ class ClusterMemory(Protocol):
     """Access to shared memory, for workers but not remote clients; see `dsm.worker.objectheaps`."""
 
     def proof(self, session: int) -> bytes: ...
+    def refusal(self, data: memoryview) -> str: ...
     def heap(self, number: int) -> Any: ...
     def allocate(self, heap: int, nbytes: int) -> tuple[ObjectBlock, bool]: ...
     def allocate_zeros(self, heap: int, nbytes: int) -> ObjectBlock: ...

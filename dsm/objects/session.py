@@ -55,6 +55,8 @@ class ObjectSession:
     def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
         self.link = link
         self.cluster = cluster
+        #: Shows the depot that this is a worker; empty in a remote client.
+        self.proof = cluster.proof(link.session) if cluster else b""
         self.pid = os.getpid()
         #: How long another process may take for a job.
         self.timeout = min(link.timeout or DEPOT_TIMEOUT_S, 1e9)

@@ -36,7 +36,7 @@ def access(
     for start in range(0, length, OBJECT_PIECE_BYTES):
         piece, count = slice(start, start + OBJECT_PIECE_BYTES), min(OBJECT_PIECE_BYTES, length - start)
         target[piece] = yield AccessObject(
-            number, action, offset + start, count, bytes(source[piece]), timeout
+            number, action, offset + start, count, bytes(source[piece]), timeout, reference.session.proof
         )
 
 

@@ -68,6 +68,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     depot_key: bytes = b""
     #: Whether the cluster uses TLS.  Workers then never connect to another node themselves.
     tls: bool = False
+    #: True if the worker has only inherited its rank, like a child of the process that holds it.
+    shares_rank: bool = False
 
 
 class FindAncestor(msgspec.Struct, frozen=True, tag=True):
@@ -123,6 +125,8 @@ class DestroyRegion(msgspec.Struct, frozen=True, tag=True):
     """Destroy a region on all nodes.  Answer: `Done`, once no worker can access its pages."""
 
     key: str | int
+    #: True to fail with NOT_PERMITTED if the region has a writer.
+    unless_protected: bool = False
 
 
 class ListRegions(msgspec.Struct, frozen=True, tag=True):

@@ -195,6 +195,8 @@ class RankTaken(msgspec.Struct, frozen=True, tag=True):
 
     rank: int
     size: int
+    #: True if the worker has only inherited its rank, like a child of the process that holds it.
+    shares_rank: bool = False
 
 
 class ReleaseRank(msgspec.Struct, frozen=True, tag=True):

@@ -2,6 +2,8 @@
 
 A *token* is a random number that a client chooses for each of its references.  The token of an object's first
 reference also becomes the object's number.
+
+A *proof* is the `worker_proof` of the session, or empty for a remote client.
 """
 
 from __future__ import annotations
@@ -138,6 +140,9 @@ class PublishObject(DepotRequest):
     name: Name
     number: Natural
     replace: bool
+    #: False makes the object and its names read-only for remote clients other than its creator.
+    remote_writes: bool = True
+    proof: bytes = b""
 
 
 class NeedObject(DepotRequest):
@@ -159,6 +164,7 @@ class DropName(DepotRequest):
     """Remove a name.  Answer: whether it existed."""
 
     name: Name
+    proof: bytes = b""
 
 
 class ListNames(DepotRequest):
@@ -192,6 +198,7 @@ class AccessObject(DepotRequest):
     #: The bytes to put, or the operands of an atomic operation as little-endian 64-bit integers.
     data: bytes
     timeout: Seconds
+    proof: bytes = b""
 
 
 class OfferAgent(DepotRequest):

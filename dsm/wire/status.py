@@ -69,6 +69,8 @@ class RegionStatus(msgspec.Struct, frozen=True):
     lost: int = 0
     consistency: str = ""
     replicas: int = 0
+    #: The only rank that may write; None if all workers may.
+    writer: int | None = None
 
 
 class LeaseStatus(msgspec.Struct, frozen=True):
@@ -228,6 +230,7 @@ class DataObjectStatus(msgspec.Struct, frozen=True):
     references: int
     #: The first of its published names.
     name: str | None
+    remote_writes: bool = True
 
 
 class DepotStatus(msgspec.Struct, frozen=True):

@@ -233,6 +233,8 @@ class Raiser:
 
     def _exception(self, error: _native.PageError) -> BaseException:
         status = error.status
+        if status == Status.NOT_PERMITTED:
+            return regionlabels.store_refused(error.region)
         if status == Status.CLOSED and regionlabels.is_lease(error.region):
             status = Status.LEASE_EXPIRED
         known = Status(status) if status in set(Status) else Status.INTERNAL

@@ -40,6 +40,8 @@ class ArrayInfo:
         As in `Node.array`.
     region
         Number of the array's region.
+    writer
+        The only rank that may write to the array; None if all workers may.
     """
 
     shape: tuple[int, ...]
@@ -50,6 +52,7 @@ class ArrayInfo:
     page_size: int
     home: str | int
     region: int
+    writer: int | None = None
 
 
 def describe(region: RegionInfo) -> ArrayInfo:
@@ -65,6 +68,7 @@ def describe(region: RegionInfo) -> ArrayInfo:
         options.page_size,
         options.home,
         region.region,
+        options.writer,
     )
 
 
@@ -112,6 +116,17 @@ def check_replicas(replicas: int | None) -> int | None:
     if not 0 <= count <= limits.MAX_REPLICAS:
         raise UsageError(f"replicas is {count}. {advice}")
     return count
+
+
+def check_writer(writer: int | None) -> int | None:
+    """Return the rank that may write to a new region; None if all workers may."""
+    if writer is None:
+        return None
+    advice = "Pass one rank, such as 0 or node.rank"
+    rank = as_integer(writer, "writer", advice)
+    if not 0 <= rank < 2**31:
+        raise UsageError(f"writer is {rank}. {advice}")
+    return rank
 
 
 def check_staleness(consistency: str, max_staleness: float | None) -> int:
@@ -202,6 +217,7 @@ def array_options(
     order: str,
     max_staleness: float | None = None,
     replicas: int | None = None,
+    writer: int | None = None,
 ) -> RegionOptions:
     """Check the arguments of `Node.array` and return the options for the array's region."""
     sizes, found = check_shape(shape), check_dtype(dtype)
@@ -232,6 +248,7 @@ def array_options(
         fill=fill_bytes,
         max_staleness_ns=check_staleness(consistency, max_staleness),
         replicas=check_replicas(replicas),
+        writer=check_writer(writer),
         layout=ArrayLayout(sizes, encode_dtype(found), order),
     )
 
@@ -246,6 +263,7 @@ def region_options(
     fill: int | bytes,
     max_staleness: float | None = None,
     replicas: int | None = None,
+    writer: int | None = None,
 ) -> RegionOptions:
     """Check the arguments of `Node.region` and return the options for the region."""
     size = as_integer(nbytes, "nbytes", "Pass an integer number of bytes")
@@ -266,6 +284,7 @@ def region_options(
         fill=fill if any(fill) else b"",
         max_staleness_ns=check_staleness(consistency, max_staleness),
         replicas=check_replicas(replicas),
+        writer=check_writer(writer),
     )
 
 
@@ -306,6 +325,7 @@ def describe_options(options: RegionOptions) -> dict[str, str]:
         "consistency": repr(options.consistency),
         "home": repr(options.home),
         "replicas": str(options.replicas or 0),
+        "writer": str(options.writer),
     }
     if options.max_staleness_ns:
         words["max_staleness"] = f"{options.max_staleness_ns / 1e9:g}"

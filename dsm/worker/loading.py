@@ -61,12 +61,13 @@ def load_region(
             return region
         try:
             if not is_lazy:
-                _copy(path, fd, source, region)
+                with region._filling():
+                    _copy(path, fd, source, region)
                 if options.consistency == "release":
                     release()
             regions.mark_ready(region)
         except BaseException:
-            region.destroy()
+            region.destroy(force=True)
             raise
         return region
     finally:

@@ -188,6 +188,7 @@ class Node(PageCalls, ObjectCalls):
         self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
         consistency: str | None = None, page_size: int = 4096, home: str | int = "first-touch",
         fill: Any = 0, order: str = "C", max_staleness: float | None = None, replicas: int | None = None,
+        writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array, or open it if an array with that name exists.
 
@@ -228,11 +229,14 @@ class Node(PageCalls, ObjectCalls):
         replicas
             Number of other nodes that keep a backup of each page, from 0 to 7.  The array survives the death
             of that many nodes at a time.  None uses DSM_REPLICAS or ``dsm run --replicas``, otherwise 0.
+        writer
+            The only rank that may write to the array, such as 0 or ``node.rank``.  In all other processes,
+            including that rank's children, a store raises `NotPermittedError`.  None lets all workers write.
 
         Returns
         -------
         numpy.ndarray
-            A normal, writable array in shared memory.
+            An array in shared memory, which is writable unless another process is its `writer`.
 
         Raises
         ------
@@ -253,14 +257,14 @@ class Node(PageCalls, ObjectCalls):
             )
         options = layouts.array_options(
             name, shape, dtype, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            order=order, max_staleness=max_staleness, replicas=replicas,
+            order=order, max_staleness=max_staleness, replicas=replicas, writer=writer,
         )  # fmt: skip
         return self._regions.create(options)[0].whole_array()
 
     def from_array(
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
-        replicas: int | None = None,
+        replicas: int | None = None, writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared copy of an array, or open the shared array with that name if it exists.
 
@@ -270,7 +274,7 @@ class Node(PageCalls, ObjectCalls):
 
         Parameters
         ----------
-        name, consistency, page_size, home, max_staleness, replicas
+        name, consistency, page_size, home, max_staleness, replicas, writer
             The same as in `array`.
         array
             Anything that `numpy.asarray` accepts.  The shared array has the same shape, dtype and order.
@@ -278,7 +282,7 @@ class Node(PageCalls, ObjectCalls):
         Returns
         -------
         numpy.ndarray
-            A normal, writable array in shared memory.
+            An array in shared memory, which is writable unless another process is its `writer`.
 
         Raises
         ------
@@ -290,26 +294,28 @@ class Node(PageCalls, ObjectCalls):
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
             order="F" if source.flags.fnc else "C", max_staleness=max_staleness, replicas=replicas,
+            writer=writer,
         )  # fmt: skip
         region, created = self._regions.create(options, ready=False)
-        target = region.whole_array()
         if created:
             try:
-                if target.nbytes > region.page_size:
-                    self.prefetch(target, write=True)
-                target[...] = source
+                with region._filling():
+                    target = region.whole_array()
+                    if target.nbytes > region.page_size:
+                        self.prefetch(target, write=True)
+                    target[...] = source
                 if region._info.options.replicas and options.consistency == "release":
                     self.release()  # the contents must survive this node
                 self._regions.mark_ready(region)
             except BaseException:
-                region.destroy()
+                region.destroy(force=True)
                 raise
-        return target
+        return region.whole_array()
 
     def load(
         self, path: str | os.PathLike[str], name: str | None = None, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
-        replicas: int | None = None,
+        replicas: int | None = None, writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array from a .npy file, or open the shared array with that name if it exists.
 
@@ -321,13 +327,13 @@ class Node(PageCalls, ObjectCalls):
         ----------
         path
             A file that `save` or `numpy.save` wrote.
-        name, consistency, page_size, home, max_staleness, replicas
+        name, consistency, page_size, home, max_staleness, replicas, writer
             The same as in `array`.
 
         Returns
         -------
         numpy.ndarray
-            A normal, writable array in shared memory, with the file's shape, dtype and order.
+            An array in shared memory, with the file's shape, dtype and order.
 
         Raises
         ------
@@ -340,7 +346,7 @@ class Node(PageCalls, ObjectCalls):
         def options_for(header: npy.NpyHeader) -> RegionOptions:
             return layouts.array_options(
                 name, header.shape, header.dtype, consistency=consistency, page_size=page_size, home=home,
-                fill=0, order=header.order, max_staleness=max_staleness, replicas=replicas,
+                fill=0, order=header.order, max_staleness=max_staleness, replicas=replicas, writer=writer,
             )  # fmt: skip
 
         return loading.load_region(self._regions, path, options_for, self.release).whole_array()
@@ -389,13 +395,13 @@ class Node(PageCalls, ObjectCalls):
     def region(
         self, name: str | None, nbytes: SupportsIndex | None = None, *, consistency: str | None = None,
         page_size: int = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
-        max_staleness: float | None = None, replicas: int | None = None,
+        max_staleness: float | None = None, replicas: int | None = None, writer: int | None = None,
     ) -> Region:  # fmt: skip
         """Create a region of raw memory, or open it if a region with that name exists.
 
         Parameters
         ----------
-        name, consistency, page_size, home, max_staleness, replicas
+        name, consistency, page_size, home, max_staleness, replicas, writer
             The same as in `array`.
         nbytes
             Size in bytes.  None opens an existing region, which can also be the region of an array.
@@ -422,12 +428,12 @@ class Node(PageCalls, ObjectCalls):
             return self._regions.open(name)
         options = layouts.region_options(
             name, nbytes, consistency=consistency, page_size=page_size, home=home, fill=fill,
-            max_staleness=max_staleness, replicas=replicas,
+            max_staleness=max_staleness, replicas=replicas, writer=writer,
         )  # fmt: skip
         return self._regions.create(options)[0]
 
     @finishes_elsewhere
-    def destroy(self, what: str | np.ndarray[Any, Any] | Region) -> None:
+    def destroy(self, what: str | np.ndarray[Any, Any] | Region, *, force: bool = False) -> None:
         """Destroy an array or region for every worker in the cluster.
 
         The name can then be used again.  If any worker accesses the old memory, it gets `ClosedError`.
@@ -436,18 +442,22 @@ class Node(PageCalls, ObjectCalls):
         ----------
         what
             A name, an array (or a view of one), or a `Region`.
+        force
+            True to destroy an array even if another process is its `writer`.
 
         Raises
         ------
         UnknownNameError
             There is no array or region with that name.
+        NotPermittedError
+            The array is read-only for this process, and `force` is false.
         UsageError
             The array is not in an open region.
         """
         if isinstance(what, str):
-            self._regions.destroy_named(what)
+            self._regions.destroy_named(what, force)
         elif isinstance(what, Region):
-            what.destroy()
+            what.destroy(force=force)
         else:
             found = paging.region_of(what, self._regions) if isinstance(what, np.ndarray) else None
             if found is None:
@@ -455,7 +465,7 @@ class Node(PageCalls, ObjectCalls):
                     f"cannot destroy this {type(what).__name__}: it is not in an open dsm region. "
                     "Pass a name, an array from node.array(), or a Region"
                 )
-            found[0].destroy()
+            found[0].destroy(force=force)
 
     def arrays(self) -> dict[str, layouts.ArrayInfo]:
         """Return descriptions of all named arrays in the cluster, by name."""
@@ -475,6 +485,8 @@ class Node(PageCalls, ObjectCalls):
         write
             True to fetch the pages for writing, which invalidates the copies on other nodes.
         """
+        if write:
+            paging.check_writable(array, self._regions, "prefetch", "Pass write=False")
         paging.prefetch(array, self._regions, bool(write))
 
     def pin(self, array: np.ndarray[Any, Any] | Region, write: bool = True) -> paging.Pin:
@@ -497,6 +509,8 @@ class Node(PageCalls, ObjectCalls):
         Pin
             A context manager; ``with node.pin(a) as b:`` sets ``b`` to `array`.
         """
+        if write:
+            paging.check_writable(array, self._regions, "pin", "Pass write=False")
         return self._pins.pin(array, bool(write))
 
     def home_of(self, array: np.ndarray[Any, Any] | Region) -> np.ndarray[Any, Any]:
@@ -552,6 +566,7 @@ class Node(PageCalls, ObjectCalls):
         PageTimeoutError
             A home did not answer in time.  Some of the pages may already have moved.
         """
+        paging.check_writable(array, self._regions, "rehome", "Call rehome() there")
         return paging.rehome(array, self._regions, self.release)
 
     def page_table(

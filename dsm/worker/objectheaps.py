@@ -18,7 +18,7 @@ from dsm.wire import control
 from dsm.wire.address import parse_address
 from dsm.wire.handshake import NONCE_BYTES, StreamHandshake
 from dsm.wire.objects import ALIGNMENT, STREAM_REQUEST, Action, ObjectBlock, ObjectRecord, worker_proof
-from dsm.worker import paging
+from dsm.worker import paging, regionlabels
 from dsm.worker.attachment import Attachment
 from dsm.worker.directblocks import CHECK_AT_LEAST
 from dsm.worker.heap import Heap, HeapTable
@@ -104,6 +104,13 @@ class ObjectHeaps:
     def proof(self, session: int) -> bytes:
         """Return the proof that a session belongs to a worker."""
         return worker_proof(self._attachment.attached.depot_key, session)
+
+    def refusal(self, data: memoryview) -> str:
+        """Return why an object that wraps `data` must refuse writes; empty unless its region has a writer."""
+        found = paging.region_of(np.asarray(data), self._regions)
+        if found is None or found[0].options.writer is None:
+            return ""
+        return str(regionlabels.store_refused(found[0].number, advice="Write to the array itself there"))
 
     def heap(self, number: int) -> Heap:
         """Return the heap of a pool."""

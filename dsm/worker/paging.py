@@ -20,7 +20,7 @@ from dsm.errors import ClosedError, DSMError, LeaseExpiredError, LimitError, Pee
 from dsm.wire.calls import Op
 from dsm.worker import calls, oslimits
 from dsm.worker.pagetable import COLUMNS
-from dsm.worker.regionlabels import label, lease_over, name_of
+from dsm.worker.regionlabels import label, lease_over, name_of, store_refused
 from dsm.worker.regions import Region, RegionTable
 
 try:
@@ -100,6 +100,16 @@ def pages_of(array: Any, table: RegionTable) -> PageRange | None:
     low, high = byte_bounds(array)
     first = offset // region.page_size
     return PageRange(region.number, first, (offset + high - low - 1) // region.page_size - first + 1)
+
+
+def check_writable(array: Any, table: RegionTable, action: str, advice: str) -> None:
+    """Raise `NotPermittedError` if `array` is in a region that this process may only read."""
+    region = array
+    if isinstance(array, np.ndarray):
+        found = _native.region_find(array.ctypes.data)
+        region = found and table.get(found[0])
+    if isinstance(region, Region) and not region.writable:
+        raise store_refused(region.number, action, advice)
 
 
 def check_table(pages: PageRange, nodes: int) -> None:

@@ -24,6 +24,7 @@ from dsm.worker.heldleases import HeldLease
 from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
+from dsm.worker.readonly import ReadOnlyArray
 from dsm.worker.regions import Region, array_in
 
 
@@ -39,8 +40,10 @@ class ArrayRef:
         Number of the region that contains the array.
     offset
         Offset of the array's first element (index 0 on every axis) within the region, in bytes.
-    shape, strides, dtype, writeable
+    shape, strides, dtype
         The same as in the array.
+    writeable
+        False if the view is read-only for every receiver.  True does not override the array's `writer`.
     lease
         A reference to the lease that contains the array; None if it is not in a lease.
     """
@@ -68,12 +71,14 @@ class ArrayRef:
         """
         node: Node = attach_to(self.cluster, "this array")
         if self.lease is not None:
-            memory = self.lease.lease()._memory
+            lease = self.lease.lease()
+            region, memory = lease._region, lease._memory
         else:
-            memory = np.asarray(node._regions.get(self.region) or node._regions.open(self.region))
+            region = node._regions.get(self.region) or node._regions.open(self.region)
+            memory = np.asarray(region)
         array = array_in(memory, self.shape, self.dtype, self.offset, strides=self.strides)
         array.flags.writeable = self.writeable and memory.flags.writeable
-        return array
+        return region._guard(array)
 
 
 @overload
@@ -144,7 +149,7 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
         array.shape,
         array.strides,
         array.dtype,
-        array.flags.writeable,
+        array.flags.writeable or isinstance(array, ReadOnlyArray),
         lease,
     )
 
@@ -167,7 +172,8 @@ def install() -> None:
 def _reduce(what: Any) -> Any:
     """Pickle a shared array or the storage of a shared tensor as a reference; see `libraries.Reducer`."""
     cls = type(what)
-    if cls is np.ndarray or cls is np.recarray or cls is np.matrix:  # other subclasses have their own state
+    # Other subclasses have their own state.
+    if cls is np.ndarray or cls is ReadOnlyArray or cls is np.recarray or cls is np.matrix:
         return _reduce_array(what)
     if cls.__name__ in ("UntypedStorage", "TypedStorage") and cls.__module__ == "torch.storage":
         return _reduce_storage(what)
@@ -179,7 +185,7 @@ def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
     node: Node | None = current_node()
     if found is None or (node is not None and _holds_objects(node._regions.get(found.region))):
         return NotImplemented
-    return _rebuild, (found, type(array))
+    return _rebuild, (found, np.ndarray if isinstance(array, ReadOnlyArray) else type(array))
 
 
 def _holds_objects(region: Region | None) -> bool:

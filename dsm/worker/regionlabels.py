@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from dsm.errors import LeaseExpiredError
+from dsm.errors import LeaseExpiredError, NotPermittedError
 
 #: For messages that say why a lease cannot be used.
 LEASE_IS_OVER = "expired or was released, and its memory is gone. Take a new lease, and renew it in time"
@@ -19,6 +19,8 @@ _names: dict[int, str | None] = {}
 _leases: dict[int, str] = {}
 #: Paths by region number, for regions that read their pages from a file.
 _sources: dict[int, str] = {}
+#: Ranks by region number, for regions with a single writer.
+_writers: dict[int, int] = {}
 #: Closed regions, in the order in which they were closed.  Only the last `_MAX_CLOSED` are remembered,
 #: because a process can go on taking leases for days.
 _closed: OrderedDict[int, None] = OrderedDict()
@@ -31,6 +33,12 @@ def note_opened(number: int, name: str | None) -> None:
     _closed.pop(number, None)
     _leases.pop(number, None)  # another cluster may have used the number for a lease
     _sources.pop(number, None)
+    _writers.pop(number, None)
+
+
+def note_writer(number: int, rank: int) -> None:
+    """Remember that only one rank may write to a region."""
+    _writers[number] = rank
 
 
 def note_source(number: int, path: str) -> None:
@@ -51,6 +59,7 @@ def note_closed(number: int) -> None:
         _names.pop(oldest, None)
         _leases.pop(oldest, None)
         _sources.pop(oldest, None)
+        _writers.pop(oldest, None)
 
 
 def forget_lease(number: int) -> None:
@@ -77,6 +86,16 @@ def label(number: int) -> str:
     if name is not None:
         return f"region {name!r}"
     return f"anonymous region {number}" if number in _names else f"region {number}"
+
+
+def store_refused(
+    number: int, action: str = "write to", advice: str = "Write to it there, or work on a copy"
+) -> NotPermittedError:
+    """Return the error for an attempt to change a region that this process may only read."""
+    return NotPermittedError(
+        f"cannot {action} {label(number)}: it is read-only except in the main process of rank "
+        f"{_writers.get(number, '?')}. {advice}"
+    )
 
 
 def source_hint(number: int) -> str:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pickle import PickleBuffer
 from typing import Any, TypeVar
 
@@ -29,6 +29,8 @@ from dsm.errors import (
     LeaseExpiredError,
     LimitError,
     NodeLostError,
+    NotPermittedError,
+    Status,
     UsageError,
 )
 from dsm.limits import EXPIRY_GUARD_PART
@@ -36,6 +38,7 @@ from dsm.types import RegionOptions
 from dsm.wire import control, mappedleases
 from dsm.worker import current, layouts, oslimits, regionlabels, threads
 from dsm.worker.attachment import Attachment
+from dsm.worker.readonly import ReadOnlyArray
 from dsm.worker.regionlabels import LEASE_IS_OVER, label, lease_over
 from dsm.worker.session import Descriptors, ManagerSession
 
@@ -57,6 +60,7 @@ class Region:
         #: If the region is a lease, the number of `Lease` objects that use it.  The region is closed with the
         #: last of them.  Only the thread that receives the manager's answers changes this number.
         self._handles = 0
+        self._writable = True
 
     @property
     def number(self) -> int:
@@ -94,13 +98,42 @@ class Region:
         return self._table.get(self.number) is not self
 
     @property
+    def writable(self) -> bool:
+        """Whether this process may write to the region; see `writer` in `Node.array`."""
+        return self._writable
+
+    def _set_writable(self, writable: bool, accessed: bool = False) -> None:
+        self._writable = writable
+        with contextlib.suppress(FileNotFoundError):  # the region was closed in the meantime
+            _native.region_refuse_stores(
+                self.number, Status.OK if writable else Status.NOT_PERMITTED, accessed
+            )
+
+    @contextlib.contextmanager
+    def _filling(self) -> Iterator[None]:
+        """Let dsm store the initial contents, even if another process is the writer."""
+        if self._writable:
+            yield
+            return
+        try:
+            self._set_writable(True)
+            yield
+        finally:
+            self._set_writable(False, accessed=True)
+
+    def _guard(self, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        """Return an array from `array_in` as a `ReadOnlyArray`, unless this process may write to it."""
+        return array if self._writable else array.view(ReadOnlyArray)
+
+    @property
     def __array_interface__(self) -> dict[str, Any]:
         """Lets numpy use the region as an array of bytes.  The array keeps this object alive."""
-        return {"version": 3, "shape": (self.size,), "typestr": "|u1", "data": (self.address, False)}
+        data = self.address, not self._writable
+        return {"version": 3, "shape": (self.size,), "typestr": "|u1", "data": data}
 
     @property
     def buffer(self) -> memoryview:
-        """The region as a writable memoryview of bytes."""
+        """The region as a memoryview of bytes, which is read-only unless the region is `writable`."""
         everything: Any = np.asarray(self)
         return memoryview(everything)
 
@@ -123,7 +156,7 @@ class Region:
         Returns
         -------
         numpy.ndarray
-            A normal, writable array that uses the region's memory, not a copy.
+            An array that uses the region's memory, not a copy.
 
         Raises
         ------
@@ -158,7 +191,7 @@ class Region:
                 "smaller shape or offset"
             )
         assert options.layout is not None
-        return _view(memory, options.layout, offset)
+        return self._guard(_view(memory, options.layout, offset))
 
     def whole_array(self) -> np.ndarray[Any, Any]:
         """Return the array that this region was created for."""
@@ -168,16 +201,18 @@ class Region:
                 f"region {self.name!r} has no shape or dtype, because node.region() created it. "
                 f"Use node.region({self.name!r}).array(shape, dtype)"
             )
-        return _view(np.asarray(self), layout, 0)
+        return self._guard(_view(np.asarray(self), layout, 0))
 
     def _check_open(self) -> None:
         if self.closed:
             raise ClosedError(f"{self!r} was destroyed, or its node was closed. Open or create it again")
 
     @threads.finishes_elsewhere
-    def destroy(self) -> None:
-        """Destroy the region for all workers.  Later accesses raise `ClosedError`."""
+    def destroy(self, *, force: bool = False) -> None:
+        """Destroy the region for all workers.  Later accesses raise `ClosedError`.  See `Node.destroy`."""
         self._check_open()
+        if not self._writable and not force:
+            raise regionlabels.store_refused(self.number, "destroy", "Destroy it there, or pass force=True")
         self._table.destroy(self.number)
 
     def __repr__(self) -> str:
@@ -255,6 +290,7 @@ class RegionTable:
         bool
             True if the region was created, False if it already existed.
         """
+        self._check_writer(requested.writer)
         try:
             undo = None if ready else self._undo_create
             opened = self._ask(
@@ -266,6 +302,21 @@ class RegionTable:
         if not opened.created:
             layouts.check_same(requested, opened.region.options, contents=ready)
         return self._found(opened), opened.created
+
+    def _check_writer(self, writer: int | None) -> None:
+        size = self._attachment.job_size
+        if writer is not None and size is not None and size <= writer != self._attachment.rank:
+            raise UsageError(f"writer is {writer}, but the job has ranks 0 to {size - 1}. Pass one of them")
+
+    def _restrict(self, region: Region, created: bool) -> None:
+        """Make a newly mapped region read-only if another process is its writer.
+
+        A child can have the same rank as its parent.  It may write only if it has `created` the region.
+        """
+        writer, attached = region.options.writer, self._attachment.attached
+        if writer is not None:
+            regionlabels.note_writer(region.number, writer)
+            region._set_writable(writer == attached.rank and (created or not attached.shares_rank))
 
     def mark_ready(self, region: Region) -> None:
         """Let other workers open a region that was created with ``ready=False``."""
@@ -428,7 +479,9 @@ class RegionTable:
                 regionlabels.note_closed(info.region)
                 self._session.post(control.CloseRegion(info.region))
             raise
-        self._open[info.region] = Region(self, info)
+        region = Region(self, info)
+        self._restrict(region, isinstance(opened, control.Opened) and opened.created)
+        self._open[info.region] = region
 
     def destroy(self, number: int) -> None:
         """Destroy a region for all workers."""
@@ -436,7 +489,7 @@ class RegionTable:
             control.DestroyRegion(number), control.Done, arrived=lambda done, received: self.drop(number)
         )
 
-    def destroy_named(self, name: str) -> None:
+    def destroy_named(self, name: str, force: bool = False) -> None:
         """Destroy the region with that name for all workers."""
         known = [number for number, region in list(self._open.items()) if region.name == name]
 
@@ -444,7 +497,10 @@ class RegionTable:
             for number in known:
                 self.drop(number)
 
-        self._session.call(control.DestroyRegion(name), control.Done, arrived=ended)
+        with contextlib.suppress(NotPermittedError):
+            self._session.call(control.DestroyRegion(name, not force), control.Done, arrived=ended)
+            return
+        self.open(name).destroy()  # only this process knows whether it is the writer
 
     def drop(self, number: int) -> None:
         """Close a region in this process after it was destroyed.  The manager does not need to be told."""
@@ -467,6 +523,7 @@ class RegionTable:
                 regionlabels.note_closed(number)
             else:
                 region._info = opened.region
+                self._restrict(region, created=False)
 
     def clear(self) -> None:
         """Forget all regions, which the shim has already closed."""

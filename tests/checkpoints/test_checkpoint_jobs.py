@@ -197,3 +197,17 @@ def test_the_example_is_killed_and_resumed_on_more_nodes(python, tmp_path):
     assert second.stdout.startswith(f"step {step + 1} of")
     assert "checked: " in second.stdout
     assert read_manifest(max(tmp_path.glob("saved/dsm-0*"))).step == step
+
+
+def test_an_array_keeps_its_writer(python):
+    program = """
+        node = dsm.attach()
+        if node.step == 0:
+            node.from_array("a", np.ones(2**19), writer=1, consistency="bounded", max_staleness=1)
+            node.step = 1
+        a = node.open("a")
+        assert a.all() and a.flags.writeable == (node.rank == 1)
+    """
+    for _ in range(2):
+        python(*RUN, "-n", "2", program=program)
+    assert "'a' has writer=1" in python("program.py", DSM_CHECKPOINT="saved", DSM_RESUME="1", status=1).stderr

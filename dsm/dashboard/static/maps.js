@@ -20,6 +20,7 @@ class PageMap {
       button("All", "Show all pages", zoom(Infinity)),
     ];
     const facts = [region.shape?.map(number).join(" × "), bytes(region.nbytes), region.consistency, region.replicas && plural(region.replicas, "replica")];
+    if (region.writer !== null) facts.push(`read-only except for rank ${region.writer}`);
     const title = [element("h3", regionName(region)), element("span.muted.grow", facts.filter(Boolean).join(" · "))];
     this.root = element("div.map", element("div.bar", title, this.buttons), this.canvas, this.caption);
     this.canvas.onmousemove = (event) => this.describe(this.cellAt(event));

@@ -81,6 +81,8 @@ def check_options(options: RegionOptions, members: tuple[int, ...]) -> RegionOpt
     _check_home(options.home, members)
     if not 0 <= (options.replicas or 0) <= MAX_REPLICAS:
         raise UsageError(f"replicas={options.replicas} is invalid; use 0 to {MAX_REPLICAS} backups")
+    if not 0 <= (options.writer or 0) <= MAX_RANK:
+        raise UsageError(f"writer={options.writer} is not a rank; use 0 to {MAX_RANK}")
     if options.layout is not None:
         _check_layout(options.layout)
     if options.use not in USES:
@@ -154,7 +156,7 @@ def differences(existing: RegionOptions, asked: RegionOptions) -> list[str]:
     elif old is not new:
         kinds = ("raw bytes", "an array")
         found.append(f"it is {kinds[old is not None]}, not {kinds[new is not None]}")
-    for field in ("nbytes", "page_size", "consistency", "max_staleness_ns", "home", "fill"):
+    for field in ("nbytes", "page_size", "consistency", "max_staleness_ns", "home", "fill", "writer"):
         pairs.append((field, getattr(existing, field), getattr(asked, field)))
     if (asked.replicas or 0) > (existing.replicas or 0):
         pairs.append(("replicas", existing.replicas or 0, asked.replicas))

@@ -104,9 +104,8 @@ def read_share(path: Path, saved: SavedRegion, share: range) -> Iterator[tuple[i
             yield start, _ZEROS[:length] if is_empty else os.pread(file.fileno(), length, offset)
 
 
-def fill_region(context: HeapContext, number: int, pieces: Iterable[tuple[int, bytes]]) -> None:
+def fill_region(context: HeapContext, region: Region, pieces: Iterable[tuple[int, bytes]]) -> None:
     """Copy pieces into a new region, unless it reads them on demand.  A sparse region stays sparse."""
-    region = context.regions.open(number)
     if region.options.source:
         return
     for start, data in pieces:

@@ -57,6 +57,11 @@ class _Resumption:
         if self._team.position == 0:
             for index, saved in enumerate(manifest.regions):
                 datafiles.check_size(data_path(self._checkpoint, index), saved)
+                if saved.writer is not None and saved.writer > max(self._team.ranks):
+                    raise UsageError(
+                        f"cannot resume from {self._checkpoint}: {saved.name!r} has writer={saved.writer}, "
+                        f"and this job has no such rank. Start at least {saved.writer + 1} workers"
+                    )
             existing = self._context.attachment.inventory()
             taken = {it.options.name for it in existing.regions} & {it.name for it in manifest.regions}
             taken |= {it.options.name for it in existing.heaps} & {it.name for it in manifest.heaps}
@@ -124,7 +129,9 @@ class _Resumption:
         for index, saved in enumerate(self._manifest.regions):
             if saved.heap and saved.blocks:
                 self._restore_blocks(saved.heap, numbers[index], saved, requested.pop(saved.heap, 0))
-            datafiles.fill_region(self._context, numbers[index], self._pieces(index))
+            region = self._context.regions.open(numbers[index])
+            with region._filling():
+                datafiles.fill_region(self._context, region, self._pieces(index))
 
     def _restore_blocks(self, heap: str, number: int, saved: SavedRegion, requested: int) -> None:
         """Add an extent to its pool, if this is the lowest rank on the pool's node."""
