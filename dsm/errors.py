@@ -60,6 +60,10 @@ class UnknownLeaseError(UsageError, KeyError):
 class NotPermittedError(UsageError, PermissionError):
     """The array or object is read-only for this process, or a lease's key is wrong or allows only reading."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # Otherwise, Dask rebuilds the error with ValueError.__new__, which cannot create an OSError.
+        return type(self), self.args, vars(self)
+
 
 class HeapCorruptionError(UsageError):
     """A heap in debug mode found that the program wrote outside a block or to a freed block."""

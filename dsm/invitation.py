@@ -1,7 +1,7 @@
 """Starts the nodes of a job that spans hosts.
 
 One host calls `start_first` and gets an `Invitation`.  The job's engine carries it to the other hosts, which
-call `start_invited` or `ensure_node`.  An invitation contains the cluster's secret, so its text must never
+call `start_invited`.  An invitation contains the cluster's secret, so its text must never
 appear in a command line, a log or a file that other users can read.
 """
 
@@ -16,14 +16,11 @@ import msgspec
 
 from dsm import config, proc
 from dsm.errors import UsageError
-from dsm.interfaces import Route, candidate_hosts, find_route
+from dsm.interfaces import Route, candidate_hosts
 from dsm.manager_process import ManagerStart, claim_address, manager_environment, start_detached
 from dsm.tls.settings import job_variables
 from dsm.wire.address import parse_address, show_address
 from dsm.wire.secret import make_secret
-
-#: Seconds within which `ensure_node` must reach the first node.
-_REACH_S = 20.0
 
 
 class Invitation(msgspec.Struct, frozen=True):
@@ -97,13 +94,3 @@ def start_invited(invitation: Invitation, route: Route, start: ManagerStart) -> 
     """Start a node, and wait until it has joined the cluster."""
     options = ["--listen", show_address(route.local_host, 0), "--join", route.peer]
     start_detached(start, options, invitation.environment())
-
-
-def ensure_node(invitation: Invitation, start: ManagerStart) -> str:
-    """Start this host's node unless it is running or starting; return its local socket."""
-    address = invitation.local_address()
-    if listener := claim_address(address):
-        with listener:
-            route = find_route(list(invitation.addresses), os.environ, _REACH_S)
-            start_invited(invitation, route, start._replace(listener=listener))
-    return address

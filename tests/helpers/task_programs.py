@@ -1,6 +1,7 @@
 """Clients of Dask and Ray that check their own results: ``python -m helpers.task_programs ENGINE NAME``."""
 
 import asyncio
+import operator
 import os
 import signal
 import socket
@@ -13,6 +14,7 @@ import pytest
 
 import dsm
 from dsm import elastic, proc
+from dsm.inspection import ask_status
 from helpers import engine_programs
 from helpers.documentation import ROOT
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers
@@ -92,6 +94,11 @@ def settings(engine):
     a = engine.call("beta", lambda: dsm.attach().array("a", 3))
     assert dsm.attach().arrays()["a"].consistency == "release"
     assert [proc.environment(pid)["DSM_MEMORY"] for pid in managers()] == ["64M"] * 2
+    assert [node.tls for node in ask_status(elastic._enrollment.address).nodes] == [True, True]
+    protected = dsm.attach().array(None, 3, fill=1, writer=0)
+    assert engine.call("beta", np.sum, protected) == 3
+    with pytest.raises(dsm.NotPermittedError):
+        engine.call("beta", operator.setitem, protected, 0, 2)
     if isinstance(engine, RayEngine):
         actor = engine.ray.remote(resources={"beta": 1})(Doubler).remote(a)
         for value in (1, 2, 3):
