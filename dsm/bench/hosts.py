@@ -58,7 +58,7 @@ def _start_on_hosts(progress: Progress) -> Iterator[BenchRow]:
     values, floors = [], []
     with Hosts(2) as hosts:
         _seconds(hosts, 2, _WORKER)  # fills the caches
-        for _ in rounds("start on two hosts", progress, 3):
+        for _ in rounds("start on two hosts", progress, 2):
             floors.append(_seconds(hosts, _WORKERS, "import numpy"))
             values.append(_seconds(hosts, _WORKERS, _WORKER))
     yield combine(

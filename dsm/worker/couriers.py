@@ -1,8 +1,8 @@
 """Passes an invitation through the launcher, for hosts that share no directory.
 
 Slurm copies a file to all hosts.  Hydra (PMI-1) and Open MPI (PMIx) have name services, but they treat every
-client as an MPI process, which must finalize exactly once.  The connection therefore stays open until the
-program ends, so that a later ``MPI_Init`` can share it.
+client as an MPI process, which must finalize exactly once.  ``docs/internals/launchers.md`` explains the
+consequences.
 """
 
 from __future__ import annotations
@@ -16,20 +16,19 @@ import re
 import select
 import socket
 import subprocess
-from collections.abc import Callable
-from typing import Protocol
+import sys
+from typing import Any, Protocol
 
 from dsm import proc
 from dsm.errors import UsageError
 from dsm.invitation import Invitation
 from dsm.manager_process import peer_of
-from dsm.worker import invitationfile, launchers
+from dsm.worker import invitationfile, launchers, pmix
 
 #: Seconds within which the launcher must answer.
-_ANSWER_S = 5.0
+_ANSWER_S = 8.0
 #: Hydra limits a value to 256 characters, and each byte takes two.
 _PART_BYTES = 120
-_PMIX_STRING = 3
 
 
 class Courier(Protocol):
@@ -50,9 +49,12 @@ def courier_of(job: launchers.LaunchedJob) -> Courier:
     return _HydraCourier(job) if job.command == "mpiexec" else _PmixCourier(job)
 
 
-def _at_exit(finalize: Callable[[], object]) -> None:
-    pid = os.getpid()
-    atexit.register(lambda: os.getpid() == pid and finalize())
+def _run(command: list[str], **options: Any) -> bytes:
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=_ANSWER_S, check=True, **options)
+    except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
+        raise OSError(os.fsdecode(error.stderr or str(error)).strip()) from None
+    return bytes(done.stdout)
 
 
 class _SlurmCourier:
@@ -66,13 +68,7 @@ class _SlurmCourier:
         with open(os.memfd_create("dsm-invitation"), "wb", buffering=0) as file:
             os.fchmod(file.fileno(), 0o600)  # the copies get this mode
             file.write(invitation.encode().encode())
-            try:
-                subprocess.run(
-                    ["sbcast", step, "/dev/stdin", self._path],
-                    stdin=file, env=environment, capture_output=True, timeout=_ANSWER_S, check=True,
-                )  # fmt: skip
-            except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-                raise OSError(os.fsdecode(error.stderr or str(error)).strip()) from None
+            _run(["sbcast", step, "/dev/stdin", self._path], stdin=file, env=environment)
 
     def receive(self) -> Invitation | None:
         try:
@@ -89,7 +85,7 @@ class _HydraCourier:
             connection.setblocking(True)  # a default timeout would also change MPI's descriptor
             if peer_of(connection)[0] != job.daemon:
                 raise OSError("PMI_FD is not connected to the launcher")
-        _at_exit(self._finalize)
+        atexit.register(self._finalize, os.getpid())
 
     def send(self, invitation: Invitation) -> None:
         text = invitation.encode().encode() + b"\n"
@@ -115,52 +111,43 @@ class _HydraCourier:
             answer += part
         return answer.decode()
 
-    def _finalize(self) -> None:
+    def _finalize(self, pid: int) -> None:
         """Keep Hydra from killing the other ranks, unless MPI_Finalize is responsible for that."""
         uses_mpi = ctypes.c_int()
         with contextlib.suppress(OSError, AttributeError):
-            _library("self", r"libmpi(ch|_abi)?").MPI_Initialized(ctypes.byref(uses_mpi))
-        if not uses_mpi:
+            ctypes.CDLL(_library("self", r"libmpi(ch|_abi)?")).MPI_Initialized(ctypes.byref(uses_mpi))
+        if not uses_mpi and pid == os.getpid():
             with contextlib.suppress(OSError):
                 self._ask("finalize")
-
-
-class _PmixValue(ctypes.Structure):
-    _fields_ = (("type", ctypes.c_uint16), ("string", ctypes.c_char_p), ("rest_of_union", ctypes.c_char * 16))
-
-
-class _PmixInfo(ctypes.Structure):
-    _fields_ = (("key", ctypes.c_char * 512), ("flags", ctypes.c_uint32), ("value", _PmixValue))
-
-
-class _PmixData(ctypes.Structure):
-    _fields_ = (("publisher", ctypes.c_char * 260), ("key", ctypes.c_char * 512), ("value", _PmixValue))
 
 
 class _PmixCourier:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         assert job.daemon is not None
-        self._name = invitationfile.name_for(launchers.cluster_wide_name(job)).encode()
-        self._pmix = _library(job.daemon, "libpmix")
-        os.close(os.open(launchers.pmix_marker(), os.O_CREAT, 0o600))
-        if status := self._pmix.PMIx_Init(None, None, ctypes.c_size_t(0)):
-            raise OSError(f"PMIx_Init failed with status {status}")
-        _at_exit(lambda: self._pmix.PMIx_Finalize(None, ctypes.c_size_t(0)))
+        self._name = invitationfile.name_for(launchers.cluster_wide_name(job))
+        self._path = _library(job.daemon, "libpmix")
+        self._unconnected = launchers.running_ranks(job) - {str(job.rank)}
 
     def send(self, invitation: Invitation) -> None:
-        info = _PmixInfo(self._name, 0, _PmixValue(_PMIX_STRING, invitation.encode().encode()))
-        if status := self._pmix.PMIx_Publish(ctypes.byref(info), ctypes.c_size_t(1)):
-            raise OSError(f"PMIx_Publish failed with status {status}")
+        self._exchange(invitation.encode().encode())
 
     def receive(self) -> Invitation | None:
-        data = _PmixData(key=self._name)
-        self._pmix.PMIx_Lookup(ctypes.byref(data), ctypes.c_size_t(1), None, ctypes.c_size_t(0))
-        return Invitation.decode(data.value.string) if data.value.type == _PMIX_STRING else None
+        text = self._exchange(b"")
+        return Invitation.decode(text) if text else None
+
+    def _exchange(self, value: bytes) -> bytes:
+        library = None
+        with contextlib.suppress(OSError):
+            library = ctypes.CDLL(_library("self", "libpmix"))
+        if library and library.PMIx_Initialized():  # by MPI_Init
+            return pmix.exchange(library, self._name, value)
+        ranks, self._unconnected = self._unconnected, set()
+        return _run([sys.executable, "-IS", pmix.__file__, self._path, self._name, *ranks], input=value)
 
 
-def _library(pid: int | str, name: str) -> ctypes.CDLL:
-    """Load the library that a process uses.  `name` is a regular expression."""
+def _library(pid: int | str, name: str) -> str:
+    """Return the path of a library that a process uses.  `name` is a regular expression."""
     for _, _, path in proc.mappings(pid):
         if re.search(rf"/{name}\.so", path):
-            return ctypes.CDLL(path)
+            return path
     raise OSError(f"process {pid} has not loaded {name}")

@@ -100,16 +100,21 @@ def is_first_host(job: LaunchedJob) -> bool:
     """Return whether rank 0 runs on this host."""
     if job.command == "srun":
         return "0" in _slurm_ranks()
-    assert job.daemon is not None
-    wanted, local_rank = {job.rank_variable: "0"}, "MPI_LOCALRANKID"
-    if job.command == "mpirun":
-        wanted["PMIX_NAMESPACE"], local_rank = _required("PMIX_NAMESPACE"), "OMPI_COMM_WORLD_LOCAL_RANK"
-    elif not _is_intel():
+    if job.command == "mpiexec" and not _is_intel():
         return _hydra_option(job, "--proxy-id") == "0"
+    local_rank = "OMPI_COMM_WORLD_LOCAL_RANK" if job.command == "mpirun" else "MPI_LOCALRANKID"
     # The first test needs no process, but recognizes only consecutive ranks.
-    return job.rank == _number(local_rank, 0) or any(
-        wanted.items() <= proc.environment(child.pid).items() for child in proc.children(job.daemon)
-    )
+    return job.rank == _number(local_rank, 0) or "0" in running_ranks(job)
+
+
+def running_ranks(job: LaunchedJob) -> set[str]:
+    """Return the job's ranks that have a process on this host."""
+    assert job.daemon is not None
+    return {
+        each[job.rank_variable]
+        for each in (proc.environment(child.pid) for child in proc.children(job.daemon))
+        if job.rank_variable in each and each.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
+    }
 
 
 def may_kill_idle_hosts(job: LaunchedJob) -> bool:
@@ -130,12 +135,6 @@ def cluster_wide_name(job: LaunchedJob) -> str:
     else:
         parts, optional = [_required("PMIX_NAMESPACE")], ["OMPI_MCA_orte_hnp_uri"]
     return " ".join([job.command, *parts, *(os.environ.get(name, "") for name in optional)])
-
-
-def pmix_marker() -> str:
-    """Return the path of a file that exists if dsm uses PMIx on this host.  Open MPI deletes it."""
-    directory = os.environ.get("PMIX_SERVER_TMPDIR")
-    return f"{directory}/dsm-{os.environ.get('PMIX_NAMESPACE')}" if directory else ""
 
 
 def _is_intel() -> bool:

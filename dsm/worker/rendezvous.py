@@ -16,6 +16,7 @@ import os
 import socket
 import sys
 import time
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -38,8 +39,8 @@ if TYPE_CHECKING:
 #: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
 #: before the other hosts fail and the launcher kills the job.
 _REACH_SHARE = 0.8
-#: The part of the timeout, and the most seconds, to wait for a file in the home directory alone.
-_FILE_SHARE, _FILE_S = 0.4, 60.0
+#: The part of the timeout for which the hosts rely on the home directory alone.
+_FILE_SHARE = 0.4
 _BROADCAST_BYTES = 1 << 14
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
 #: Seconds for one attempt to reach the addresses in a file, which may be stale.
@@ -60,7 +61,7 @@ class Rendezvous:
         channel = os.environ.get("DSM_RENDEZVOUS")
         self._uses_file = channel != "launcher"
         #: When to start using the launcher's channel.  Only the rank itself may use it, not a child.
-        self._courier_time = self._began + (min(timeout_s * _FILE_SHARE, _FILE_S) if self._uses_file else 0)
+        self._courier_time = self._began + (timeout_s * _FILE_SHARE if self._uses_file else 0)
         if (channel and self._uses_file) or place.guest:
             self._courier_time = math.inf
         #: Why a channel has failed, to explain a timeout.
@@ -81,9 +82,6 @@ class Rendezvous:
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
             reasons = "\n".join([str(error), *self._problems.values()])
             raise error_for(status_of(error), f"cannot attach {who}: {reasons}") from None
-        finally:
-            if job.command == "mpirun" and not self._place.guest and os.path.exists(launchers.pmix_marker()):
-                self._ask_launcher(lambda _: None)  # Open MPI fails unless all ranks of a host connect
         if launchers.may_kill_idle_hosts(job) and not self._place.guest:
             try:
                 _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
@@ -168,6 +166,14 @@ class Rendezvous:
     def _ask_launcher(self, action: Callable[[Courier], Invitation | None]) -> Invitation | None:
         from dsm.worker.couriers import courier_of
 
+        if self._job.command == "mpirun" and not os.environ.get("DSM_RENDEZVOUS"):
+            warnings.warn(
+                "the job's hosts did not meet through the home directory, so dsm uses PMIx, and a later "
+                "MPI_Init may hang. Initialize MPI before attaching, or set DSM_RENDEZVOUS to a shared "
+                "directory. If the program does not use MPI, set DSM_RENDEZVOUS=launcher",
+                RuntimeWarning,
+                stacklevel=1,
+            )
         try:
             return action(courier_of(self._job))
         except OSError as error:

@@ -241,9 +241,12 @@ def test_the_launcher_replaces_the_shared_directory(run, setting):
 
 @engines_only
 @needs_mpi4py
-@pytest.mark.parametrize("engine", [openmpi, mpich])
-def test_mpi_can_start_after_the_launcher_has_passed_the_invitation(run, engine):
-    program = """
+@pytest.mark.parametrize(
+    ("engine", "before"), [(openmpi, "import mpi4py.MPI"), (mpich, "import mpi4py.MPI"), (mpich, "pass")]
+)
+def test_mpi_works_if_the_launcher_passes_the_invitation(run, engine, before):
+    program = f"""
+        {before}
         node = dsm.attach()
         from mpi4py import MPI
         say(MPI.COMM_WORLD.allgather(node.cluster).count(node.cluster))
@@ -276,3 +279,19 @@ def test_a_barrier_waits_for_an_unattached_rank_as_long_as_it_runs(run, seconds,
             say("rank 3 on node 1" in str(error))
     """
     assert run(program, size=4) == (["passed"] * 4 if attaches else ["True"] * 3)
+
+
+@engines_only
+@pytest.mark.parametrize(
+    ("engine", "command"),
+    [
+        (slurm, "srun -N 2 -m cyclic"),
+        (openmpi, "mpirun --host beta:2,alpha:2 --map-by node"),
+        (mpich, "mpiexec.hydra -hosts beta,alpha"),
+    ],
+)
+def test_ranks_may_be_uneven_and_interleaved(engine, command, hosts):
+    program = PRELUDE + "node = dsm.attach(); node.barrier(); say((node.rank, node.node_id))"
+    with engine(hosts) as launcher:
+        said = launcher.output(*command.split(), "-n", "3", sys.executable, "-c", program)
+    assert sorted(said.splitlines()) == ["(0, 0)", "(1, 1)", "(2, 0)"]
