@@ -100,8 +100,8 @@ def is_first_host(job: LaunchedJob) -> bool:
     """Return whether rank 0 runs on this host."""
     if job.command == "srun":
         return "0" in _slurm_ranks()
-    if job.command == "mpiexec" and not _is_intel():
-        return _hydra_option(job, "--proxy-id") == "0"
+    if job.command == "mpiexec" and not _is_intel() and (host := _hydra_option(job, "--proxy-id")) != "-1":
+        return host == "0"  # daemons that srun starts have no number
     local_rank = "OMPI_COMM_WORLD_LOCAL_RANK" if job.command == "mpirun" else "MPI_LOCALRANKID"
     # The first test needs no process, but recognizes only consecutive ranks.
     return job.rank == _number(local_rank, 0) or "0" in running_ranks(job)
@@ -120,7 +120,7 @@ def running_ranks(job: LaunchedJob) -> set[str]:
 def may_kill_idle_hosts(job: LaunchedJob) -> bool:
     """Return whether Slurm may kill a host's node once its ranks have exited."""
     # Hydra's daemon is then a Slurm task, and exits with its ranks.
-    return job.command == "srun" or (job.command == "mpiexec" and "SLURM_STEP_ID" in os.environ)
+    return job.command == "srun" or (job.command == "mpiexec" and "SLURM_JOB_ID" in os.environ)
 
 
 def cluster_wide_name(job: LaunchedJob) -> str:

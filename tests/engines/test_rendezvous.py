@@ -295,3 +295,13 @@ def test_ranks_may_be_uneven_and_interleaved(engine, command, hosts):
     with engine(hosts) as launcher:
         said = launcher.output(*command.split(), "-n", "3", sys.executable, "-c", program)
     assert sorted(said.splitlines()) == ["(0, 0)", "(1, 1)", "(2, 0)"]
+
+
+@engines_only
+@pytest.mark.parametrize("channel", ["", "launcher"])
+def test_mpiexec_inside_a_slurm_job(hosts, channel):
+    program = PRELUDE + "node = dsm.attach(); node.barrier(); say(node.node_id)"
+    with mpich(hosts), slurm(hosts) as launcher:
+        command = f"salloc -N 2 mpiexec.hydra -n 2 env DSM_RENDEZVOUS={channel} DSM_TLS=1"
+        assert sorted(launcher.output(*command.split(), sys.executable, "-c", program).split()) == ["0", "1"]
+        assert_idle(hosts, launcher.daemons)
