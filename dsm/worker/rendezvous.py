@@ -134,6 +134,9 @@ class Rendezvous:
                 with self._manager(listener, copies) as start:
                     start_invited(invitation, route, start)
                 return
+        for copy in copies:  # this host has no node that would delete it
+            with contextlib.suppress(OSError):
+                os.unlink(copy)
         raise failure
 
     def _invite(self, invitation: Invitation, path: str) -> None:
