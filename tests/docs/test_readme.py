@@ -49,6 +49,7 @@ def test_the_first_program_runs_alone_and_with_dsm_run(tmp_path):
         ("ssh", launchers.ssh),
         pytest.param("Slurm", launchers.slurm, marks=engines_only),
         pytest.param("Open MPI", launchers.openmpi, marks=engines_only),
+        pytest.param("MPICH", launchers.mpich, marks=engines_only),
     ],
 )
 def test_the_first_program_runs_on_two_hosts(name, engine):
