@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 #: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
-    "run": ("dsm.launch.run", "run a program with several workers, on one or more nodes of this machine"),
+    "run": ("dsm.launch.run", "run a program with several workers, on this machine or over ssh"),
     "node": ("dsm.launch.node", "run one node in the foreground; nodes on several hosts form a cluster"),
     "serve": ("dsm.server.command", "run a lease server, which leases memory over TCP"),
     "lease": ("dsm.cli.leases:LEASE", "lease memory from a lease server and print its token"),

@@ -32,8 +32,10 @@ from dsm.wire.status import ClusterStatus
 _EPILOG = """\
 The nodes of a cluster share a secret.  Set DSM_SECRET, or name a file with --secret-file or DSM_SECRET_FILE.
 The first node, which you start without --join, creates the file if it does not exist.  Copy the file to the
-other hosts and set its mode to 0600.  Nodes authenticate each other, but they do not encrypt their traffic,
-so use a network that you trust.
+other hosts and set its mode to 0600.  Nodes authenticate each other, but encrypt their traffic only with
+--tls.  Unless DSM_TLS_CERT is set, the first node then also creates F.pem; copy it with the secret file.
+
+Jobs of `dsm run --hosts`, srun, mpirun and mpiexec start their own nodes and do not need this command.
 
 example with two hosts, a and b:
   a$ dsm node --listen a:7000 --secret-file ~/.dsm-secret --name a0

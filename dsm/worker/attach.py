@@ -31,10 +31,12 @@ _on_step: Callable[[int], None] | None = None
 def attach() -> Node:
     """Attach this process to its node and return the node.
 
-    The process joins the node of its job (`dsm run`, mpirun, srun), of its program or of its parent.  If
-    there is no such node, it starts a private one, which ends with its last worker.  In a forked child, the
-    arrays of the parent stay valid.  With checkpoints, the call waits until all ranks have attached and
-    the saved state has been restored.
+    The process joins the node of its job (`dsm run`, srun, mpirun, mpiexec, `dsm.dask`, `dsm.ray`), of its
+    program or of its parent.  If there is no such node, it starts a private one, which ends with its last
+    worker.  In a forked child, the arrays of the parent stay valid.
+
+    Under srun, mpirun and mpiexec, the call waits until all hosts have joined.  With checkpoints, it waits
+    until all ranks have attached and the saved state has been restored.
 
     Returns
     -------
