@@ -8,11 +8,10 @@ import pytest
 from helpers import engine_programs
 from helpers.documentation import ROOT
 from helpers.hosts import assert_idle, engines_only
-from helpers.launchers import mpich, openmpi, slurm, ssh
+from helpers.launchers import every_engine, mpich, openmpi, slurm, ssh
 
 PROGRAMS = engine_programs.__file__
 EXAMPLES = ROOT / "examples"
-every_engine = pytest.mark.parametrize("engine", [slurm, openmpi, mpich])
 
 #: Prints a line once all ranks run, and then moves a page between the hosts for at most 100 seconds.
 BUSY = """
@@ -95,7 +94,7 @@ def test_the_error_of_a_failed_rank_is_visible(engine, rank, hosts):
 def test_a_job_ends_with_its_launcher(engine, ending, hosts):
     with checked(engine, hosts) as launcher, busy_job(launcher) as (job, _):
         job.send_signal(ending)
-        job.communicate(timeout=30)
+        job.communicate(timeout=30)  # `checked` then verifies that nothing remains
 
 
 @engines_only

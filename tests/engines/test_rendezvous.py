@@ -1,6 +1,5 @@
 """The hosts of a launcher's job find each other, fail together, and keep their pages until all finish."""
 
-import contextlib
 import importlib.util
 import os
 import sys
@@ -10,12 +9,11 @@ import pytest
 
 from dsm.testing.network import ip
 from helpers.hosts import assert_idle, engines_only
-from helpers.launchers import Launcher, mpich, openmpi, slurm
+from helpers.launchers import every_engine, intel, mpich, openmpi, slurm
 
-every_engine = pytest.mark.parametrize("engine", [slurm, openmpi, mpich])
 needs_mpi4py = pytest.mark.skipif(not importlib.util.find_spec("mpi4py"), reason="mpi4py is not installed")
 PRELUDE = """
-import contextlib, os, select, signal, sys, dsm
+import contextlib, os, select, signal, sys, time, dsm
 signal.alarm(40)
 rank = int(next(filter(None, map(os.environ.get, ["OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"]))))
 def say(text):
@@ -27,15 +25,6 @@ REFUSED = """
     except dsm.DSMError as error:
         say(error)
 """
-
-
-def intel(hosts):
-    directory = f"{sys.prefix}/impi"
-    if not os.path.isdir(directory):
-        pytest.skip(f"Intel MPI is not installed: run `pip install --no-deps --prefix {directory} impi_rt`")
-    command = directory + "/bin/mpiexec.hydra -n {size} -ppn {half} -hosts alpha,beta"
-    shell = {"I_MPI_HYDRA_BOOTSTRAP": "ssh", "I_MPI_HYDRA_BOOTSTRAP_EXEC": hosts.remote_shell}
-    return contextlib.nullcontext(Launcher(hosts, command, I_MPI_ROOT=directory, **shell))
 
 
 @pytest.fixture
@@ -60,7 +49,7 @@ def run(engine, hosts):
 def test_a_host_that_finishes_early_keeps_its_pages(run, early):
     program = f"""
         with dsm.attach() as node:
-            assert len(node._attachment.nodes()) == 2
+            assert len(node.nodes) == 2
             pids = node.array("pids", 1, "i8")
             data = node.array("data", 100_000)
             if rank == {early}:
@@ -169,7 +158,7 @@ def test_mpi4py_replaces_the_shared_directory_or_starts_later(run, before):
     program = f"""
         {before}
         from mpi4py import MPI
-        say(len(set(MPI.COMM_WORLD.allgather(dsm.attach()._attachment.cluster))))
+        say(len(set(MPI.COMM_WORLD.allgather(dsm.attach().cluster))))
     """
     assert run(program, size=4) == ["1"] * 4
 
@@ -204,7 +193,7 @@ def test_a_stale_file_is_replaced(run):
             invitationfile.write(path, Invitation("old", ("127.0.0.1:1",), "0" * 64))
         while not os.path.exists(path):
             os.sched_yield()
-        say(dsm.attach()._attachment.node_id == rank)
+        say(dsm.attach().node_id == rank)
     """
     assert run(program) == ["True"] * 2
 
@@ -216,8 +205,8 @@ def test_the_launcher_still_ends_the_job_when_a_rank_is_killed(engine, hosts):
 dsm.attach().barrier()
 if rank == 1:
     os.kill(os.getpid(), signal.SIGKILL)
-select.select([], [], [], 15)
-say("survived")
+signal.signal(signal.SIGALRM, lambda *_: say("survived"))
+signal.pause()
 """
     with engine(hosts) as launcher:
         done = launcher.run(*launcher.python(2), "-c", PRELUDE + program)
@@ -233,7 +222,7 @@ def test_the_launcher_replaces_the_shared_directory(run, setting):
         node = dsm.attach()
         node.barrier()
         if rank == 3:  # the launcher must not kill this rank when the others exit
-            select.select([], [], [], 1)
+            time.sleep(1)
         say(len(node.nodes))
     """
     assert run(program, "env", setting, "DSM_JOIN_TIMEOUT=15", size=4) == ["2"] * 4
@@ -270,8 +259,9 @@ def test_a_private_etcd_is_refused(run):
 def test_a_barrier_waits_for_an_unattached_rank_as_long_as_it_runs(run, seconds, attaches):
     program = f"""
         if rank == 3:
-            select.select([], [], [], {seconds})
-            {attaches} or sys.exit()
+            time.sleep({seconds})
+            if not {attaches}:
+                sys.exit()
         try:
             dsm.attach().barrier()
             say("passed")

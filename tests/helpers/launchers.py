@@ -1,4 +1,4 @@
-"""Real Slurm, Open MPI and MPICH on simulated hosts.  A missing launcher skips the test."""
+"""Real Slurm and MPI launchers on simulated hosts.  A missing launcher skips the test."""
 
 import contextlib
 import os
@@ -102,6 +102,16 @@ def mpich(hosts):
 
 
 @contextlib.contextmanager
+def intel(hosts):
+    directory = f"{sys.prefix}/impi"
+    if not os.path.isdir(directory):
+        pytest.skip(f"Intel MPI is not installed: run `pip install --no-deps --prefix {directory} impi_rt`")
+    command = directory + "/bin/mpiexec.hydra -n {size} -ppn {half} -hosts alpha,beta"
+    shell = {"I_MPI_HYDRA_BOOTSTRAP": "ssh", "I_MPI_HYDRA_BOOTSTRAP_EXEC": hosts.remote_shell}
+    yield Launcher(hosts, command, I_MPI_ROOT=directory, **shell)
+
+
+@contextlib.contextmanager
 def ssh(hosts):
     """Let `dsm run --hosts` use the hosts' remote shell in place of ssh."""
     directory = hosts.home.parent
@@ -138,3 +148,6 @@ def slurm(hosts):
         wait_until(lambda: launcher.run("sinfo", "-ho", "%t").stdout == "idle\n", 30, "the nodes are idle")
         launcher.daemons = hosts.processes()
         yield launcher
+
+
+every_engine = pytest.mark.parametrize("engine", [slurm, openmpi, mpich])
