@@ -18,10 +18,11 @@ from dsm.testing.network import Network, why_not
 from dsm.wire.header import Family
 from dsm.wire.membership import MetaKind
 from helpers.companies import kill_node, node_statuses, wait_protected
+from helpers.matrix import IS_LARGE
 from helpers.raw_connections import OpenCluster, RawPeer
 from helpers.waiting import wait_until
 
-large_only = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="run by `make scale`")
+large_only = pytest.mark.skipif(not IS_LARGE, reason="run by `make scale`")
 
 
 @pytest.fixture(autouse=True)

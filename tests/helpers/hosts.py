@@ -1,4 +1,4 @@
-"""Simulated hosts for tests, and the switch between the default run and `make engines`."""
+"""Simulated hosts for tests, and the mark for tests that only `make engines` runs."""
 
 import contextlib
 import os
@@ -8,10 +8,10 @@ import pytest
 
 from dsm.testing.hosts import Hosts
 from dsm.testing.network import why_not
+from helpers.matrix import ALL_ENGINES
 from helpers.processes import describe
 from helpers.waiting import wait_until
 
-ALL_ENGINES = os.environ.get("DSM_ENGINES", "") not in ("", "0")
 engines_only = pytest.mark.skipif(not ALL_ENGINES, reason="runs with `make engines`")
 
 

@@ -1,10 +1,20 @@
-"""The switch between the default run and `make matrix`, which adds more seeds, examples and combinations."""
+"""The switches between the default run and the longer ones."""
 
 from __future__ import annotations
 
 import os
 
-EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
+
+def _is_on(variable: str) -> bool:
+    return os.environ.get(variable, "") not in ("", "0")
+
+
+#: `make matrix`: more seeds, examples and combinations.
+EVERYTHING = _is_on("DSM_MATRIX")
+#: `make large` and `make scale`: full-size arrays and clusters.
+IS_LARGE = _is_on("DSM_LARGE")
+#: `make engines`: all tests of launchers, Dask and Ray.
+ALL_ENGINES = _is_on("DSM_ENGINES")
 
 
 def repeats(count: int) -> int:

@@ -13,19 +13,19 @@ from dsm.inspection import ask_status
 from dsm.spill import check_directory
 from dsm.testing.cluster import ManagerProcess
 from helpers.cgroups import MemoryCgroup
+from helpers.matrix import IS_LARGE
 from helpers.waiting import wait_until
 
 MIB = 1 << 20
-IS_FULL = bool(os.environ.get("DSM_LARGE"))
-LIMIT_MIB, TIMEOUT_S = (128, 600) if IS_FULL else (16, 100)
+LIMIT_MIB, TIMEOUT_S = (128, 600) if IS_LARGE else (16, 100)
 #: Room for the interpreters of a manager and its worker, and for that of the launcher.
 NODE_MIB, LAUNCHER_MIB = 64, 16
 WORKLOADS = Path(__file__).with_name("workloads.py")
-CONSISTENCIES = ["sequential", "release"] if IS_FULL else ["sequential"]
+CONSISTENCIES = ["sequential", "release"] if IS_LARGE else ["sequential"]
 CASES = [("sort", 1, "sequential"), ("update", 2, "release")]
-if IS_FULL:
+if IS_LARGE:
     CASES = list(itertools.product(["scan", "update", "sort"], [1, 2], CONSISTENCIES))
-full_only = pytest.mark.skipif(not IS_FULL, reason="`make large` runs this test")
+full_only = pytest.mark.skipif(not IS_LARGE, reason="`make large` runs this test")
 
 
 @pytest.fixture(autouse=True)
@@ -58,9 +58,9 @@ def test_an_array_of_four_times_the_limit_of_all_nodes(workload, nodes, consiste
 
 
 @pytest.mark.parametrize("consistency", CONSISTENCIES)
-@pytest.mark.parametrize("workload", ["scan", "update", "sort"] if IS_FULL else ["scan"])
+@pytest.mark.parametrize("workload", ["scan", "update", "sort"] if IS_LARGE else ["scan"])
 def test_two_nodes_need_no_options_for_an_array_that_fits_only_once(workload, consistency):
-    cgroup_mib, array_mib = (1525, 1024) if IS_FULL else (330, 128)
+    cgroup_mib, array_mib = (1525, 1024) if IS_LARGE else (330, 128)
     run(cgroup_mib, 2, consistency, WORKLOADS, workload, array_mib)
 
 

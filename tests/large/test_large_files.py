@@ -14,8 +14,9 @@ from helpers.file_programs import (
     negate_array,
     save_array,
 )
+from helpers.matrix import IS_LARGE
 
-pytestmark = pytest.mark.skipif(not os.environ.get("DSM_LARGE"), reason="`make large` runs this test")
+pytestmark = pytest.mark.skipif(not IS_LARGE, reason="`make large` runs this test")
 
 
 @pytest.fixture

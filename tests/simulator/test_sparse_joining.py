@@ -1,7 +1,6 @@
 """Joining and membership without links between all nodes."""
 
 import gc
-import os
 import tracemalloc
 from functools import partial
 
@@ -14,9 +13,8 @@ from dsm.manager.peering import Peering
 from dsm.manager.ranks import JobRanks
 from dsm.manager.rpc import Announcer
 from dsm.wire.membership import MetaKind
+from helpers.matrix import IS_LARGE
 from simulator.metadata.joining import JoiningCluster
-
-IS_LARGE = bool(os.environ.get("DSM_LARGE"))
 
 
 def run_seed(seed):

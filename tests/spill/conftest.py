@@ -10,9 +10,10 @@ import pytest
 
 from dsm import spill
 from dsm.errors import UsageError
+from helpers.matrix import IS_LARGE
 
 #: The size of each small file system in MiB.  `make large` adds those that take longer to fill.
-SIZES = {"ext4": 64} | ({"xfs": 320, "btrfs": 200} if os.environ.get("DSM_LARGE") else {})
+SIZES = {"ext4": 64} | ({"xfs": 320, "btrfs": 200} if IS_LARGE else {})
 
 
 @pytest.fixture
