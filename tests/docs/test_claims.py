@@ -83,6 +83,13 @@ def test_quoted_messages_are_in_the_source(path, source):
     assert [part for quote in documentation.quotes(text) for part in _missing(quote, source)] == []
 
 
+@every_page
+def test_messages_in_tables_are_in_the_source(path, source):
+    rows = "".join(re.findall(r"^\| message \|.*\n((?:\|.*\n)+)", path.read_text(), re.MULTILINE))
+    quoted = [quote for row in rows.splitlines() for quote in re.findall("`(.+?)`", row.split("|")[1])]
+    assert [part for quote in quoted for part in _missing(quote, source)] == []
+
+
 def _sections(text):
     """Return the text of each section, keyed by its heading without backquotes."""
     parts = re.split(r"^#+ +(.*)$", text, flags=re.MULTILINE)
