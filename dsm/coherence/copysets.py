@@ -40,6 +40,7 @@ class Copysets:
     __slots__ = ("_keys", "_next_key", "_sets", "_survivors", "word", "words")
 
     def __init__(self, pages: int) -> None:
+        #: Callers use the words only to compare copysets, to find empty ones and to clear them.
         self.words = np.zeros(pages, np.uint64)
         self.word = memoryview(self.words.data)
         #: Key -> interned set, and the reverse.  Keys are never reused.

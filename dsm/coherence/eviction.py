@@ -251,7 +251,7 @@ class CopyRemovals:
         groups: dict[tuple[int, int], RunList] = defaultdict(list)
         for run in selected_runs(message):
             for page, count in self.directory.uniform_runs(*run):
-                copyset = table.holders.of(page)
+                copyset = table.copysets.of(page)
                 if page in self.directory.busy or not copyset & bit or copyset == bit:
                     refused.append((page, count))
                 else:
@@ -285,7 +285,7 @@ class CopyRemovals:
         evicting = removal.message.node
         if message.kind == _ABSENT and message.node == evicting:
             for page, count in removal.runs:
-                self.region.table.holders.remove(slice(page, page + count), 1 << evicting)
+                self.region.table.copysets.remove(slice(page, page + count), 1 << evicting)
         elif message.kind == _ABSENT:
             removal.keeper = evicting
         self._advance(removal, message.node)

@@ -51,7 +51,7 @@ class SequentialRegion(RegionBase):
         table = self.table
         table.states[:] = State.EXCLUSIVE
         table.owners[:] = self.node + 1
-        table.holders.assign(0, table.pages, 1 << self.node)
+        table.copysets.assign(0, table.pages, 1 << self.node)
         self.raise_all()
 
     @property
@@ -121,7 +121,7 @@ class SequentialRegion(RegionBase):
         here = rows["home"] == self.node
         owners = table.owners[page : page + count].astype(np.int16)
         rows["owner"][here] = np.where(owners >= LOST, LOST_OWNER, owners - 1)[here]
-        rows["copyset"][here] = table.holders.sizes(page, count)[here]
+        rows["copyset"][here] = table.copysets.sizes(page, count)[here]
         return rows
 
     def describe(self, page: int) -> str:
@@ -134,7 +134,7 @@ class SequentialRegion(RegionBase):
             if owner >= LOST:
                 parts.append(f"lost with node {owner - LOST}")
             else:
-                parts.append(f"owner {owner - 1}, copyset {table.holders.of(page):#x}")
+                parts.append(f"owner {owner - 1}, copyset {table.copysets.of(page):#x}")
             if page in self.directory.busy:
                 parts.append("in a transaction")
         if page in self.requester.waiting:

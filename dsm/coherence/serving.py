@@ -117,7 +117,7 @@ class Directory:
         bit = 1 << node
         for page, count in self.uniform_runs(message.page, message.count):
             owner = table.owner[page]
-            has_it = owner == node + 1 or (owner and table.holders.of(page) & bit)
+            has_it = owner == node + 1 or (owner and table.copysets.of(page) & bit)
             if page in self.busy or has_it or owner >= LOST:
                 answer = Message(_DECLINE, region.number, page, count, message.request, node)
                 region.send(node, answer)
@@ -165,7 +165,7 @@ class Directory:
             region.send(owner - 1, fetch)
             return
         bit = 1 << node
-        copyset = table.holders.of(page)
+        copyset = table.copysets.of(page)
         others = copyset & ~bit
         if message.flags & _HAVE and copyset & bit:
             transaction.upgrade = True
@@ -230,16 +230,16 @@ class Directory:
     def _record(self, node: int, page: int, count: int, exclusive: bool) -> None:
         """Record that a node has a copy of the pages or, with `exclusive`, the only copy."""
         table = self.region.table
-        holders = table.holders
+        copysets = table.copysets
         if count == 1:
             if exclusive:
                 table.owner[page] = node + 1
-            holders.assign(page, 1, 1 << node if exclusive else holders.of(page) | 1 << node)
+            copysets.assign(page, 1, 1 << node if exclusive else copysets.of(page) | 1 << node)
         elif exclusive:
             table.owners[page : page + count] = node + 1
-            holders.assign(page, count, 1 << node)
+            copysets.assign(page, count, 1 << node)
         else:
-            holders.add(slice(page, page + count), 1 << node)
+            copysets.add(slice(page, page + count), 1 << node)
 
     def _end(self, ended: DirectoryTransaction | CopySearch, dead: int = -1) -> None:
         """End a transaction or search, and serve the requests that were waiting for its pages.
@@ -303,7 +303,7 @@ class Directory:
         """
         table = self.region.table
         bit = 1 << node
-        table.holders.forget(node)
+        table.copysets.forget(node)
         active = list(dict.fromkeys(self.busy.values()))
         for each in active:
             if each.queue is not None:
@@ -344,7 +344,7 @@ class Directory:
                 table.lose(page, count, asked.node)
             else:  # only the owner's copy is left, and it may be in flight to the dead node
                 owner = table.owner[page] - 1
-                table.holders.assign(page, count, 0 if owner in region.engine.dead else 1 << owner)
+                table.copysets.assign(page, count, 0 if owner in region.engine.dead else 1 << owner)
                 if source != NO_SOURCE and owner not in region.engine.dead:
                     self._end(transaction, asked.node)
                     return
@@ -366,7 +366,7 @@ class Directory:
         """Ask the nodes in the copyset which of these idle pages they have, after node `dead` has died."""
         region = self.region
         table = region.table
-        copyset = table.holders.of(page)
+        copyset = table.copysets.of(page)
         if not copyset:
             table.lose(page, count, dead)
             return
@@ -399,7 +399,7 @@ class Directory:
         for page, holders in zip(range(search.page, search.page + search.count), search.found, strict=True):
             if holders:
                 table.owner[page] = (holders & -holders).bit_length()
-                table.holders.assign(page, 1, holders)
+                table.copysets.assign(page, 1, holders)
             else:
                 table.lose(page, 1, search.dead)
         self._end(search)

@@ -31,12 +31,10 @@ class PageTable:
     """The state of each page on this node, and the owner and copyset of each page in its directory."""
 
     __slots__ = (
-        "copyset",
         "copysets",
         "error",
         "faults_read",
         "faults_write",
-        "holders",
         "owner",
         "owners",
         "pages",
@@ -57,9 +55,7 @@ class PageTable:
         #: lost with node n.
         self.owners = np.zeros(pages, np.uint16)
         #: Directory: the nodes that may have a copy, which always include the owner.
-        self.holders = Copysets(pages)
-        #: The words of `holders`.  Use them only to compare copysets, to find empty ones and to clear them.
-        self.copysets = self.holders.words
+        self.copysets = Copysets(pages)
         #: Faults of this node's workers that reached the engine.
         self.faults_read = PageCounts(pages)
         self.faults_write = PageCounts(pages)
@@ -68,7 +64,6 @@ class PageTable:
         self.versions = PageCounts(pages)
         self.state = memoryview(self.states.data)
         self.owner = memoryview(self.owners.data)
-        self.copyset = self.holders.word
         #: (event, state before) -> count, for tests that measure coverage; None otherwise.
         self.taken: dict[tuple[str, int], int] | None = None
 
@@ -125,7 +120,7 @@ class PageTable:
         if count == 1:
             return [(page, 1)]
         owners = self.owners[page : page + count]
-        sets = self.copysets[page : page + count]
+        sets = self.copysets.words[page : page + count]
         cuts = np.flatnonzero((owners[1:] != owners[:-1]) | (sets[1:] != sets[:-1])) + 1
         if not len(cuts):
             return [(page, count)]
@@ -139,7 +134,7 @@ class PageTable:
     def lose(self, page: int, count: int, node: int) -> None:
         """Directory: record that pages were lost with a node."""
         self.owners[page : page + count] = LOST + node
-        self.copysets[page : page + count] = 0
+        self.copysets.words[page : page + count] = 0
 
     def owned_by(self, node: int) -> list[tuple[int, int]]:
         """Directory: return the runs of pages that a node owns, as (page, count)."""

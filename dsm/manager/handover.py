@@ -59,7 +59,7 @@ class Reservations:
         fields = {
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},
             **{name: ffi.from_buffer("uint16_t[]", array) for name, array in nodes.items()},
-            "copysets": ffi.from_buffer("uint64_t[]", table.copyset),
+            "copysets": ffi.from_buffer("uint64_t[]", table.copysets.word),
             "number": info.region,
             "pages": info.pages,
             "page_size": info.options.page_size,
@@ -75,7 +75,7 @@ class Reservations:
         """Reserve the pages that are busy or pinned now, and release the others."""
         region, native = self.region, self.native
         native.closed = self.has_range_calls()
-        native.has_interned = region.table.holders.has_interned
+        native.has_interned = region.table.copysets.has_interned
         native.counts_wrapped = region.table.faults_read.has_wrapped or region.table.faults_write.has_wrapped
         busy = region.busy_ranges()  # ordering rule 50
         if busy != self._busy:

@@ -77,7 +77,7 @@ class RegionSections:
         pages = page + np.flatnonzero(region.table.states[page : page + count] != State.EXCLUSIVE)
         if not info.options.replicas:
             is_remote = region.placement.directories(pages) != region.node
-            pages = pages[is_remote | (region.table.copysets[pages] != 0)]
+            pages = pages[is_remote | (region.table.copysets.words[pages] != 0)]
         return len(pages) * self.frames.page_size
 
     def receivers(self, page: int) -> int:

@@ -140,10 +140,10 @@ class SavepointedRegion(SavepointedBase):
         """
         table = self.table
         used = np.flatnonzero(table.owners)
-        table.owners[used] = table.copysets[used] = 0
+        table.owners[used] = table.copysets.words[used] = 0
         best = np.zeros(table.pages, np.int64)
         for node, pages, stamps in self.reports:
-            table.holders.add(pages[stamps == 0], 1 << node)
+            table.copysets.add(pages[stamps == 0], 1 << node)
             ranks = np.where(stamps == 0, np.iinfo(np.int64).max, stamps)
             is_better = ranks > best[pages]
             best[pages[is_better]] = ranks[is_better]
@@ -177,5 +177,5 @@ class SavepointedRegion(SavepointedBase):
         """Mark the pages as lost whose newest savepoint may have been lost with a company."""
         table, writers = self.table, self.directory.writers
         pages = np.flatnonzero(writers)
-        is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets[pages] == 0)
+        is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets.words[pages] == 0)
         table.owners[pages[is_lost]] = LOST + company

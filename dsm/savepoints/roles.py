@@ -140,7 +140,7 @@ class SavepointedDirectory(Directory):
 
     def _is_archived(self, page: int) -> bool:
         table = self.region.table
-        return not table.copyset[page] and 0 < table.owner[page] < LOST
+        return not table.copysets.word[page] and 0 < table.owner[page] < LOST
 
     def ahead(self, message: Message) -> None:
         """Serve a read-ahead.  Archived pages move to the requester, so they need a transaction."""

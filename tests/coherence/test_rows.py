@@ -39,7 +39,7 @@ def test_rows_agree_with_the_page_table():
     table.states[:] = rng.integers(0, len(State), PAGES)
     table.owners[:] = rng.integers(0, 4, PAGES)
     table.owners[::7] = LOST + 2
-    table.copysets[:] = rng.integers(0, 1 << 63, PAGES, np.uint64)
+    table.copysets.words[:] = rng.integers(0, 1 << 63, PAGES, np.uint64)
     for page in range(0, PAGES, 3):
         table.faults_read.one(page)
     table.faults_write.run(10, 100)
@@ -57,7 +57,7 @@ def test_rows_agree_with_the_page_table():
         assert row["dirty"] == (state.name in ("EXCLUSIVE", "DOWNGRADING"))
         assert row["home"] == home
         assert row["owner"] == (UNKNOWN if home else LOST_OWNER if owner >= LOST else owner - 1)
-        assert row["copyset"] == (UNKNOWN if home else table.copyset[page].bit_count())
+        assert row["copyset"] == (UNKNOWN if home else table.copysets.word[page].bit_count())
         assert row["faults_read"] == (page % 3 == 0)
         assert row["faults_write"] == (10 <= page < 110)
         assert row["version"] == (50 <= page < 1050)

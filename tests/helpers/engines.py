@@ -91,4 +91,4 @@ class ConnectedEngines:
 
     def owner(self, page):
         table = self.engines[0].regions[1].table
-        return table.owner[page] - 1, table.holders.of(page)
+        return table.owner[page] - 1, table.copysets.of(page)

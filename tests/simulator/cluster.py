@@ -361,5 +361,5 @@ class SimulatedCluster:
                 entries.append(None)
                 continue
             table = self.network.node(directory).engine.regions[region.region].table
-            entries.append((table.owner[page] - 1, table.holders.of(page)))
+            entries.append((table.owner[page] - 1, table.copysets.of(page)))
         return entries

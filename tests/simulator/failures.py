@@ -362,7 +362,7 @@ class Losses:
                 elif t.source == node:
                     tally["transactions with a dead source"] += 1
             for page in np.flatnonzero(region.table.owners == node + 1).tolist():
-                if region.table.holders.of(page) & ~self.gone:
+                if region.table.copysets.of(page) & ~self.gone:
                     self._recovering[number, page] = node
 
     def rests(self) -> None:

@@ -285,7 +285,7 @@ class Script:
                 self.output.append(f"p{page}: {states}; its directory n{directory} is gone")
                 continue
             entry = self.engines[directory].sequential[REGION]
-            owner, copyset = entry.table.owner[page], entry.table.holders.of(page)
+            owner, copyset = entry.table.owner[page], entry.table.copysets.of(page)
             holders = ",".join(f"n{n}" for n in range(64) if copyset >> n & 1)
             busy = ", in a transaction" if page in entry.directory.busy else ""
             kept = f"owner n{owner - 1}, copies {holders}" if owner else "unclaimed"
@@ -412,7 +412,7 @@ class ReleaseScript(Script):
             regions = [(engine, engine.fence.regions[REGION]) for engine in self.living()]
             states = " ".join(f"n{e.node} {State(e.state(REGION, page)).name}" for e, _ in regions)
             homes = [
-                (e.node, region.table.holders.of(page))
+                (e.node, region.table.copysets.of(page))
                 for e, region in regions
                 if region.placement.is_mine(page)
             ]

@@ -157,13 +157,13 @@ class Home:
                 self._serve_pinned(message, page, count)
                 return
         if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
-            copysets = table.copyset[page : page + count]
+            copysets = table.copysets.word[page : page + count]
             if message.flags & _HOME or not any(copysets):
                 self.lower(page, count)
                 self._enqueue(message, page, count)
                 return
             if not all(copysets):
-                self._split_run(message, page, count, table.copysets[page : page + count] == 0)
+                self._split_run(message, page, count, table.copysets.words[page : page + count] == 0)
                 return
         elif state in (_DOWNGRADING, _INVALIDATING):
             self._enqueue(message, page, count)
@@ -230,7 +230,7 @@ class Home:
             return
         value = region.node + 1 if region.placement.is_mine(page) else requester + 1
         if value != requester + 1:
-            region.table.holders.add(slice(page, page + count), 1 << requester)
+            region.table.copysets.add(slice(page, page + count), 1 << requester)
         self._send(message, page, count, fresh, flags & ~_HOME, value)
 
     def _transfer_home(self, message: Message, page: int, count: int, fresh: bool) -> None:
@@ -241,11 +241,11 @@ class Home:
         own = 0 if fresh else 1 << region.node
         self.writer.home_moved(page, count)
         for low, pages in table.directory_runs(page, count):
-            copyset = (table.holders.of(low) | own) & ~(1 << requester)
+            copyset = (table.copysets.of(low) | own) & ~(1 << requester)
             if region.replica and region.placement.is_mine(low):
                 region.replica.give(message, low, pages, fresh)
             region.placement.set(low, pages, requester)
-            table.copysets[low : low + pages] = 0
+            table.copysets.words[low : low + pages] = 0
             if not fresh:
                 self.requester.in_copyset[low : low + pages] = True
             self._send_holders(message, low, pages, copyset)
@@ -261,7 +261,7 @@ class Home:
     def add_holders(self, message: Message) -> None:
         """Record part of the copyset of pages whose home is about to move to this node."""
         pages = slice(message.page, message.page + message.count)
-        self.region.table.holders.add(pages, message.value << message.node)
+        self.region.table.copysets.add(pages, message.value << message.node)
 
     def _send(self, message: Message, page: int, count: int, fresh: bool, flags: int, value: int) -> None:
         region = self.region
@@ -280,7 +280,7 @@ class Home:
         table = self.region.table
         pages = np.arange(message.page, message.page + message.count)
         pages = pages[self.region.placement.mine(pages)]
-        table.holders.remove(pages, 1 << message.node)
+        table.copysets.remove(pages, 1 << message.node)
 
     # -- diffs ---------------------------------------------------------------------------------------------
 
@@ -301,7 +301,7 @@ class Home:
             replica.restore(pages)
             replica.record_diff(mine, payload, replica.until_census(partial(self._acknowledge, message)))
         fresh = self._fill_fresh(pages)
-        region.table.holders.add(pages, 1 << message.node)
+        region.table.copysets.add(pages, 1 << message.node)
         region.effects.append(Apply(region.number, mine, payload))
         region.table.versions.each(pages)
         for page, count in fresh:
@@ -339,7 +339,7 @@ class Home:
 
     def node_lost(self, node: int) -> None:
         """Forget the copies and requests of a dead node."""
-        self.region.table.holders.forget(node)
+        self.region.table.copysets.forget(node)
         for page, parts in list(self.queue.items()):
             self.queue[page] = [part for part in parts if part.node != node]
             if not self.queue[page]:

@@ -209,7 +209,7 @@ class ReleaseRegion(ReleaseBase):
                     rows["owner"][rows["home"] == company] = UNKNOWN
                     rows["home"][rows["home"] == company] = self.engine.leader(company)
         rows["owner"][mine & touched] = self.node
-        rows["copyset"][mine] = (self.table.holders.sizes(page, count) + touched)[mine]
+        rows["copyset"][mine] = (self.table.copysets.sizes(page, count) + touched)[mine]
         unclaimed = ~mine & (rows["home"] == self.node)
         rows["copyset"][unclaimed] = 0
         rows["home"][unclaimed] = -1
@@ -221,7 +221,7 @@ class ReleaseRegion(ReleaseBase):
         state = State(table.state[page])
         parts = [f"page {page} is {state.name} here"]
         if self.placement.is_mine(page):
-            parts.append(f"its home is here, copyset {table.holders.of(page):#x}")
+            parts.append(f"its home is here, copyset {table.copysets.of(page):#x}")
         else:
             parts.append(f"its home is node {self.placement.directory(page)}, as far as this node knows")
         if page in self.requester.waiting:

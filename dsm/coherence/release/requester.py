@@ -216,9 +216,9 @@ class ReleaseRequester(Requester):
         """
         region = self.region
         table = region.table
-        if table.copyset[page]:  # other nodes have the page and need notices of further writes
+        if table.copysets.word[page]:  # other nodes have the page and need notices of further writes
             pages = np.arange(page, self._run_end(page, end))
-            _, count = run_around((table.copysets[pages] != 0) & region.placement.mine(pages), 0)
+            _, count = run_around((table.copysets.words[pages] != 0) & region.placement.mine(pages), 0)
             region.effects.append(Fill(region.number, page, count))
             table.transition("claim" if write else "receive", page, count)
             if write:
@@ -231,7 +231,9 @@ class ReleaseRequester(Requester):
         last = max(last, min(end, page + region.placement.chunk_pages))
         pages = np.arange(first, min(last, table.pages))
         fresh = (
-            (table.states[pages] == _INVALID) & (table.copysets[pages] == 0) & region.placement.mine(pages)
+            (table.states[pages] == _INVALID)
+            & (table.copysets.words[pages] == 0)
+            & region.placement.mine(pages)
         )
         low, high = run_around(fresh, page - first)
         start, count = first + low, high - low
@@ -285,8 +287,8 @@ class ReleaseRequester(Requester):
         region.placement.set(page, count, region.node)
         absent = sum(1 << node for node in region.engine.dead) | 1 << region.node
         pages = slice(page, page + count)
-        region.table.holders.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
-        region.table.holders.add(pages, copyset & ~absent)
+        region.table.copysets.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
+        region.table.copysets.add(pages, copyset & ~absent)
 
     def _announce(self, node: int, page: int, count: int) -> None:
         region = self.region

@@ -171,14 +171,14 @@ class Writer:
         if count == 1:
             if not region.placement.is_mine(page):
                 region.effects.append(Twin(region.number, page, 1))
-            elif not region.table.copyset[page]:
+            elif not region.table.copysets.word[page]:
                 return
             self.track(page, 1)
             return
         self._count_opening(span, _SHORT_LINGER)
         pages = np.arange(page, page + count)
         mine = region.placement.mine(pages)
-        tracked = ~mine | (region.table.copysets[pages] != 0)
+        tracked = ~mine | (region.table.copysets.words[pages] != 0)
         # Some of these pages might stay unchanged, so even those whose home is this node get a twin.
         self._twinned[pages[tracked & mine]] = True
         for low, number in runs_of(pages[tracked]).tolist():
@@ -239,7 +239,7 @@ class Writer:
         others: list[int] = []
         for first, count in runs.tolist():
             for page in range(first, first + count):
-                is_watched = twinned[page] and table.copyset[page] and table.state[page] == _EXCLUSIVE
+                is_watched = twinned[page] and table.copysets.word[page] and table.state[page] == _EXCLUSIVE
                 if is_watched and idle[page] + 1 < opened[page]:
                     idle[page] += 1
                     lingering.append(page)
@@ -272,7 +272,7 @@ class Writer:
             self._patterns.assume_changed(noticed)
             table.versions.each(noticed)
         # Pages that were flushed early are no longer EXCLUSIVE.  Pages that became private need no tracking.
-        private = mine & (table.copysets[pages] == 0) & ~self._twinned[pages]
+        private = mine & (table.copysets.words[pages] == 0) & ~self._twinned[pages]
         live = (table.states[pages] == _EXCLUSIVE) & ~private
         pinned = live & region.pinned(pages, write=True)
         if region.replica:

@@ -235,7 +235,7 @@ served_while_it_leaves.also(BoundedHolder.revoke)(serve_without_token)
 def token_without_contents(start, directory, message, page, count):
     """A reader becomes the writer without getting the current contents."""
     if message.flags & _WRITE:
-        directory.region.table.holders.add(slice(page, page + count), 1 << message.node)
+        directory.region.table.copysets.add(slice(page, page + count), 1 << message.node)
         message = structs.replace(message, flags=message.flags | int(Flag.HAVE))
     start(directory, message, page, count)
 

@@ -302,9 +302,9 @@ def private_untracked(serve_run, home, message, page, count):
 @mutant(8, breaks=Home._answer)
 def reader_forgotten(answer, home, message, page, count, fresh):
     """The home does not add a reader to the copyset."""
-    before = home.region.table.copysets[page : page + count].copy()
+    before = home.region.table.copysets.words[page : page + count].copy()
     answer(home, message, page, count, fresh)
-    home.region.table.copysets[page : page + count] = before
+    home.region.table.copysets.words[page : page + count] = before
 
 
 @mutant(8, breaks=Acquirer._revoke)

@@ -187,7 +187,7 @@ def stale_upgrade(start, directory, message, page, count):
     """A node that has lost its copy gets a write grant without the data."""
     if message.flags & Flag.HAVE:
         for each in range(page, page + count):
-            directory.region.table.holders.add(slice(each, each + 1), 1 << message.node)
+            directory.region.table.copysets.add(slice(each, each + 1), 1 << message.node)
     start(directory, message, page, count)
 
 
@@ -210,11 +210,11 @@ def forgotten_reader(confirm, directory, message):
     """The directory does not add a reader to the copyset."""
     asked = directory._find(message.page, message.count, "CONFIRM").message
     table = directory.region.table
-    before = table.copyset[message.page]
+    before = table.copysets.word[message.page]
     confirm(directory, message)
     if not asked.flags & Flag.WRITE and before:
         for page in range(message.page, message.page + message.count):
-            table.copyset[page] = before
+            table.copysets.word[page] = before
 
 
 @mutant(breaks=Directory.ahead)
@@ -222,11 +222,11 @@ def forgotten_read_ahead(ahead, directory, message):
     """The directory does not add a node that reads ahead to the copyset."""
     table = directory.region.table
     pages = range(message.page, message.page + message.count)
-    before = [table.copyset[page] for page in pages]
+    before = [table.copysets.word[page] for page in pages]
     ahead(directory, message)
     for page, copyset in zip(pages, before, strict=True):
         if copyset:
-            table.copyset[page] = copyset
+            table.copysets.word[page] = copyset
 
 
 @mutant(breaks=Directory.ahead)
@@ -304,7 +304,7 @@ def claimed_twice(start, directory, message, page, count):
     if untouched:
         for each in range(page, page + count):
             table.owner[each] = 0
-            table.copyset[each] = 0
+            table.copysets.word[each] = 0
 
 
 # -- rule 17: write the wanted table, then read the applied tables -------------------------------------------
@@ -420,18 +420,18 @@ def dead_holder_awaited(node_lost, directory, node, withdraw):
 def dead_holder_remembered(node_lost, directory, node, withdraw):
     """A dead node stays in the copysets."""
     table = directory.region.table
-    before = [table.holders.of(page) >> node & 1 for page in range(table.pages)]
+    before = [table.copysets.of(page) >> node & 1 for page in range(table.pages)]
     node_lost(directory, node, withdraw)
     for page, had_copy in enumerate(before):
         if had_copy and 0 < table.owner[page] < LOST:
-            table.holders.add(slice(page, page + 1), 1 << node)
+            table.copysets.add(slice(page, page + 1), 1 << node)
 
 
 @mutant(breaks=Directory._search, faults=Crashes)
 def lost_taken_for_fresh(search, directory, page, count, dead):
     """A page that was lost with its owner is granted as untouched."""
     table = directory.region.table
-    if table.copyset[page]:
+    if table.copysets.word[page]:
         search(directory, page, count, dead)
     else:
         for each in range(page, page + count):
@@ -442,7 +442,7 @@ def lost_taken_for_fresh(search, directory, page, count, dead):
 def elected_unasked(search, directory, page, count, dead):
     """A node of the copyset becomes the owner without being asked whether its copy has arrived."""
     table = directory.region.table
-    copyset = table.holders.of(page)
+    copyset = table.copysets.of(page)
     if not copyset:
         search(directory, page, count, dead)
         return

@@ -273,7 +273,7 @@ def _check_copy(node: SimulatedNode, home: SimulatedNode | None, number: int, pa
         raise Violation(f"{where}: node {node.number} is {state.name}, twin: {page in frames.twins}")
     if state == State.INVALID or node is home or home is None or node.engine.regions[number].replica:
         return
-    copyset = home.engine.regions[number].table.holders.of(page)
+    copyset = home.engine.regions[number].table.copysets.of(page)
     if not copyset >> node.number & 1:
         raise Violation(
             f"{where}: node {node.number} is {state.name}, but not in the copyset {copyset:#x} of its home, "
