@@ -35,11 +35,16 @@ class Invitation(msgspec.Struct, frozen=True):
     tls: tuple[tuple[str, str], ...] = ()
 
     @classmethod
-    def draft(cls, secret: str | None = None) -> Invitation:
+    def create(cls, secret: str | None = None) -> Invitation:
         """Return the invitation to a new cluster on this host, still without addresses."""
         return cls(
             socket.gethostname(), (), secret or make_secret(), tuple(job_variables(os.environ).items())
         )
+
+    def with_addresses(self, hosts: Sequence[str], listening: str) -> Invitation:
+        """Return a copy that offers each of `hosts`, with the port in the address `listening`."""
+        _, port = parse_address(listening)
+        return msgspec.structs.replace(self, addresses=tuple(show_address(host, port) for host in hosts))
 
     def __repr__(self) -> str:
         return f"<Invitation from {self.host}>"
@@ -76,21 +81,23 @@ class Invitation(msgspec.Struct, frozen=True):
 def start_first(start: ManagerStart) -> Invitation:
     """Start the first node of a new cluster.  Its socket defaults to `Invitation.local_address`."""
     hosts = candidate_hosts(os.environ)
-    draft = Invitation.draft()
-    start = start._replace(listener=start.listener or claim_address(draft.local_address()))
-    ready = start_detached(start, ["--listen", show_address(covering_host(hosts), 0)], draft.environment())
-    _, port = parse_address(ready.listen)
-    return msgspec.structs.replace(draft, addresses=tuple(show_address(host, port) for host in hosts))
-
-
-def covering_host(hosts: Sequence[str]) -> str:
-    """Return the address at which one socket accepts connections to all of `hosts`."""
-    if len(hosts) == 1:
-        return hosts[0]
-    return "::" if any(":" in host for host in hosts) else "0.0.0.0"
+    invitation = Invitation.create()
+    start = start._replace(listener=start.listener or claim_address(invitation.local_address()))
+    ready = start_detached(start, first_options(hosts), invitation.environment())
+    return invitation.with_addresses(hosts, ready.listen)
 
 
 def start_invited(invitation: Invitation, route: Route, start: ManagerStart) -> None:
     """Start a node, and wait until it has joined the cluster."""
-    options = ["--listen", show_address(route.local_host, 0), "--join", route.peer]
-    start_detached(start, options, invitation.environment())
+    start_detached(start, invited_options(route), invitation.environment())
+
+
+def first_options(hosts: Sequence[str]) -> list[str]:
+    """Return the options with which the first manager accepts connections to all of `hosts`."""
+    wildcard = "::" if any(":" in host for host in hosts) else "0.0.0.0"
+    return ["--listen", show_address(hosts[0] if len(hosts) == 1 else wildcard, 0)]
+
+
+def invited_options(route: Route) -> list[str]:
+    """Return the options with which a manager joins the first node along `route`."""
+    return ["--listen", show_address(route.local_host, 0), "--join", route.peer]

@@ -27,12 +27,10 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from msgspec.structs import replace
-
 from dsm import config, log
 from dsm.errors import DSMError
 from dsm.interfaces import candidate_hosts, find_route, find_routes
-from dsm.invitation import Invitation, covering_host
+from dsm.invitation import Invitation, first_options, invited_options
 from dsm.launch import processes
 from dsm.launch.managers import END_S, LaunchedManager, ManagerGroup
 from dsm.launch.processes import STOP_S, LaunchedWorker, worker_environment
@@ -43,7 +41,6 @@ from dsm.loop import Loop
 from dsm.manager_process import manager_command
 from dsm.parent import continue_on_parent_death, kill_on_parent_death
 from dsm.spill import check_directory
-from dsm.wire.address import parse_address, show_address
 
 
 class _HostAgent:
@@ -162,19 +159,16 @@ class _HostAgent:
         """Return the options with which the manager accepts `invitation`, or founds the cluster."""
         if invitation:
             self._invitation = Invitation.decode(invitation)
-            route = find_route(self._invitation.addresses, os.environ)
-            return ["--listen", show_address(route.local_host, 0), "--join", route.peer]
-        self._invitation = Invitation.draft(secret)
+            return invited_options(find_route(self._invitation.addresses, os.environ))
+        self._invitation = Invitation.create(secret)
         self._offered = candidate_hosts(os.environ)
-        return ["--listen", show_address(covering_host(self._offered), 0)]
+        return first_options(self._offered)
 
     def _invite(self, manager: LaunchedManager) -> str:
         """Return the invitation for the other hosts if this is the first one."""
         if not self._invitation or not self._offered:
             return ""
-        _, port = parse_address(manager.listen)
-        addresses = tuple(show_address(host, port) for host in self._offered)
-        return replace(self._invitation, addresses=addresses).encode()
+        return self._invitation.with_addresses(self._offered, manager.listen).encode()
 
     def _manager_failed(self, manager: LaunchedManager | None, message: str) -> None:
         if self._managers and manager and manager.socket:

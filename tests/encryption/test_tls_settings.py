@@ -44,7 +44,7 @@ def test_a_jobs_certificate_is_valid_by_any_clock():
 
 def test_an_invitation_turns_tls_on_and_hides_the_key(monkeypatch):
     monkeypatch.setenv("DSM_TLS", "on")
-    sent = Invitation.draft()
+    sent = Invitation.create()
     monkeypatch.setenv("DSM_TLS", "off")
     received = Invitation.decode(sent.encode())
     assert node_identity(received.environment()).certificate == node_identity(dict(sent.tls)).certificate
