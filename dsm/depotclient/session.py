@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
-import signal
 import socket
 import sys
 import threading
@@ -22,6 +21,7 @@ from typing import Any, TypeVar
 
 from dsm.depot.cache import PageCache, Steps
 from dsm.errors import ClosedError, DSMError, LimitError, NodeLostError, PageTimeoutError
+from dsm.signalmask import block_signals
 from dsm.sockets import hang_up, limit_waits, shut_down
 from dsm.wire import depot as wire
 from dsm.wire.depot import DepotReader, DepotRequest, frame, value_of
@@ -198,7 +198,7 @@ class DepotLink:
         )
 
     def _listen(self) -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGSYS})
+        block_signals()
         sock, reader = self._notices.sock, DepotReader(wire.NoticeBody)
         handlers = self.handlers
         try:

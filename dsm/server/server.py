@@ -20,11 +20,11 @@ from dsm.limits import OS_PAGE_BYTES
 from dsm.log import logger
 from dsm.server.memory import ServerMemory
 from dsm.server.service import Service
+from dsm.signalmask import block_signals
 from dsm.tls.settings import lease_identity
 from dsm.units import bytes_of
 from dsm.wire.address import is_loopback, parse_address, show_address
 from dsm.wire.secret import checked_secret
-from dsm.worker.threads import block_signals
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node

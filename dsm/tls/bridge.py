@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import os
 import select
-import signal
 import socket
 import ssl
 import threading
@@ -18,6 +17,7 @@ from collections.abc import Callable
 
 from dsm.limits import PEER_SILENCE_S
 from dsm.loop import HANGUP, IN, OUT, Loop
+from dsm.signalmask import block_signals
 from dsm.sockets import hang_up
 
 WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -171,7 +171,7 @@ def bridge_in_thread(start: Callable[[Loop], tuple[socket.socket, TlsBridge]]) -
     plain, bridge = start(loop)
 
     def run() -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - {signal.SIGSEGV, signal.SIGBUS})
+        block_signals()
         try:
             loop.run(lambda: bridge.closed)
         finally:

@@ -17,11 +17,11 @@ from dsm import _native
 from dsm.callbacks import Callback, Callbacks
 from dsm.errors import DSMError
 from dsm.log import logger
+from dsm.signalmask import block_signals
 from dsm.wire import mappedleases
 from dsm.worker.attachment import Attachment
 from dsm.worker.regions import RegionTable
 from dsm.worker.session import ManagerSession
-from dsm.worker.threads import block_signals
 
 
 class HeldLease:

@@ -21,12 +21,12 @@ from dsm.errors import (
 )
 from dsm.log import logger
 from dsm.memory.leasetoken import show_id
+from dsm.signalmask import block_signals
 from dsm.wire import control, mappedleases
 from dsm.wire.mappedleases import MapLease
 from dsm.worker.attachment import Attachment
 from dsm.worker.paging import PinTable
 from dsm.worker.regions import RegionTable
-from dsm.worker.threads import block_signals
 
 #: Maps a lease of one server and returns True; returns False if that server does not have the lease.
 Handler = Callable[[MapLease], bool]

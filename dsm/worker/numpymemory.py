@@ -24,6 +24,7 @@ from dsm._native import ffi, lib
 from dsm.errors import DSMError
 from dsm.log import logger
 from dsm.memory.sizeclasses import MAX_SMALL_BYTES, class_of
+from dsm.signalmask import block_signals
 from dsm.worker import numpyhook, threads
 from dsm.worker.heap import Heap
 
@@ -61,7 +62,7 @@ class _AllocatorThread(threading.Thread):
         self._memory.context.lock = threads.RequestLock()
 
     def run(self) -> None:
-        threads.block_signals()
+        block_signals()
         job = ffi.new("struct dsm_numpy_job **")
         while (found := lib.dsm_numpy_next(job, 1 if self.children else 3600)) >= 0:
             self._collect_children()

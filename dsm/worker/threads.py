@@ -29,7 +29,6 @@ import _thread
 import functools
 import os
 import select
-import signal
 import sys
 import threading
 import traceback
@@ -38,19 +37,9 @@ from typing import Any, ParamSpec
 
 from dsm.errors import UsageError
 from dsm.log import logger
+from dsm.signalmask import block_signals
 
 P = ParamSpec("P")
-
-#: Signals that report a fault in the thread itself.  If they were blocked, a fault would kill the process.
-_FAULTS = {
-    signal.SIGSEGV,
-    signal.SIGSYS,
-    signal.SIGBUS,
-    signal.SIGFPE,
-    signal.SIGILL,
-    signal.SIGTRAP,
-    signal.SIGABRT,
-}
 
 
 class _ThisThread(threading.local):
@@ -114,11 +103,6 @@ class RequestLock:
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
-
-
-def block_signals() -> None:
-    """Block signals in the calling thread, so that Ctrl-C wakes the main thread, which handles it."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - _FAULTS)
 
 
 class Watcher:

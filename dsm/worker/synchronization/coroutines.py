@@ -25,8 +25,8 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from dsm.errors import DSMError
+from dsm.signalmask import block_signals
 from dsm.wire.calls import Op
-from dsm.worker import threads
 from dsm.worker.calls import Cancellation
 
 T = TypeVar("T")
@@ -194,7 +194,7 @@ def _start(work: Callable[[], None], loop: asyncio.AbstractEventLoop) -> asyncio
     ended = asyncio.Event()
 
     def run() -> None:
-        threads.block_signals()
+        block_signals()
         try:
             work()
         finally:
