@@ -12,11 +12,12 @@
 ``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
-``DSM_MESH_NODES``                   how many nodes connect to each other at once; set on the first node
+``DSM_MESH_NODES``                   how many nodes connect to each other on joining; set on the first node
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
 ``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
+``DSM_DEADLOCK_TIMEOUT``             seconds until a deadlocked assignment of the step fails; 0: no limit
 ``DSM_TLS``                          on or off: whether to encrypt the traffic between nodes
 ``DSM_TLS_CERT``, ``…KEY``, ``…CA``  the site's certificate, private key and authorities
 ``DSM_LOG``                          log level, or level:file
@@ -38,11 +39,14 @@ from dsm.limits import (
     ADDRESS_ALIGNMENT,
     ADDRESS_HIGH,
     ADDRESS_LOW,
+    DEADLOCK_TIMEOUT_S,
     FAILURE_TIMEOUT_S,
     MAX_NODES,
+    MAX_RENDEZVOUS_S,
     MAX_REPLICAS,
     MESH_NODES,
     PAGE_TIMEOUT_S,
+    RENDEZVOUS_TIMEOUT_S,
 )
 from dsm.units import bytes_of, milliseconds_of
 
@@ -51,8 +55,6 @@ from dsm.units import bytes_of, milliseconds_of
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
 #: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.
 MIN_MEMORY_BYTES = 16 << 20
-#: The default of DSM_JOIN_TIMEOUT, and its maximum, after which other jobs delete the invitation's file.
-_HOSTS_JOIN_S, _LONGEST_JOIN_S = 25.0, 24 * 3600.0
 
 
 def address_range(environ: Mapping[str, str]) -> tuple[int, int]:
@@ -91,7 +93,7 @@ def join_timeout(environ: Mapping[str, str]) -> float:
     UsageError
         DSM_JOIN_TIMEOUT is not a number of seconds.
     """
-    return min(_seconds(environ, "DSM_JOIN_TIMEOUT", _HOSTS_JOIN_S) or math.inf, _LONGEST_JOIN_S)
+    return min(_seconds(environ, "DSM_JOIN_TIMEOUT", RENDEZVOUS_TIMEOUT_S) or math.inf, MAX_RENDEZVOUS_S)
 
 
 def host_failure_grace(environ: Mapping[str, str]) -> float:
@@ -233,6 +235,11 @@ def metadata(environ: Mapping[str, str]) -> str:
     return text
 
 
+def uses_etcd(environ: Mapping[str, str]) -> bool:
+    """Return whether etcd keeps the metadata, so that the cluster can outlive node 0."""
+    return metadata(environ) != "embedded"
+
+
 def etcd_endpoints(url: str) -> list[tuple[str, int] | str]:
     """Return the hosts and ports in ``etcd://host:port,…``, or the Unix socket in ``etcd:///path``.
 
@@ -308,7 +315,6 @@ def tls_files(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
-_DEADLOCK_S = 30.0
 
 
 class CheckpointSettings(NamedTuple):
@@ -341,7 +347,7 @@ def checkpoints(environ: Mapping[str, str]) -> CheckpointSettings | None:
         0 if every in ("0", "0s") else milliseconds_of(every or "10m", "--every or DSM_CHECKPOINT_EVERY")
     )
     path = os.path.realpath(os.path.expanduser(directory))
-    deadlock_s = _seconds(environ, "DSM_DEADLOCK_TIMEOUT", _DEADLOCK_S)
+    deadlock_s = _seconds(environ, "DSM_DEADLOCK_TIMEOUT", DEADLOCK_TIMEOUT_S)
     return CheckpointSettings(path, every_ms / 1000, resumes, resume == "force", deadlock_s)
 
 

@@ -10,6 +10,8 @@ MAX_PAGE_BYTES = 2 * 1024 * 1024
 MAX_NODES = 1024
 #: The same for a cluster with replicas, whose heartbeats and recovery involve every pair of nodes.
 MAX_REPLICATED_NODES = 64
+#: The highest rank of a worker.
+MAX_RANK = 2**31 - 1
 #: Maximum number of workers that can be attached to one node at the same time.
 MAX_WORKERS_PER_NODE = 256
 #: Maximum number of threads in one worker that can be waiting for page faults and calls at the same time.
@@ -92,6 +94,12 @@ SPIN_NS = 100_000
 #: its own maps.
 VMA_RESERVE = 4096
 
+#: The default of DSM_JOIN_TIMEOUT: how many seconds a rank waits for the other hosts of its job.
+RENDEZVOUS_TIMEOUT_S = 25.0
+#: The maximum of DSM_JOIN_TIMEOUT.  Other jobs delete invitation files that are older.
+MAX_RENDEZVOUS_S = 24 * 3600.0
+#: How many seconds all workers may be blocked while some assign `Node.step` (DSM_DEADLOCK_TIMEOUT).
+DEADLOCK_TIMEOUT_S = 30.0
 #: Nodes with lower numbers connect to each other when they join.  Other links open on first use.
 MESH_NODES = 64
 #: How many seconds a peer has to complete the handshake.

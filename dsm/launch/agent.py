@@ -33,7 +33,7 @@ from dsm.interfaces import candidate_hosts, find_route, find_routes
 from dsm.invitation import Invitation, first_options, invited_options
 from dsm.launch import processes
 from dsm.launch.managers import END_S, LaunchedManager, ManagerGroup
-from dsm.launch.processes import STOP_S, LaunchedWorker, worker_environment
+from dsm.launch.processes import LaunchedWorker, worker_environment
 from dsm.launch.signals import Signals
 from dsm.launch.streams import Cursor, Sink
 from dsm.launch.tunnel import GREETING, INPUT, SILENCE_S, Tunnel, output_streams
@@ -100,7 +100,7 @@ class _HostAgent:
         return not self._tunnel.at_end
 
     def _end_descendants(self, kill: bool) -> None:
-        processes.end_descendants(self._loop, self._managers.pids if self._managers else [], STOP_S, kill)
+        processes.end_descendants(self._loop, self._managers.pids if self._managers else [], kill)
 
     def _finish(self) -> None:
         self._finishing = True

@@ -441,7 +441,7 @@ class _ProgramRun:
             self._stop(signal.SIGTERM)
         self._ending = True
         self._loop.run_until(self._workers_ended)
-        processes.end_descendants(self._loop, self._managers.pids, STOP_S, self._killed)
+        processes.end_descendants(self._loop, self._managers.pids, self._killed)
         if self._keyboard:
             self._keyboard.close()
         self._managers.end()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 
+from dsm import config
 from dsm.manager_process import RosterReport
 
 #: The exit status of a job that lost a node, but whose other ranks succeeded.
@@ -16,7 +17,7 @@ class NodeLosses:
 
     def __init__(self, ranks: Sequence[range]) -> None:
         self.ranks = ranks
-        self._has_etcd = os.environ.get("DSM_METADATA", "").strip().startswith("etcd")
+        self._has_etcd = config.uses_etcd(os.environ)
         #: The newest report from any manager.  Its epoch is 0 until the cluster has replicas.
         self.report = RosterReport()
         #: Nodes that an administrator has asked to leave.

@@ -14,7 +14,7 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from dsm import proc
+from dsm import config, proc
 from dsm.errors import DSMError
 from dsm.launch.etcd import PrivateEtcd, provide_etcd
 from dsm.launch.processes import ChildProcess, before_exec, detach
@@ -43,7 +43,7 @@ def shutdown_order(nodes: Sequence[_Node]) -> tuple[Sequence[_Node], Sequence[_N
     The coordinator normally comes last.  In a large cluster, every node would then recover from the departure
     of every other.  There it comes first, which ends the whole cluster unless etcd provides a successor.
     """
-    if len(nodes) > MESH_NODES and not os.environ.get("DSM_METADATA", "").strip().startswith("etcd"):
+    if len(nodes) > MESH_NODES and not config.uses_etcd(os.environ):
         return nodes[:1], nodes[1:]
     return nodes[1:], nodes[:1]
 

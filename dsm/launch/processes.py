@@ -229,7 +229,7 @@ def descendants(without: Iterable[int] = ()) -> list[int]:
     return found
 
 
-def end_descendants(loop: Loop, without: Sequence[int], grace_s: float, kill: bool) -> None:
+def end_descendants(loop: Loop, without: Sequence[int], kill: bool) -> None:
     """Stop all `descendants`, whatever session they are in.  Unless `kill` is set, try SIGTERM first."""
 
     def none_left(number: int, signalled: set[int]) -> bool:
@@ -243,8 +243,8 @@ def end_descendants(loop: Loop, without: Sequence[int], grace_s: float, kill: bo
 
     asked: set[int] = set()
     killed: set[int] = set()
-    if kill or not loop.run_until(lambda: none_left(signal.SIGTERM, asked), grace_s):
-        loop.run_until(lambda: none_left(signal.SIGKILL, killed), grace_s)
+    if kill or not loop.run_until(lambda: none_left(signal.SIGTERM, asked), STOP_S):
+        loop.run_until(lambda: none_left(signal.SIGKILL, killed), STOP_S)
 
 
 def signal_process(pid: int, number: int) -> None:

@@ -18,8 +18,8 @@ from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.transactions import CopyRemoval, CopySearch
 from dsm.errors import UsageError, WireError
-from dsm.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_WORKERS_PER_NODE
-from dsm.manager.metadata.options import MAX_RANK, check_options
+from dsm.limits import ADDRESS_ALIGNMENT, MAX_NODES, MAX_RANK, MAX_WORKERS_PER_NODE
+from dsm.manager.metadata.options import check_options
 from dsm.savepoints.region import SavepointedRegion
 from dsm.types import RegionInfo
 from dsm.wire import membership as meta

@@ -15,10 +15,10 @@ import time
 
 from dsm.errors import UsageError
 from dsm.invitation import Invitation
+from dsm.limits import MAX_RENDEZVOUS_S
 
 _NAME = re.compile(r"\.dsm-job-[0-9a-f]{32}(\.[0-9a-f]{8})?")
 _LOCAL_DIRECTORY = "/dev/shm"
-_STALE_S = 24 * 3600
 _MAX_BYTES = 1 << 16
 ADVICE = "Set DSM_RENDEZVOUS on all hosts to a writable directory that they share"
 
@@ -42,17 +42,17 @@ def local_copy(job: str) -> str:
 
 def write(path: str, invitation: Invitation) -> None:
     """Create or replace the file atomically."""
-    draft = f"{path}.{os.urandom(4).hex()}"
+    temporary = f"{path}.{os.urandom(4).hex()}"
     try:
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             _check_private(path, file.fileno())  # some file systems ignore the mode
             file.write(invitation.encode().encode())
-        os.replace(draft, path)
+        os.replace(temporary, path)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}. {ADVICE}") from None
     finally:
         with contextlib.suppress(OSError):
-            os.unlink(draft)
+            os.unlink(temporary)
     _remove_stale(os.path.dirname(path))
 
 
@@ -86,5 +86,5 @@ def _remove_stale(directory: str) -> None:
         for entry in entries:
             if _NAME.fullmatch(entry.name):
                 status = entry.stat(follow_symlinks=False)
-                if status.st_uid == os.geteuid() and status.st_mtime < time.time() - _STALE_S:
+                if status.st_uid == os.geteuid() and status.st_mtime < time.time() - MAX_RENDEZVOUS_S:
                     os.unlink(entry.path)

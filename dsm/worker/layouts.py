@@ -20,6 +20,7 @@ from dsm.arguments import as_integer, check_name, short_repr
 from dsm.config import default_replicas
 from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
+from dsm.limits import MAX_RANK
 from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionInfo, RegionOptions
 
 #: Maximum size of a numpy array in bytes.
@@ -124,7 +125,7 @@ def check_writer(writer: int | None) -> int | None:
         return None
     advice = "Pass one rank, such as 0 or node.rank"
     rank = as_integer(writer, "writer", advice)
-    if not 0 <= rank < 2**31:
+    if not 0 <= rank <= MAX_RANK:
         raise UsageError(f"writer is {rank}. {advice}")
     return rank
 

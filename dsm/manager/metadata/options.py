@@ -11,6 +11,7 @@ from dsm.errors import UsageError
 from dsm.limits import (
     MAX_NAME_BYTES,
     MAX_PAGE_BYTES,
+    MAX_RANK,
     MAX_REGION_BYTES,
     MAX_REPLICAS,
     MAX_STALENESS_NS,
@@ -36,7 +37,6 @@ from dsm.types import (
 SYNC_KINDS = ("lock", "rwlock", "semaphore", "condition", "event", "barrier", "atomic")
 #: Highest number of a synchronization object; it must fit in a 32-bit header field.
 MAX_OBJECT = 2**32 - 1
-MAX_RANK = 2**31 - 1
 #: Maximum number of characters of a value that error messages show.
 _SHOWN = 80
 
