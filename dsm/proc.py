@@ -149,7 +149,8 @@ def children(pid: int) -> list[Origin]:
 
 def environment(pid: int) -> dict[str, str]:
     """Return the variables with which a process was started; none if they cannot be read."""
-    return dict(entry.partition("=")[::2] for entry in os.fsdecode(_read(pid, "environ")).split("\0"))
+    entries = os.fsdecode(_read(pid, "environ")).split("\0")
+    return dict(entry.partition("=")[::2] for entry in entries if entry)
 
 
 def command_line(pid: int) -> list[str]:

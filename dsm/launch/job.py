@@ -164,8 +164,10 @@ class _ProgramRun:
                 return
             start()
             if not self._loop.run_until(lambda: self._ending or not self._managers.late, READY_S):
-                late = self._managers.late
-                self._fail(f"the manager of node {', '.join(late)} was not ready after {READY_S:.0f} s")
+                self._fail(
+                    f"the manager of {', '.join(self._managers.late)} was not ready after {READY_S:.0f} s. "
+                    "Check whether its host is overloaded, or set DSM_LOG=debug for details"
+                )
         if self._options.replicas and not self._loop.run_until(
             lambda: self._ending or self._losses.is_protected, READY_S
         ):

@@ -225,7 +225,7 @@ class ManagerGroup:
     @property
     def late(self) -> list[str]:
         """The nodes whose managers were started but are not ready."""
-        return [str(number) for number, manager in enumerate(self._managers) if not manager.socket]
+        return [f"node {number}" for number, manager in enumerate(self._managers) if not manager.socket]
 
     def start_first(
         self, options: Sequence[str] = ("--listen", _LOCAL), environment: Mapping[str, str] | None = None

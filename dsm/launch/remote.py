@@ -295,7 +295,7 @@ class HostGroup:
     @property
     def late(self) -> list[str]:
         """The hosts whose managers were started but are not ready."""
-        return [node.name for node in self._nodes[: self._started] if not node.socket]
+        return [f"host {node.name}" for node in self._nodes[: self._started] if not node.socket]
 
     def start_first(self) -> None:
         """Log in to all hosts at once, and start node 0 on the first one."""

@@ -143,7 +143,8 @@ def _apply_hosts(options: argparse.Namespace) -> None:
     ssh.remote_shell()  # refuse a malformed command before anything starts
     if options.nodes > 1 and (options.metadata or config.metadata(os.environ)) == "etcd":
         raise UsageError(
-            "cannot use a private etcd with --hosts: other hosts cannot reach it. Pass --metadata etcd://HOST:PORT"
+            "cannot use a private etcd with --hosts: other hosts cannot reach it. "
+            "Pass --metadata etcd://HOST:PORT"
         )
 
 
@@ -189,8 +190,8 @@ def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace
         )
     if options.replicas and options.nodes > limits.MAX_REPLICATED_NODES:
         parser.error(
-            f"{source} is {options.replicas}, but --nodes is {options.nodes}: the limit with replicas is "
-            f"{limits.MAX_REPLICATED_NODES} nodes. Use fewer nodes, or checkpoints instead of replicas"
+            f"{source} is {options.replicas}, but the job has {options.nodes} nodes: the limit with "
+            f"replicas is {limits.MAX_REPLICATED_NODES} nodes. Use fewer nodes, or checkpoints instead"
         )
     if options.replicas >= options.nodes:
         parser.error(

@@ -157,9 +157,9 @@ class PeerAcceptor:
         return MAX_HALF_OPEN + max(0, unlinked)
 
     def _begin(self, sock: socket.socket) -> None:
-        if len(self._half_open) >= self._most_half_open():
+        if len(self._half_open) >= (most := self._most_half_open()):
             oldest = next(iter(self._half_open.values()))
-            self._refuse(oldest, f"more than {MAX_HALF_OPEN} connections are not authenticated")
+            self._refuse(oldest, f"more than {most} connections are not authenticated")
         members = self._members
         engine = NodeHandshake(
             self._secret,

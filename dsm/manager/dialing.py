@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 #: The pauses after successive hang-ups.
 _PAUSES_S = (0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28)
+_ADVICE = "Check that the node is running, and that all hosts can connect to each other"
 _HANG_UPS = (EOFError, ConnectionResetError, BrokenPipeError)
 
 
@@ -83,12 +84,14 @@ class Dialer:
             except _HANG_UPS:
                 sock.close()
                 if not (pause := next(pauses, 0)):
-                    raise AuthenticationError(f"{name} closed the connection") from None
+                    raise AuthenticationError(f"{name} closed the connection. {_ADVICE}") from None
                 time.sleep(pause)
             except TimeoutError:
-                raise AuthenticationError(f"{name} did not answer within {HANDSHAKE_TIMEOUT_S:g} s") from None
+                raise AuthenticationError(
+                    f"{name} did not answer within {HANDSHAKE_TIMEOUT_S:g} s. {_ADVICE}"
+                ) from None
             except OSError as error:
-                raise AuthenticationError(f"the connection to {name} failed: {error}") from None
+                raise AuthenticationError(f"the connection to {name} failed: {error}. {_ADVICE}") from None
 
     def start(self, address: str, node: int, done: Callable[[Dialed | DSMError], None]) -> Callable[[], None]:
         """Begin to connect to a member at a numeric address; return a function that cancels the attempt.
@@ -221,8 +224,7 @@ class _Dial:
             elif isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
                 self._done(LimitError(self._explain(error, "Raise `ulimit -n` on this host")))
             else:
-                advice = "Check that the node is running, and that all hosts can connect to each other"
-                self._done(AuthenticationError(self._explain(error, advice)))
+                self._done(AuthenticationError(self._explain(error, _ADVICE)))
 
     def _explain(self, error: Exception, advice: str) -> str:
         return f"host {socket.gethostname()} cannot connect to {self._address}: {error}. {advice}."

@@ -54,10 +54,8 @@ class TlsAcceptor:
 
     def begin(self, sock: socket.socket) -> None:
         """Take a new, non-blocking connection."""
-        if len(self._callers) >= self._most_half_open():
-            self._refuse(
-                next(iter(self._callers)), f"more than {MAX_HALF_OPEN} TLS handshakes are incomplete"
-            )
+        if len(self._callers) >= (most := self._most_half_open()):
+            self._refuse(next(iter(self._callers)), f"more than {most} TLS handshakes are incomplete")
         caller = _TlsCaller(sock)
         self._callers[caller] = self._shake_hands(caller)
         self._loop.watch(caller.fd, lambda _: self._advance(caller))
