@@ -1,8 +1,8 @@
 """Chooses the network through which the hosts of a job reach each other.
 
-The first node offers all its addresses (`candidate_hosts`).  Another host dials them at once, picks the best
-one that answers, and listens on its own end of that connection (`find_route`).  DSM_INTERFACE restricts both
-steps.  No host name is resolved, because many hosts map their own name to a loopback address.
+The first node offers all its addresses (`candidate_hosts`).  Another host dials them in parallel, picks the
+best one that answers, and listens on its own end of that connection (`find_route`).  DSM_INTERFACE restricts
+both steps.  No host name is resolved, because many hosts map their own name to a loopback address.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The functions of the C library for memory maps and files that Python lacks, with their signatures."""
+"""Declares the C library's memory and file functions that Python does not expose."""
 
 from ctypes import CDLL, c_int, c_int64, c_size_t, c_ssize_t, c_uint, c_void_p
 

@@ -298,7 +298,7 @@ class HostGroup:
         return [f"host {node.name}" for node in self._nodes[: self._started] if not node.socket]
 
     def start_first(self) -> None:
-        """Log in to all hosts at once, and start node 0 on the first one."""
+        """Log in to all hosts in parallel, and start node 0 on the first one."""
         for name, ranks in self._hosts.items():
             try:
                 self._nodes.append(

@@ -1,11 +1,11 @@
 """Carries messages and byte streams between `dsm run` and its agent on a host, over ssh's input and output.
 
-A frame has a header, a JSON list ``[verb, *arguments]`` and the bytes of a stream.  The receiver
+A packet has a header, a JSON list ``[verb, *arguments]`` and the bytes of a stream.  The receiver
 acknowledges a stream's bytes when it has room for more.  A slow reader therefore stalls only the process that
 writes to it, and signals and exit statuses still get through.  Both ends send heartbeats.
 
 The background jobs of a login script can write to the same connection.  The receiver skips their text between
-frames, and a checksum detects it inside a frame.
+packets, and a checksum detects it inside a packet.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ INPUT = -1
 _HEADER = struct.Struct("<4sIII")
 _MARKER = b"\xffdsm"
 _GARBLED = "another program wrote to the connection. Check the login scripts"
-#: A stream pauses when this many of its frames are unacknowledged.
+#: A stream pauses when this many of its packets are unacknowledged.
 _WINDOW = 4
 
 
@@ -55,7 +55,7 @@ class Tunnel:
     handlers
         Verb -> the function that takes its arguments.
     broken
-        Called with the reason if the other end is silent or sends something other than frames.
+        Called with the reason if the other end is silent or sends something other than packets.
     received
         Bytes that the caller has already read.
     """
@@ -80,7 +80,7 @@ class Tunnel:
         }
         self._broken = broken
         self._received = bytearray(received)
-        #: The descriptor of each outgoing stream, and its number of unacknowledged frames.
+        #: The descriptor of each outgoing stream, and its number of unacknowledged packets.
         self._sources: dict[int, int] = {}
         self._in_flight: dict[int, int] = {}
         self._targets: dict[int, tuple[Callable[[bytes], None], Sink]] = {}

@@ -152,7 +152,7 @@ class PeerAcceptor:
     # -- the handshake -----------------------------------------------------------------------------------
 
     def _most_half_open(self) -> int:
-        # All members without a link may dial at once, for example to reach the home of a barrier.
+        # All members without a link may dial together, for example to reach the home of a barrier.
         unlinked = len(self._members.nodes) - 1 - len(self._members.links) + len(self._members.unconnected)
         return MAX_HALF_OPEN + max(0, unlinked)
 

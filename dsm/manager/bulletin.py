@@ -2,7 +2,7 @@
 
 A small cluster gets the whole list each time (MEMBERS).  A large one gets only the differences (CHANGES), and
 while further nodes are waiting to join, one message covers many new members.  Deaths are never delayed, and
-no other metadata message overtakes the news of a member.
+no other metadata message overtakes the announcement of a member.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dsm.manager.membership import Membership
 from dsm.wire import membership as meta
 from dsm.wire.membership import MetaKind
 
-#: The longest delay of the news of a member.
+#: The most seconds by which the announcement of a new member is delayed.
 _DELAY_S = 0.25
 
 

@@ -51,7 +51,7 @@ class Peering:
         self._dials: dict[int, Callable[[], None]] = {}
         #: New nodes that a peer has mentioned before the coordinator announced them.
         self._unannounced: set[int] = set()
-        #: Called when a link has got its connection.
+        #: Called when a link is connected.
         self.on_connected: Callable[[], None] = lambda: None
         #: Called with an explanation for the user when a dial has failed.
         self.on_failure: Callable[[str], None] = lambda text: None
@@ -105,7 +105,7 @@ class Peering:
                 members.links[node].lose(str(result))
 
     def accepted(self, node: int, sock: socket.socket, leftover: bytes) -> None:
-        """Take a connection or a knock to which `Membership.objection` had no objection."""
+        """Take a connection or a knock that has passed `Membership.objection`."""
         members = self._members
         if node < members.node:
             sock.close()

@@ -14,7 +14,7 @@ from dsm.wire import membership as meta
 
 
 class RollCall:
-    """Answers each `HostReport` when the other hosts have come as far."""
+    """Answers each `HostReport` when the other hosts have reached the same stage."""
 
     def __init__(self, ranks: JobRanks, size: int, live_nodes: Callable[[], Iterable[int]]) -> None:
         self._ranks = ranks
@@ -49,7 +49,8 @@ class RollCall:
             if rank not in self._ranks.missing:
                 self._ranks.cancel_reservation(rank, node)
         while self._launched:
-            self._launched.popitem()[1][1](meta.Finished())
+            _, (_, answer) = self._launched.popitem()
+            answer(meta.Finished())
 
     def _review(self) -> None:
         if joined := self._at("joined"):

@@ -363,7 +363,10 @@ class Budget:
             self._overtake()
 
     def _is_worthwhile(self, cost: EvictionCost) -> bool:
-        """Evicting less would drop the pages of a strided read-ahead as fast as they arrive."""
+        """Return whether the closed sections with this cost add up to `WORTHWHILE_BYTES`.
+
+        Evicting less would drop the pages of a strided read-ahead as fast as they arrive.
+        """
         totals = accumulate(self.charges[key] for key in self._closed[cost])
         return any(total >= WORTHWHILE_BYTES for total in totals)
 

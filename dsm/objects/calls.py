@@ -227,7 +227,13 @@ class CommonObjectCalls(TransferCalls[F]):
 
     @operation
     def drop(self, name: str) -> Steps[bool]:
-        """Remove a published name; return whether it existed.  References to the object stay valid."""
+        """Remove a published name; return whether it existed.  References to the object stay valid.
+
+        Raises
+        ------
+        NotPermittedError
+            The object is read-only for this remote client; see `publish`.
+        """
         return bool((yield wire.DropName(required_name(name, "the object"), self._object_session().proof)))
 
     @operation

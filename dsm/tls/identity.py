@@ -2,7 +2,7 @@
 
 Host names are not checked, because nodes dial numeric addresses.  Instead, the secret's handshake covers the
 server's certificate (`dsm.wire.handshake.bound_secret`), so a certificate from the same authority is not
-enough to get between two nodes.
+enough to intercept a connection.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class TlsIdentity:
         return cast(TlsSocket, context.wrap_socket(sock, is_server, do_handshake_on_connect=False))
 
     def _connect_to_self(self) -> bytes:
-        """Shake hands in memory, so that a bad certificate fails at once and on its own host."""
+        """Shake hands in memory, so that a bad certificate fails early and on its own host."""
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         client, server = self.client.wrap_bio(down, up), self._server.wrap_bio(up, down, server_side=True)
         for end in (client, server) * 3:  # the third round trip is for a HelloRetryRequest

@@ -209,7 +209,18 @@ class Region:
 
     @threads.finishes_elsewhere
     def destroy(self, *, force: bool = False) -> None:
-        """Destroy the region for all workers.  Later accesses raise `ClosedError`.  See `Node.destroy`."""
+        """Destroy the region for all workers.  Later accesses raise `ClosedError`.
+
+        Parameters
+        ----------
+        force
+            True to destroy the region even if another process is its `writer`.
+
+        Raises
+        ------
+        NotPermittedError
+            The region is read-only for this process, and `force` is false.
+        """
         self._check_open()
         if not self._writable and not force:
             raise regionlabels.store_refused(self.number, "destroy", "Destroy it there, or pass force=True")
