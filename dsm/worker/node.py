@@ -484,6 +484,11 @@ class Node(PageCalls, ObjectCalls):
             highest byte are fetched.
         write
             True to fetch the pages for writing, which invalidates the copies on other nodes.
+
+        Raises
+        ------
+        NotPermittedError
+            `write` is true, but the array is read-only for this process.
         """
         if write:
             paging.check_writable(array, self._regions, "prefetch", "Pass write=False")
@@ -508,6 +513,11 @@ class Node(PageCalls, ObjectCalls):
         -------
         Pin
             A context manager; ``with node.pin(a) as b:`` sets ``b`` to `array`.
+
+        Raises
+        ------
+        NotPermittedError
+            `write` is true, but the array is read-only for this process.
         """
         if write:
             paging.check_writable(array, self._regions, "pin", "Pass write=False")
@@ -563,6 +573,8 @@ class Node(PageCalls, ObjectCalls):
         ------
         UsageError
             The array does not have ``consistency="release"``, so its homes cannot move.
+        NotPermittedError
+            The array is read-only for this process.
         PageTimeoutError
             A home did not answer in time.  Some of the pages may already have moved.
         """

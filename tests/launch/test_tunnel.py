@@ -21,7 +21,7 @@ def echo():
 
 
 @pytest.mark.parametrize("noise", [b"\n", b"hi\n", b"\xff", b"You have new mail.\n" * 9])
-def test_text_between_frames_is_skipped(echo, noise):
+def test_text_between_packets_is_skipped(echo, noise):
     tunnel, far, events = echo
     for byte in 2 * (noise + far.recv(999)):
         far.send(bytes([byte]))
@@ -29,7 +29,7 @@ def test_text_between_frames_is_skipped(echo, noise):
     assert events == ["hello", "hello"]
 
 
-def test_text_inside_a_frame_is_reported(echo):
+def test_text_inside_a_packet_is_reported(echo):
     tunnel, far, events = echo
     far.send(far.recv(999).replace(b"hello", b"hel mail lo"))
     tunnel.receive()
