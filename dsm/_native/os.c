@@ -98,9 +98,13 @@ SIGNAL_SAFE void dsm_block_signals(sigset_t *old) {
 
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old) { pthread_sigmask(SIG_SETMASK, old, NULL); }
 
-SIGNAL_SAFE void dsm_die(const char *message) {
-  if (write(STDERR_FILENO, message, strlen(message)) < 0) { /* the signal still reports the failure */
+SIGNAL_SAFE void dsm_print(const char *message) {
+  if (write(STDERR_FILENO, message, strlen(message)) < 0) { /* there is no other place to report this */
   }
+}
+
+SIGNAL_SAFE void dsm_die(const char *message) {
+  dsm_print(message);
   struct sigaction action = {.sa_handler = SIG_DFL};
   sigaction(SIGBUS, &action, NULL);
   sigset_t mask;

@@ -58,6 +58,7 @@ SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context);
 /* Block every signal of this thread, and restore the mask. */
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old);
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old);
+SIGNAL_SAFE void dsm_print(const char *message); /* to standard error */
 /* Print the message and end the process with SIGBUS, because it would continue with wrong data. */
 SIGNAL_SAFE void dsm_die(const char *message);
 

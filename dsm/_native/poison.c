@@ -17,9 +17,10 @@
  *
  * If the thread that faulted holds the interpreter's lock, no other Python thread can run, so waiting for one is
  * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
- * pending, through the functions whose addresses Python passes to dsm_error_hook.  The shim uses nothing else of
- * Python.  Most signal handlers must not call these functions.  This one may: it runs only for an access to a region,
- * and the interpreter never accesses a region while it holds its allocator or its list of threads.
+ * pending (pending.c).
+ *
+ * An operation on a huge array can run for minutes after it has failed, so its error is printed early.  Poisoning pages
+ * of an open region ahead of the thread would be faster, but other threads would lose their writes to those pages.
  */
 #include "worker.h"
 
@@ -29,9 +30,10 @@
 #define RUNS 32        /* more pages than one instruction can access */
 #define LONGEST_RUN 64 /* OS pages poisoned together, only in closed regions */
 #define SLICE_NS 5000000u
-#define LEAVE_NS 1000000000u /* wait at most this long for a thread to leave the handler */
-#define GRACE_NS 20000u      /* then allow it this long to execute its instruction */
-#define REPEAT_NS 10000000u  /* if a thread faults again after this long, C code may have dropped its exception */
+#define LEAVE_NS 1000000000u   /* wait at most this long for a thread to leave the handler */
+#define GRACE_NS 20000u        /* then allow it this long to execute its instruction */
+#define REPEAT_NS 10000000u    /* if a thread faults again after this long, C code may have dropped its exception */
+#define OVERDUE_NS 3000000000u /* longer than _OVERDUE_S in faulterrors.py, whose message is better */
 
 enum state { FREE, QUEUED, TAKEN, PENDING, RAISED };
 
@@ -45,15 +47,14 @@ struct error {
   _Atomic uint32_t left; /* the thread has left the handler */
   struct dsm_error report;
   uint64_t pending_since;
-  uint32_t runs; /* how many there were; the last RUNS are kept */
+  uint64_t print_at; /* when to print the error if Python has not taken it by then */
+  uint32_t runs;     /* how many there were; the last RUNS are kept */
   struct run run[RUNS];
 };
 
 static struct error errors[ERRORS];
 static _Atomic uint32_t open_errors; /* number of errors that are not FREE */
 static _Atomic int locked;           /* held to poison or restore pages, never to wait for a thread */
-
-static struct dsm_interpreter python; /* all NULL until dsm_error_hook */
 
 SIGNAL_SAFE static void lock_errors(void) {
   while (atomic_exchange(&locked, 1)) dsm_pause();
@@ -215,6 +216,7 @@ SIGNAL_SAFE static struct error *queue_error(const struct dsm_error *report, con
     error->report = *report;
     error->run[0] = *run;
     error->runs = 1;
+    error->print_at = dsm_now() + OVERDUE_NS;
     add_relaxed(&open_errors, 1);
     store_ordered(&error->state, QUEUED);
     return error;
@@ -224,24 +226,6 @@ SIGNAL_SAFE static struct error *queue_error(const struct dsm_error *report, con
 
 SIGNAL_SAFE static void notify_python(void) {
   if (dsm_worker.options.error_fd >= 0) dsm_notify(dsm_worker.options.error_fd);
-}
-
-/* If no other Python thread can run, make this thread's exception pending and return true.  PyGILState_Check cannot
- * tell whether the thread holds the lock: it is always true once a subinterpreter has existed. */
-SIGNAL_SAFE static bool make_pending_here(void) {
-  void *own = python.exception ? python.own_state() : NULL;
-  if (!own) return false;
-  bool is_last = python.is_finalizing() && dsm_thread_id() == (uint64_t)getpid();
-  if (own != python.running_state() && !is_last) return false;
-  int before = python.take_lock(); /* does not wait in either case */
-  int threads = python.make_pending((unsigned long)pthread_self(), python.exception);
-  python.drop_lock(before);
-  return threads == 1;
-}
-
-/* Return whether this thread is unknown to Python, and may be working for a finalizer that would use its result. */
-SIGNAL_SAFE static bool has_no_receiver(void) {
-  return python.exception && python.is_finalizing() && !python.own_state();
 }
 
 SIGNAL_SAFE static void wait_until_pending(struct error *error) {
@@ -279,10 +263,19 @@ SIGNAL_SAFE static void add_run(struct error *error, const struct run *run) {
 
 /* C code may have dropped the exception.  Raise it again. */
 SIGNAL_SAFE static void repeat_error(struct error *error) {
-  if (make_pending_here() || load_relaxed(&error->state) != PENDING) return;
+  if (dsm_make_pending_here() || load_relaxed(&error->state) != PENDING) return;
   if (dsm_now() - error->pending_since < REPEAT_NS) return;
   store_ordered(&error->state, QUEUED);
   notify_python();
+}
+
+/* Python cannot print the error while the failed operation holds the interpreter's lock. */
+SIGNAL_SAFE static void print_if_overdue(struct error *error) {
+  if (dsm_now() < error->print_at) return;
+  error->print_at = UINT64_MAX;
+  dsm_print(
+      "dsm: an access to shared memory failed. Python can raise the error only when the running operation ends. Wait "
+      "for it, or kill the process\n");
 }
 
 /* Returns the error if it is new, so that the thread must wait for its exception, or NULL. */
@@ -307,6 +300,7 @@ SIGNAL_SAFE static struct error *poison_locked(struct dsm_region *region, uint64
   if (error) {
     add_run(error, &run);
     repeat_error(error);
+    print_if_overdue(error);
     return NULL;
   }
   struct dsm_error report = {.thread = thread, .address = address, .region = region->number};
@@ -325,9 +319,9 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
   struct error *error = poison_locked(region, address, need, status, peer);
   unlock_errors();
   if (!error) return;
-  if (make_pending_here()) {
+  if (dsm_make_pending_here()) {
     store_ordered(&error->left, 1);
-  } else if (has_no_receiver() && status != load_relaxed(&dsm_worker.status_closed)) {
+  } else if (dsm_has_no_receiver() && status != load_relaxed(&dsm_worker.status_closed)) {
     dsm_die("dsm: cannot report that a page is unavailable: Python is shutting down\n");
   } else {
     wait_until_pending(error);
@@ -336,7 +330,9 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
 
 /* ---- errors, in the Python thread that raises them ---- */
 
-void dsm_error_hook(const struct dsm_interpreter *interpreter) { python = *interpreter; }
+void dsm_errors_settle(void) {
+  if (!load_ordered(&open_errors)) dsm_monitor_returns(false);
+}
 
 int dsm_error_take(struct dsm_error *report) {
   for (uint32_t i = 0; i < ERRORS; i++) {
@@ -364,6 +360,7 @@ int dsm_error_pending(const struct dsm_error *report) {
   struct error *error = taken_error(report);
   if (error) {
     error->pending_since = dsm_now();
+    error->print_at = UINT64_MAX;
     store_ordered(&error->state, PENDING);
     dsm_futex_wake(&error->state);
   }

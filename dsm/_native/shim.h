@@ -385,7 +385,7 @@ int dsm_error_take(struct dsm_error *error);
 int dsm_error_pending(const struct dsm_error *error);
 /* Report that the exception was raised, or cannot be.  The thread continues, and its pages are restored. */
 int dsm_error_raised(const struct dsm_error *error);
-/* The parts of Python with which a thread makes its own exception pending.  The error is queued in any case. */
+/* The parts of Python that pending.c uses.  The error is queued in any case. */
 struct dsm_interpreter {
   void *(*own_state)(void);                   /* PyGILState_GetThisThreadState */
   void *(*running_state)(void);               /* PyThreadState_GetUnchecked */
@@ -394,7 +394,23 @@ struct dsm_interpreter {
   void (*drop_lock)(int);                     /* PyGILState_Release */
   int (*make_pending)(unsigned long, void *); /* PyThreadState_SetAsyncExc */
   void *exception;
+
+  /* Python 3.12 and later, if set_events is not NULL */
+  void *(*set_events)(void *, void **, intptr_t); /* sys.monitoring.set_events */
+  void *tool, *return_events, *no_events;         /* its arguments */
+  void (*clear_error)(void);                      /* PyErr_Clear */
+
+  /* Python 3.11, if safe_point is not NULL */
+  void *safe_point;               /* an empty Python function */
+  void (*pause_tracing)(void *);  /* PyThreadState_EnterTracing */
+  void (*resume_tracing)(void *); /* PyThreadState_LeaveTracing */
+  void *(*call_object)(void *);   /* PyObject_CallNoArgs */
+  void (*drop_reference)(void *); /* Py_DecRef */
+  int (*add_traceback)(void *);   /* PyTraceBack_Here */
 };
+/* Call these two with the interpreter's lock. */
+int dsm_make_pending(unsigned long ident); /* returns 1 if the thread exists */
+void dsm_errors_settle(void);              /* stop monitoring returns if all errors were raised */
 /* Call this before the worker starts. */
 void dsm_error_hook(const struct dsm_interpreter *interpreter);
 /* Let Ctrl-C cancel a wait for memory (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */

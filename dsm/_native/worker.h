@@ -7,6 +7,7 @@
  *   expiry.c     when the service thread must look for expired pages
  *   pages.c      page locks, and changing the access to locked pages
  *   maps.c       staying below the kernel's limit of memory maps
+ *   pending.c    making an exception pending in a Python thread
  *   poison.c     pages that could not be served, and the errors that Python raises for them
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
@@ -204,6 +205,14 @@ SIGNAL_SAFE void dsm_maps_free(uint32_t attempt);
 SIGNAL_SAFE void dsm_maps_check(void);       /* free some if the limit is near */
 int dsm_maps_reserve(void);                  /* set maps aside for errors, unless they still are */
 SIGNAL_SAFE bool dsm_maps_use_reserve(void); /* free those that were set aside; false if that was done before */
+
+/* ---- pending.c ---- */
+
+/* If no other Python thread can run, make this thread's exception pending and return true. */
+SIGNAL_SAFE bool dsm_make_pending_here(void);
+/* Return whether this thread is unknown to Python, and may be working for a finalizer that would use its result. */
+SIGNAL_SAFE bool dsm_has_no_receiver(void);
+SIGNAL_SAFE void dsm_monitor_returns(bool on); /* the caller holds the interpreter's lock */
 
 /* ---- poison.c ---- */
 

@@ -2,8 +2,8 @@
 
 A signal handler cannot raise an exception.  When a page cannot be fetched, the shim's handler maps a *poison
 page* in its place, so that the instruction can finish, and queues the error.  Python raises the error at the
-thread's next *safe point*: the end of a call or of a loop iteration.  Code without a safe point can call
-`Raiser.check`.
+thread's next *safe point*: a call, a return or the end of a loop iteration (see `safepoints`).  Code
+without a safe point can call `Raiser.check`.  If the operation keeps running, dsm prints the error.
 
 To raise the error, dsm makes the class `_PageFault` pending in the thread with `PyThreadState_SetAsyncExc`.
 This function requires the global interpreter lock:
@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import math
 import os
 import signal
 import sys
@@ -39,7 +40,7 @@ from typing import Any, ClassVar
 
 from dsm import _native
 from dsm.errors import DSMError, InternalError, PeerError, Status, error_for
-from dsm.worker import regionlabels, sourcelines
+from dsm.worker import regionlabels, safepoints, sourcelines
 from dsm.worker.threads import Watcher
 
 _REASONS = {
@@ -59,6 +60,9 @@ PAUSE_NS = 1_000_000_000
 
 #: How often to poll the queue in a process where the shim cannot signal errors.
 _POLL_S = 0.005
+
+#: An error is printed if its operation is still accessing absent pages after this long.
+_OVERDUE_S = 2.0
 
 _api = ctypes.pythonapi
 
@@ -124,11 +128,13 @@ class Raiser:
         #: Errors that were taken from the queue but have not been raised yet, by `Thread.ident`.  The shim
         #: does not queue any more errors for these threads.
         self._taken: dict[int, list[_native.PageError]] = {}
+        #: When to print the first error of each thread in `_taken`; infinite once it has been printed.
+        self._print_at: dict[int, float] = {}
         #: The shim writes to this descriptor when a thread is waiting for its exception.  It stays open until
         #: the process exits.
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
-        _install_hook()
+        safepoints.install(_PageFault)
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             _native.lib.dsm_watch_interrupts()
         sourcelines.describe_frames()
@@ -138,6 +144,7 @@ class Raiser:
         """In a forked child, start a new daemon thread and create a new eventfd with the same number."""
         self._mutex = threading.RLock()
         self._taken.clear()
+        self._print_at.clear()
         self._watcher.forget()
         fresh = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         os.dup2(fresh, self.error_fd, inheritable=False)
@@ -184,9 +191,7 @@ class Raiser:
             if ident in self._taken:  # another thread has made an exception pending in this one
                 _discard_pending()
             self._take_all()
-            taken = self._taken.pop(ident, [])
-            for error in taken:
-                _native.error_raised(error)
+            taken = self._finish(ident)
         finally:
             try:  # noqa: SIM105, a context manager could be interrupted too
                 self._mutex.release()
@@ -209,13 +214,39 @@ class Raiser:
         """Drain the error queue, and make an exception pending in every affected thread but this one."""
         while (error := _native.error_take()) is not None:
             for ident in self._receivers(error):
-                self._taken.setdefault(ident, []).append(error)
+                taken = self._taken.setdefault(ident, [])
+                if error not in taken:  # the shim repeats an error while its thread keeps faulting
+                    taken.append(error)
                 if ident != threading.get_ident():
-                    _make_pending(ident, _PageFault)
+                    safepoints.make_pending(ident)
+                    self._print_if_overdue(ident, taken[0])
             _native.error_pending(error)
         for ended in self._taken.keys() - sys._current_frames().keys():
-            for error in self._taken.pop(ended):
-                _native.error_raised(error)
+            self._finish(ended)
+
+    def _finish(self, ident: int) -> list[_native.PageError]:
+        """Remove and return a thread's errors, and restore their pages."""
+        self._print_at.pop(ident, None)
+        taken = self._taken.pop(ident, [])
+        for error in taken:
+            _native.error_raised(error)
+        if taken and not self._taken:
+            safepoints.remove_if_unused()
+        return taken
+
+    def _print_if_overdue(self, ident: int, error: _native.PageError) -> None:
+        now = time.monotonic()
+        if now < self._print_at.setdefault(ident, now + _OVERDUE_S):
+            return
+        self._print_at[ident] = math.inf
+        exception = self._exception(error)
+        message = (
+            f"dsm: {type(exception).__name__}: {exception}\n"
+            "dsm: Python can raise this error only when the running operation ends, which may take minutes. "
+            f"Wait for it, or kill process {os.getpid()}\n"
+        )
+        with contextlib.suppress(OSError):
+            os.write(2, message.encode(errors="backslashreplace"))
 
     def _receivers(self, error: _native.PageError) -> set[int]:
         """Return the `Thread.ident` of each thread that must raise an error."""
@@ -256,24 +287,6 @@ class Raiser:
             exception.region = regionlabels.name_of(error.region)
             exception.page, exception.peer = error.page, peer
         return exception
-
-
-def _install_hook() -> None:
-    """Give the shim the functions that its handler calls to make `_PageFault` pending."""
-    renamed = sys.version_info >= (3, 13)
-    functions = {
-        "own_state": "PyGILState_GetThisThreadState",
-        "running_state": "PyThreadState_GetUnchecked" if renamed else "_PyThreadState_UncheckedGet",
-        "is_finalizing": "Py_IsFinalizing" if renamed else "_Py_IsFinalizing",
-        "take_lock": "PyGILState_Ensure",
-        "drop_lock": "PyGILState_Release",
-        "make_pending": "PyThreadState_SetAsyncExc",
-    }
-    addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
-    _api.Py_IncRef(ctypes.py_object(_PageFault))  # the shim's reference outlives this module
-    addresses["exception"] = id(_PageFault)
-    pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
-    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
 
 
 def _die(native_id: int, exception: BaseException) -> None:

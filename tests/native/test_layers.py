@@ -24,8 +24,9 @@ SYSTEM_CALLS = {
     "madvise", "mmap", "mprotect", "mremap", "munmap", "nanosleep", "sched_getscheduler", "sched_yield",
     "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall",
 }  # fmt: skip
-#: ... and these function pointers (poison.c and samples.c explain why).
+#: ... and these function pointers (pending.c and samples.c explain why).
 POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}
+POINTERS |= {"set_events", "clear_error", "pause_tracing", "resume_tracing"}
 POINTERS |= {"line_of", "length_of", "character_of"}
 POINTERS |= {"python_handler"}  # itself a signal handler
 #: Macros and builtins for atomics and bits.

@@ -1,0 +1,128 @@
+"""Makes sure that a pending exception is raised before the function that caused it returns.
+
+Python raises a pending exception at a *safe point*: the start or end of a call, or the end of a loop
+iteration.  ``dsm/_native/pending.c`` adds a safe point to every return while an exception is pending, and
+this module gives it the parts of the interpreter that it needs.
+
+The next safe point may also be the start of a finalizer, whose exceptions Python only prints.  This module
+then raises the exception again in the function that the finalizer interrupted.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import opcode
+import sys
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from dsm import _native
+from dsm.errors import DSMError
+
+_api = ctypes.pythonapi
+
+#: The tool identifiers that `sys.monitoring` does not reserve for debuggers, profilers and the like.
+_TOOLS = (3, 4)
+
+
+def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
+    """Return a function of the shim that keeps the interpreter's lock, which cffi would release."""
+    address = _native.ffi.cast("uintptr_t", _native.ffi.addressof(_native.lib, name))
+    return ctypes.PYFUNCTYPE(*signature)(int(address))
+
+
+#: Makes the installed exception class pending in the thread with the given `Thread.ident`.
+make_pending = _holding_lock("dsm_make_pending", ctypes.c_int, ctypes.c_ulong)
+#: Removes the safe points from returns, unless a thread still has an error.
+remove_if_unused = _holding_lock("dsm_errors_settle", None)
+
+
+def _raise_failed_access(*event: object) -> None:
+    """Do nothing: the start of a function is a safe point."""
+
+
+def install(exception: type[BaseException]) -> None:
+    """Enable the shim to make `exception` pending.  The class must define ``__new__``."""
+    renamed = sys.version_info >= (3, 13)
+    functions = {
+        "own_state": "PyGILState_GetThisThreadState",
+        "running_state": "PyThreadState_GetUnchecked" if renamed else "_PyThreadState_UncheckedGet",
+        "is_finalizing": "Py_IsFinalizing" if renamed else "_Py_IsFinalizing",
+        "take_lock": "PyGILState_Ensure",
+        "drop_lock": "PyGILState_Release",
+        "make_pending": "PyThreadState_SetAsyncExc",
+        "clear_error": "PyErr_Clear",
+        "pause_tracing": "PyThreadState_EnterTracing",
+        "resume_tracing": "PyThreadState_LeaveTracing",
+        "call_object": "PyObject_CallNoArgs",
+        "drop_reference": "Py_DecRef",
+        "add_traceback": "PyTraceBack_Here",
+    }
+    addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
+    addresses["exception"] = _keep(exception)
+    if hasattr(sys, "monitoring"):
+        addresses.update(_register_tool(sys.monitoring))
+    else:
+        addresses["safe_point"] = _keep(_raise_failed_access)
+        _skip_first_safe_point(exception.__new__)
+    pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
+    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
+    sys.unraisablehook = functools.partial(_rescue, sys.unraisablehook)
+
+
+def _keep(value: object) -> int:
+    """Return the address of an object, with a reference for the shim that outlives this module."""
+    _api.Py_IncRef(ctypes.py_object(value))
+    return id(value)
+
+
+def _register_tool(monitoring: Any) -> dict[str, int]:
+    """Register callbacks for returns, and return the fields with which the shim turns them on."""
+    tool = next((each for each in _TOOLS if monitoring.get_tool(each) is None), None)
+    if tool is None:
+        return {}
+    monitoring.use_tool_id(tool, "dsm")
+    events = (monitoring.events.PY_RETURN, monitoring.events.PY_YIELD, monitoring.events.PY_UNWIND)
+    for event in events:
+        monitoring.register_callback(tool, event, _raise_failed_access)
+    # A normal call would check the stack's depth, which fails on a signal handler's alternate stack.
+    c_function = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCFunction_GetFunction", _api))
+    return {
+        "set_events": c_function(monitoring.set_events),
+        "tool": _keep(tool),
+        "return_events": _keep(sum(events)),
+        "no_events": _keep(0),
+    }
+
+
+def _skip_first_safe_point(function: Any) -> None:
+    """Start a function as Python 3.11 resumes a generator after ``yield from``: without a safe point.
+
+    A profiled thread spins at the start of a function while an exception is pending in another thread, which
+    may be waiting for it.  The constructor of the exception is the only function that starts after the
+    exception was raised and before the shim's profile function has removed itself.
+    """
+    resume, code = opcode.opmap["RESUME"], function.__code__
+    function.__code__ = code.replace(co_code=code.co_code.replace(bytes([resume, 0]), bytes([resume, 2]), 1))
+
+
+def _rescue(previous: Callable[[Any], object], ignored: Any) -> None:
+    """Report an ignored exception, and raise it again if it was already pending when a finalizer started."""
+    previous(ignored)
+    error, trace, interrupted = ignored.exc_value, ignored.exc_traceback, sys._getframe().f_back
+    if not isinstance(error, DSMError) or trace is None or interrupted is None or sys.gettrace():
+        return
+    if trace.tb_frame.f_code.co_code[trace.tb_lasti] != opcode.opmap["RESUME"]:
+        return
+    line = interrupted.f_lineno
+
+    # If the exception were pending again, it would hit the next finalizer.
+    def raise_again(frame: FrameType, event: str, value: object) -> Any:
+        if event == "line" and frame.f_lineno < line:  # let a `with` statement call `__exit__`
+            return raise_again
+        raise error.with_traceback(None)  # this also ends the tracing
+
+    interrupted.f_trace = raise_again
+    sys.settrace(lambda *event: None)
