@@ -54,6 +54,12 @@ def test_an_array_outlives_the_worker_that_created_it(engine):
 
 @engines_only
 @both
+def test_a_failed_access_in_the_last_statement_fails_the_task(engine):
+    run(engine, "failed_access")
+
+
+@engines_only
+@both
 def test_a_worker_that_cannot_reach_the_cluster_names_its_host_and_the_address(engine):
     run(engine, "unreachable")
 

@@ -157,6 +157,18 @@ def data_outlives_workers(engine):
         wait_for_managers(0)
 
 
+def failed_access(engine):
+    def fill():
+        dsm.attach().array("large", 10**7)[:] = 1
+
+    engine.start(beta=1)
+    os.environ["DSM_MEMORY"] = "16M"
+    engine.connect()
+    with pytest.raises(dsm.LimitError):
+        engine.call("beta", fill)
+    assert engine.call("beta", lambda: 1) == 1
+
+
 def unreachable(engine):
     engine.start(beta=1)
     os.environ["DSM_JOIN_TIMEOUT"] = "15"
