@@ -30,7 +30,7 @@ import gc
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from dsm import backports, compatibility
+from dsm import backports, compatibility, forkhooks
 from dsm.errors import (
     AddressRangeError,
     AuthenticationError,
@@ -59,6 +59,7 @@ from dsm.errors import (
 )
 
 backports.install()
+forkhooks.install()
 
 if TYPE_CHECKING:
     from dsm.client import (
@@ -77,11 +78,11 @@ if TYPE_CHECKING:
     from dsm.objects.pools import ObjectPool
     from dsm.server import Server
     from dsm.wire.status import ObjectPoolInfo, ObjectTypeInfo
+    from dsm.worker.arrayinfo import ArrayInfo
     from dsm.worker.attach import attach
     from dsm.worker.block import Block, BlockRef
     from dsm.worker.heap import Heap
     from dsm.worker.heapstatistics import HeapStatistics, PoolStatistics
-    from dsm.worker.layouts import ArrayInfo
     from dsm.worker.lease import Lease, LeaseInfo, LeaseRef
     from dsm.worker.node import Node
     from dsm.worker.paging import Pin
@@ -114,7 +115,7 @@ _HOMES = {
     "ObjectTypeInfo": "dsm.wire.status",
     "Server": "dsm.server",
     "attach": "dsm.worker.attach",
-    "ArrayInfo": "dsm.worker.layouts",
+    "ArrayInfo": "dsm.worker.arrayinfo",
     "Lease": "dsm.worker.lease",
     "LeaseInfo": "dsm.worker.lease",
     "LeaseRef": "dsm.worker.lease",
@@ -215,6 +216,12 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")
+    if "attach" in globals() and home.startswith(
+        "dsm.worker."
+    ):  # a signal handler may use the node meanwhile
+        from dsm.worker.deferred import load
+
+        load(home)
     collects = gc.isenabled()
     try:
         gc.disable()  # imports leave almost no garbage, but would trigger many collections

@@ -28,7 +28,8 @@ from dsm.interfaces import find_route
 from dsm.invitation import Invitation, start_first, start_invited
 from dsm.manager_process import ManagerStart, claim_address, cluster_address
 from dsm.wire import control
-from dsm.wire.administration import Administer, DrainNode, admin_key
+from dsm.wire.administration import Administer, DrainNode
+from dsm.wire.secret import admin_key
 from dsm.worker import current, discovery
 from dsm.worker.attach import attach
 from dsm.worker.current import current_node

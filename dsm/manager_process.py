@@ -14,6 +14,8 @@ Managers are started by launchers, by workers without a node (`start_private`) a
 * ``--socket-fd`` is the local socket, if the starting process has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting (`dsm.parent`).  A manager that is
   ready gets SIGCONT instead, so that it notices the closed pipe even if it was stopped.
+
+Most workers find a running node, so the functions that start one import their own standard modules.
 """
 
 from __future__ import annotations
@@ -23,9 +25,7 @@ import os
 import select
 import socket
 import struct
-import subprocess
 import sys
-import sysconfig
 import time
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -137,6 +137,8 @@ def manager_command() -> list[str]:
 
 def manager_environment(secret: str | None = None) -> dict[str, str]:
     """Return a copy of this process's environment for a manager: remove job settings and add `secret`."""
+    import sysconfig
+
     environment = {key: value for key, value in os.environ.items() if key not in _PLACE}
     if secret is not None:
         environment["DSM_SECRET"] = secret
@@ -160,7 +162,7 @@ def error_line(error: Exception) -> bytes:
 
 
 def _encode(message: dict[str, object]) -> bytes:
-    import json  # a worker that finds a running node never needs it
+    import json
 
     return json.dumps(message).encode() + b"\n"
 
@@ -279,6 +281,8 @@ def start_detached(start: ManagerStart, network: Sequence[str], environment: dic
 
 def _spawn(command: list[str], environment: dict[str, str], passed: list[int], errors: int) -> None:
     """Start a command through a shell that exits immediately, so that init becomes its parent."""
+    import subprocess
+
     subprocess.run(
         ["/bin/sh", "-c", '"$@" &', "dsm", *command],
         stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=errors, pass_fds=passed,

@@ -38,6 +38,7 @@ FLOORS = {
     "dsm.sockets": 2,
     "dsm.signalmask": 2,
     "dsm.libc": 1.9,
+    "dsm.forkhooks": 2,
     "dsm.spill": 2,
     "dsm._native": 2,
     "dsm.backports": 2,

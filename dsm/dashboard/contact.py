@@ -13,9 +13,10 @@ import msgspec
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.inspection import ManagerConnection, failure_reason, find_clusters
 from dsm.proc import manager_sockets, process_state
-from dsm.wire.administration import AdminAction, Administer, Administered, admin_key
+from dsm.wire.administration import AdminAction, Administer, Administered
 from dsm.wire.control import StatusReply
 from dsm.wire.observation import NodeActivity, Observation, ObservationQuestion, Observe
+from dsm.wire.secret import admin_key
 from dsm.wire.status import STOPPED
 
 #: How long to wait for an administrative request.

@@ -19,6 +19,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from dsm import forkhooks
 from dsm.depot.cache import PageCache, Steps
 from dsm.errors import ClosedError, DSMError, LimitError, NodeLostError, PageTimeoutError
 from dsm.signalmask import block_signals
@@ -347,4 +348,4 @@ def _after_fork() -> None:
         client._after_fork()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+forkhooks.in_child.append(_after_fork)

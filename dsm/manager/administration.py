@@ -26,6 +26,7 @@ from dsm.wire import administration as wire
 from dsm.wire import membership as meta
 from dsm.wire.control import Failed
 from dsm.wire.membership import MetaKind
+from dsm.wire.secret import admin_key
 
 Report = Callable[[wire.Administered | Failed], None]
 
@@ -87,7 +88,7 @@ class AdminRequests:
 
     def _ask(self, session: WorkerSession, number: int, body: wire.Administer) -> None:
         members, action = self._members, body.action
-        if not hmac.compare_digest(body.key, wire.admin_key(self._secret, members.cluster.hex())):
+        if not hmac.compare_digest(body.key, admin_key(self._secret, members.cluster.hex())):
             raise AuthenticationError(
                 "cannot administer the cluster: the secret is wrong. Use the contents of the --secret-file "
                 "that `dsm run` or `dsm node` was started with"

@@ -10,6 +10,8 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 
+from dsm import forkhooks
+
 
 class ForkKeeper:
     """At each fork, keeps the result of ``references()`` on behalf of the child."""
@@ -23,9 +25,8 @@ class ForkKeeper:
 
     def install(self) -> None:
         """Register the fork handlers."""
-        os.register_at_fork(
-            before=self._before, after_in_parent=self._in_parent, after_in_child=self._in_child
-        )
+        os.register_at_fork(before=self._before, after_in_parent=self._in_parent)
+        forkhooks.in_child.append(self._in_child)
 
     def _before(self) -> None:
         if references := self._references():

@@ -7,7 +7,6 @@ an unreachable object occupies only one thread.  Threads exist only while there 
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 import threading
 from collections import deque
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+from dsm import forkhooks
 from dsm.errors import DSMError
 from dsm.limits import OBJECT_TRANSFER_THREADS
 from dsm.log import logger
@@ -38,7 +38,7 @@ class TransferScheduler:
 
     def __init__(self) -> None:
         self._reset()
-        os.register_at_fork(after_in_child=self._reset)
+        forkhooks.in_child.append(self._reset)
 
     def _reset(self) -> None:
         self._mutex = threading.RLock()  # a finalizer or signal handler may start an operation

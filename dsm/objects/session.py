@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from dsm import forkhooks
 from dsm.callbacks import Callbacks
 from dsm.depot.cache import Steps
 from dsm.depotclient.session import ENDED, DepotClient, DepotLink
@@ -159,7 +160,7 @@ class ObjectSession:
 
 
 _sessions: dict[DepotLink, ObjectSession] = {}
-os.register_at_fork(after_in_child=_sessions.clear)
+forkhooks.in_child.append(_sessions.clear)
 
 
 def references_to(number: int) -> list[ObjectReference]:

@@ -98,7 +98,7 @@ class ClusterLeases:
         self._moves = threading.Condition()
         #: The lease list that each client is still reading, oldest first.
         self._lists: OrderedDict[object, bytes] = OrderedDict()
-        self._stop_serving = node._served.serve(self._map_lease)
+        self._stop_serving = node._features.served.serve(self._map_lease)
 
     def close(self) -> None:
         """Tell the threads to end, without waiting for them."""
@@ -168,7 +168,9 @@ class ClusterLeases:
             lease = self._open.get(token)
         if lease is not None and lease.expires_in > 0:
             return lease
-        other_servers = len(self._node._served) > 1  # another server in this process might have the lease
+        other_servers = (
+            len(self._node._features.served) > 1
+        )  # another server in this process might have the lease
         try:
             lease = self._node._open_lease(token[:ID_BYTES], token[ID_BYTES:], other_servers)
         except (NotPermittedError, UnknownLeaseError):
@@ -215,7 +217,7 @@ class ClusterLeases:
         """Unmap leases that are no longer used here, because their regions would otherwise accumulate."""
         while self._unused:
             with contextlib.suppress(IndexError, DSMError):  # another thread was faster, or the node ended
-                self._node._leases.close_handle(self._unused.popleft())
+                self._node._features.leases.close_handle(self._unused.popleft())
 
     # -- lists of leases ---------------------------------------------------------------------------------
 
@@ -273,7 +275,7 @@ class ClusterLeases:
                 raise LeaseExpiredError(
                     f"lease {show_id(record.id)} has expired. Take a new lease, and renew it in time"
                 )
-            self._node._served.adopt(
+            self._node._features.served.adopt(
                 record.id,
                 record.write_digest,
                 record.read_digest,

@@ -28,7 +28,14 @@ from dsm.interpreter import module_command, search_path
 from dsm.launch.processes import become_subreaper
 
 #: Modules that every manager or worker needs.
-_IMPORTED = ("dsm.manager.__main__", "dsm.testing.serving", "dsm.worker.attach", "numpy")
+_IMPORTED = (
+    "dsm.manager.__main__",
+    "dsm.testing.serving",
+    "dsm.worker.attach",
+    "dsm.worker.features",
+    "dsm.worker.reference",
+    "dsm.worker.statistics",
+)
 #: Maximum size of a request, which consists mostly of environment variables.
 MAX_BYTES = 1 << 17
 MAX_DESCRIPTORS = 16

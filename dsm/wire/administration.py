@@ -1,6 +1,5 @@
 """Administrative requests.  The dashboard accepts the same types as JSON."""
 
-import hmac
 from typing import Annotated
 
 import msgspec
@@ -60,7 +59,7 @@ class Administer(msgspec.Struct, frozen=True, tag=True):
     """Carry out an action; allowed before `Attach`.  Answer: `Administered`."""
 
     action: AdminAction
-    #: From `admin_key`.
+    #: From `dsm.wire.secret.admin_key`.
     key: bytes
 
 
@@ -68,8 +67,3 @@ class Administered(msgspec.Struct, frozen=True, tag=True):
     """The action was carried out."""
 
     message: str
-
-
-def admin_key(secret: bytes, cluster: str) -> bytes:
-    """Return the proof that an administrator knows the secret of a cluster."""
-    return hmac.digest(secret, b"dsm administration " + cluster.encode(), "sha256")

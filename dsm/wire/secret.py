@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import stat
 from collections.abc import Mapping
@@ -132,3 +133,8 @@ def _check_file(path: str, status: os.stat_result) -> None:
             f"the secret file {path} has mode {mode:04o}, so other users may read or change it. "
             f"Run `chmod 600 {path}`"
         )
+
+
+def admin_key(secret: bytes, cluster: str) -> bytes:
+    """Return the proof that an administrator knows the secret of a cluster."""
+    return hmac.digest(secret, b"dsm administration " + cluster.encode(), "sha256")

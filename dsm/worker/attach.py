@@ -6,18 +6,23 @@ keeps the same `Node` object, but attaches as a separate worker.
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import sys
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from dsm import config
 from dsm.errors import DSMError, LimitError, UsageError
-from dsm.worker import current, discovery, ending, hooks, oslimits, reference
+from dsm.worker import current, deferred, discovery, ending, hooks, libraries, oslimits, relatives
 from dsm.worker.current import current_node
 from dsm.worker.faulterrors import Raiser
 from dsm.worker.node import Node
 from dsm.worker.threads import RequestLock
+
+if TYPE_CHECKING:
+    from dsm.worker import reference
+else:
+    reference = deferred.DeferredModule("dsm.worker.reference")
 
 #: Guards the variables below and `current.node`; a forked child creates a new lock.
 _lock = RequestLock()
@@ -108,13 +113,13 @@ def _start_checkpoints(node: Node) -> None:
     """If this process is a rank of a job with checkpoints, take part in them."""
     global _on_step
     settings = config.checkpoints(os.environ)
-    is_child = multiprocessing.parent_process() or hasattr(multiprocessing.current_process(), "_inheriting")
-    if settings and not is_child and not node._attachment.place.guest:
+    if settings and not relatives.is_multiprocessing_child() and not node._attachment.place.guest:
         from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
         from dsm.worker.checkpoints.team import Team
 
         size = 1 if node._attachment.place.private else node.size
-        schedule = CheckpointSchedule(settings, Team(node._heaps._context, node._objects, node._heaps, size))
+        heaps = node._features.heaps
+        schedule = CheckpointSchedule(settings, Team(heaps._context, node._objects, heaps, size))
         node._step, _on_step = schedule.start(), schedule.reach
         for name in config.CHECKPOINT_VARIABLES:  # child processes are not ranks
             os.environ.pop(name, None)
@@ -140,7 +145,8 @@ def _prepare() -> None:
         return
     hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
-    reference.install()
+    deferred.install()
+    libraries.install(lambda what: reference.reduce(what))
     ending.install()
     os.register_at_fork(after_in_child=_after_fork)
 

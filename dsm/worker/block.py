@@ -246,7 +246,9 @@ class BlockRef:
         ClosedError, UnknownNameError
             The heap was destroyed, or the block was freed and its memory was returned to the system.
         """
-        block: Block = current.attach_to(self.cluster, "this block")._heaps.find(self.heap)._adopt(self)
+        block: Block = (
+            current.attach_to(self.cluster, "this block")._features.heaps.find(self.heap)._adopt(self)
+        )
         return block
 
 

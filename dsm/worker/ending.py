@@ -16,16 +16,17 @@ import atexit
 import contextlib
 import ctypes
 import functools
-import multiprocessing
-import multiprocessing.util  # registers its exit function now, so that it runs after `_at_exit`
 import os
 import sys
 import threading
 from collections.abc import Callable
+from types import ModuleType
+from typing import Any
 
 from dsm.errors import ClosedError, NodeLostError
 from dsm.wire import control
 from dsm.worker.current import current_node
+from dsm.worker.imports import when_imported
 
 #: The id of this process if it is a multiprocessing child whose target function raised an exception.
 _failed_child: int | None = None
@@ -33,8 +34,26 @@ _failed_child: int | None = None
 
 def install() -> None:
     """Register the functions that run when this process or a forked child exits."""
+    _join_children_last()
     atexit.register(_at_exit)
     threading._shutdown = functools.partial(_join_threads, threading._shutdown)  # type: ignore[attr-defined]
+
+
+def _join_children_last() -> None:
+    """Make multiprocessing's exit function run after `_at_exit`, even if the program imports it later."""
+    postponed: list[Callable[[], None]] = []
+
+    def postpone(util: ModuleType) -> None:
+        atexit.unregister(util._exit_function)
+        postponed.append(util._exit_function)
+
+    def run() -> None:
+        for function in postponed:
+            function()
+
+    if "multiprocessing.util" not in sys.modules:
+        atexit.register(run)
+        when_imported(["multiprocessing.util"], postpone)
 
 
 def _join_threads(shutdown: Callable[[], None]) -> None:
@@ -67,7 +86,8 @@ def _at_exit() -> None:
         return
     # The last garbage collection must not close the connection while other finalizers still need it.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(node._attachment.session))
-    node._leases.drop_callbacks()
+    if used := node._used_features:
+        used.stop()
     _report(failed=_failed_child == os.getpid() or (hasattr(sys, "last_value") and not hasattr(sys, "ps1")))
 
 
@@ -92,4 +112,5 @@ def _has_daemon_threads() -> bool:
 
 def _waits_for_others() -> bool:
     """Whether this process will join its children or call MPI_Finalize before it ends."""
-    return "mpi4py.MPI" in sys.modules or any(not child.daemon for child in multiprocessing.active_children())
+    children: list[Any] = getattr(sys.modules.get("multiprocessing"), "active_children", list)()
+    return "mpi4py.MPI" in sys.modules or any(not child.daemon for child in children)

@@ -542,7 +542,7 @@ class Heap:
 
 
 def _open_heap(cluster: str, number: int) -> Heap:
-    heap: Heap = current.attach_to(cluster, "this heap")._heaps.find(number)
+    heap: Heap = current.attach_to(cluster, "this heap")._features.heaps.find(number)
     return heap
 
 

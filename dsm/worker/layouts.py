@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import dataclass
 from typing import Any, SupportsIndex
 
 import msgspec
@@ -21,56 +20,10 @@ from dsm.config import default_replicas
 from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
 from dsm.limits import MAX_RANK
-from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionInfo, RegionOptions
+from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionOptions
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1
-
-
-@dataclass(frozen=True)
-class ArrayInfo:
-    """Describes a named array.  `Node.arrays` returns these objects.
-
-    Attributes
-    ----------
-    shape, dtype, order
-        The same as in numpy; `order` is ``"C"`` or ``"F"``.
-    nbytes
-        Size in bytes.
-    consistency, page_size, home
-        As in `Node.array`.
-    region
-        Number of the array's region.
-    writer
-        The only rank that may write to the array; None if all workers may.
-    """
-
-    shape: tuple[int, ...]
-    dtype: np.dtype[Any]
-    order: str
-    nbytes: int
-    consistency: str
-    page_size: int
-    home: str | int
-    region: int
-    writer: int | None = None
-
-
-def describe(region: RegionInfo) -> ArrayInfo:
-    """Describe the array that `region` was created for."""
-    options, layout = region.options, region.options.layout
-    assert layout is not None
-    return ArrayInfo(
-        tuple(layout.shape),
-        decode_dtype(layout.dtype),
-        layout.order,
-        options.nbytes,
-        options.consistency,
-        options.page_size,
-        options.home,
-        region.region,
-        options.writer,
-    )
 
 
 def default_consistency() -> str:

@@ -6,46 +6,74 @@ This module documents the methods of `Node`; other modules in this package imple
 
 from __future__ import annotations
 
-import functools
 import os
 import uuid
 import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import TracebackType
-from typing import Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 import numpy as np
 import numpy.typing as npt
 
 from dsm import arguments, dtypes
-from dsm.depotclient.pages import PageCalls
-from dsm.depotclient.session import DepotClient
 from dsm.errors import UsageError
-from dsm.limits import DEPOT_TIMEOUT_S
-from dsm.objects.calls import ObjectCalls
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
 from dsm.wire import control
-from dsm.worker import current, layouts, loading, npy, numpyhook, numpymemory, pagetable, paging, saving
+from dsm.worker import current, layouts, numpyhook, paging
 from dsm.worker.attachment import HOW_TO_START, Attachment
-from dsm.worker.depot import dial_depot
-from dsm.worker.heap import Heap, HeapTable
-from dsm.worker.heapmemory import HeapContext
-from dsm.worker.heldleases import HeldLeases
-from dsm.worker.lease import Lease, LeaseInfo, identity_of, list_leases, open_lease, take_lease
-from dsm.worker.leaseservers import LocalLeaseServers
-from dsm.worker.objectheaps import ObjectHeaps
+from dsm.worker.deferred import DeferredMethod, DeferredModule
 from dsm.worker.regions import Region, RegionTable
-from dsm.worker.statistics import Statistics, statistics_of
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
 from dsm.worker.threads import finishes_elsewhere
 
+#: The methods that `Node` inherits from `features.DepotCalls`.
+_DEPOT_METHODS = (
+    "compare_exchange", "drop", "fetch_add", "get", "load_object", "names", "need", "new_object",
+    "open_object", "pack_object", "pages", "pool", "publish", "put", "register_type", "transact",
+    "transaction", "types", "unregister_type", "want", "wrap_object", "_after_releases", "_blocking_depot",
+    "_object_session", "_public_future", "_run_after", "_run_blocking", "_run_steps", "_transfer",
+    "_transfer_steps",
+)  # fmt: skip
 
-class Node(PageCalls, ObjectCalls):
+if TYPE_CHECKING:
+    from dsm.depotclient.session import DepotClient
+    from dsm.worker import (
+        arrayinfo,
+        features,
+        lease,
+        loading,
+        npy,
+        numpymemory,
+        pagetable,
+        saving,
+        statistics,
+    )
+    from dsm.worker.features import DepotCalls
+    from dsm.worker.heap import Heap
+    from dsm.worker.lease import Lease, LeaseInfo
+    from dsm.worker.objectheaps import ObjectHeaps
+    from dsm.worker.statistics import Statistics
+else:
+    arrayinfo = DeferredModule("dsm.worker.arrayinfo")
+    features = DeferredModule("dsm.worker.features")
+    lease = DeferredModule("dsm.worker.lease")
+    loading = DeferredModule("dsm.worker.loading")
+    numpymemory = DeferredModule("dsm.worker.numpymemory")
+    pagetable = DeferredModule("dsm.worker.pagetable")
+    saving = DeferredModule("dsm.worker.saving")
+    statistics = DeferredModule("dsm.worker.statistics")
+    DepotCalls = type(
+        "DepotCalls", (), {name: DeferredMethod(features, "DepotCalls") for name in _DEPOT_METHODS}
+    )
+
+
+class Node(DepotCalls):
     """This process's connection to its node.  `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
@@ -58,10 +86,6 @@ class Node(PageCalls, ObjectCalls):
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
-        self._depot = DepotClient(
-            functools.partial(dial_depot, attachment), DEPOT_TIMEOUT_S, attachment.node_id
-        )
-        self._depot.used_by(self)
         self._regions = RegionTable(attachment)
         self._pins = paging.PinTable(self._regions)
         self._objects = ObjectTable(attachment)
@@ -69,10 +93,30 @@ class Node(PageCalls, ObjectCalls):
         self._step = 0
         #: `dsm.attach` sets this if the job has checkpoints.
         self._on_step: Callable[[int], None] | None = None
-        self._leases = HeldLeases(attachment, self._regions)
-        self._served = LocalLeaseServers(attachment, self._regions, self._pins)
-        self._heaps = HeapTable(HeapContext(attachment, self._regions, self.acquire, self.release))
-        self._object_heaps = ObjectHeaps(attachment, self._regions, self._heaps)
+        #: Gets one entry on first use.  `setdefault` picks one if threads or signal handlers race.
+        self._created: dict[str, features.NodeFeatures] = {}
+
+    @property
+    def _features(self) -> features.NodeFeatures:
+        if not self._created:
+            new = features.NodeFeatures(
+                self._attachment, self._regions, self._pins, self.acquire, self.release
+            )
+            if self._created.setdefault("features", new) is new and self.closed:
+                new.close_depot()
+        return self._created["features"]
+
+    @property
+    def _used_features(self) -> features.NodeFeatures | None:
+        return self._created.get("features")
+
+    @property
+    def _depot(self) -> DepotClient:  # type: ignore[override]
+        return self._features.depot
+
+    @property
+    def _object_heaps(self) -> ObjectHeaps:  # type: ignore[override]
+        return self._features.object_heaps
 
     # -- this process in its job and cluster -------------------------------------------------------------
 
@@ -467,10 +511,10 @@ class Node(PageCalls, ObjectCalls):
                 )
             found[0].destroy(force=force)
 
-    def arrays(self) -> dict[str, layouts.ArrayInfo]:
+    def arrays(self) -> dict[str, arrayinfo.ArrayInfo]:
         """Return descriptions of all named arrays in the cluster, by name."""
         regions = [region for region in self._regions.listed() if region.options.layout is not None]
-        return {region.options.name: layouts.describe(region) for region in regions if region.options.name}
+        return {region.options.name: arrayinfo.describe(region) for region in regions if region.options.name}
 
     # -- pages -------------------------------------------------------------------------------------------
 
@@ -649,7 +693,7 @@ class Node(PageCalls, ObjectCalls):
     def _gather_rows(
         self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
     ) -> np.ndarray[Any, Any]:
-        paging.check_table(pages, 1 if only_homes else len(asked))
+        paging.check_table(pages, 1 if only_homes else len(asked), pagetable.COLUMNS.itemsize)
         with numpyhook.private():
             table, silent = pagetable.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
         if silent:
@@ -912,7 +956,7 @@ class Node(PageCalls, ObjectCalls):
         >>> lease = node.lease("1M", "60s")  # doctest: +SKIP
         >>> lease.array((512, 256), "f8")[:] = 1.0  # doctest: +SKIP
         """
-        return take_lease(self._leases, nbytes, duration, heap)
+        return lease.take_lease(self._features.leases, nbytes, duration, heap)
 
     def open_lease(self, what: str | uuid.UUID | bytes, key: bytes | str | None = None) -> Lease:
         """Open an existing lease in the cluster or on one of its lease servers.
@@ -942,16 +986,16 @@ class Node(PageCalls, ObjectCalls):
         PageTimeoutError
             A lease server that may have the lease did not answer.
         """
-        identity, given = identity_of(what, key)
-        return self._open_lease(identity, given, len(self._served) > 0)
+        identity, given = lease.identity_of(what, key)
+        return self._open_lease(identity, given, len(self._features.served) > 0)
 
     def _open_lease(self, identity: bytes, key: bytes, own_servers: bool) -> Lease:
         """Open a lease.  If `own_servers` is true, also search this process's own lease servers."""
-        return open_lease(self._leases, identity, key, own_servers)
+        return lease.open_lease(self._features.leases, identity, key, own_servers)
 
     def leases(self) -> list[LeaseInfo]:
         """Return descriptions of all mapped leases in the cluster, oldest first."""
-        return list_leases(self._attachment)
+        return lease.list_leases(self._attachment)
 
     def heap(
         self, name: str, *, kind: str | None = None, manager: str | None = None,
@@ -1007,7 +1051,7 @@ class Node(PageCalls, ObjectCalls):
             "kind": kind, "manager": manager, "min_system_alloc": min_system_alloc, "max_bytes": max_bytes,
             "page_size": page_size, "consistency": consistency, "debug": debug,
         }  # fmt: skip
-        return self._heaps.open(*heap_options(name, given, os.environ))
+        return self._features.heaps.open(*heap_options(name, given, os.environ))
 
     def numpy_memory(self) -> AbstractContextManager[Heap]:
         """Return a context manager in which numpy places new arrays in shared memory.
@@ -1038,7 +1082,7 @@ class Node(PageCalls, ObjectCalls):
     def statistics(self) -> Statistics:
         """Return the current counters of this node."""
         reply, _ = self._attachment.session.call(control.GetStatistics(), control.NodeCounters)
-        return statistics_of(reply.values, reply.latency_ns_log2)
+        return statistics.statistics_of(reply.values, reply.latency_ns_log2)
 
     def check(self) -> None:
         """If one of this thread's memory accesses has failed and its error is still pending, raise it now."""
@@ -1065,14 +1109,16 @@ class Node(PageCalls, ObjectCalls):
         """Detach from the node.  If `failed` is true, other workers are told that this one has died."""
         if not self._attachment.claim_close():
             return
-        numpymemory.stop()
-        # The depot reuses the memory of this process's objects, so first stop all access to it.
-        self._attachment.close(failed, stopped=lambda: self._depot.close(self))
-        self._heaps.close()
+        if used := self._used_features:
+            used.stop()
+            # The depot reuses the memory of this process's objects, so first stop all access to it.
+            self._attachment.close(failed, stopped=used.close_depot)
+            used.close()
+        else:
+            self._attachment.close(failed)
         self._regions.clear()
         self._pins.clear()
         self._held.clear()
-        self._leases.close()
 
     def __enter__(self) -> Node:
         return self
@@ -1098,6 +1144,5 @@ class Node(PageCalls, ObjectCalls):
         self._objects.clear()
         self._attachment.renew()
         self._regions.remap()
-        self._heaps.renew()
-        self._leases.renew()
-        self._served = LocalLeaseServers(self._attachment, self._regions, self._pins)
+        if used := self._used_features:
+            used.renew()

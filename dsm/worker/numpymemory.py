@@ -9,7 +9,6 @@ Each child holds the write end of a pipe, which closes when the child exits or r
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import copy
 import math
@@ -20,6 +19,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from dsm import forkhooks
 from dsm._native import ffi, lib
 from dsm.errors import DSMError
 from dsm.log import logger
@@ -176,5 +176,5 @@ def _in_child() -> None:
     _forking.clear()
 
 
-atexit.register(stop)
-os.register_at_fork(before=_before_fork, after_in_parent=_in_parent, after_in_child=_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=_in_parent)
+forkhooks.in_child.append(_in_child)

@@ -19,7 +19,6 @@ from dsm import _native, limits
 from dsm.errors import ClosedError, DSMError, LeaseExpiredError, LimitError, PeerError, Status, UsageError
 from dsm.wire.calls import Op
 from dsm.worker import calls, oslimits
-from dsm.worker.pagetable import COLUMNS
 from dsm.worker.regionlabels import label, lease_over, name_of, store_refused
 from dsm.worker.regions import Region, RegionTable
 
@@ -112,13 +111,13 @@ def check_writable(array: Any, table: RegionTable, action: str, advice: str) -> 
         raise store_refused(region.number, action, advice)
 
 
-def check_table(pages: PageRange, nodes: int) -> None:
+def check_table(pages: PageRange, nodes: int, row_bytes: int) -> None:
     """Raise `LimitError` if the page table for `pages` on this many nodes does not fit into memory."""
     rows = pages.pages * nodes
-    needed, most = rows * COLUMNS.itemsize, oslimits.machine_memory()
+    needed, most = rows * row_bytes, oslimits.machine_memory()
     if needed > most:
         raise LimitError(
-            f"the page table of {_label(pages)} has {rows} rows of {COLUMNS.itemsize} bytes, more than the "
+            f"the page table of {_label(pages)} has {rows} rows of {row_bytes} bytes, more than the "
             f"{most} bytes of memory and swap of this machine. Request a part of the array, or use "
             'nodes="here"'
         )

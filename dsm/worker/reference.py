@@ -17,7 +17,7 @@ import numpy as np
 from dsm import _native
 from dsm.errors import UsageError
 from dsm.wire.objects import HEAP_PREFIX
-from dsm.worker import libraries, numpyhook
+from dsm.worker import numpyhook
 from dsm.worker.block import Block, BlockRef
 from dsm.worker.current import attach_to, current_node
 from dsm.worker.heldleases import HeldLease
@@ -139,7 +139,7 @@ def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
         return None
     region, _ = found
     numpyhook.keep(array)
-    held = node._leases.find(region.number)
+    held = used.leases.find(region.number) if (used := node._used_features) else None
     lease = None if held is None else _lease_of(node, held, array.flags.writeable)
     offset = array.__array_interface__["data"][0] - region.address
     return ArrayRef(
@@ -164,12 +164,7 @@ def _lease_of(node: Node, held: HeldLease, write: bool) -> LeaseRef:
     return LeaseRef(node.cluster, uuid.UUID(held.lease), key)
 
 
-def install() -> None:
-    """Make multiprocessing and similar libraries send arrays in regions as references."""
-    libraries.install(_reduce)
-
-
-def _reduce(what: Any) -> Any:
+def reduce(what: Any) -> Any:
     """Pickle a shared array or the storage of a shared tensor as a reference; see `libraries.Reducer`."""
     cls = type(what)
     # Other subclasses have their own state.

@@ -9,12 +9,11 @@ descendants read from ``/proc``.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
-import multiprocessing
 import os
 import re
 import sys
+from _blake2 import blake2s  # hashlib would also load OpenSSL
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -95,10 +94,20 @@ def program(lineage: list[proc.Origin]) -> list[proc.Origin]:
 
 def _is_hidden_parent(child: proc.Origin, parent: proc.Origin) -> bool:
     """Guess whether `parent` started `child` when /proc hides the parent's details, as after setuid."""
-    starter = multiprocessing.parent_process()
-    return not parent.stack and (
-        child.name == parent.name or (starter is not None and starter.pid == parent.pid)
-    )
+    return not parent.stack and (child.name == parent.name or multiprocessing_parent() == parent.pid)
+
+
+def multiprocessing_parent() -> int | None:
+    """Return the parent's process id if this process is running a `multiprocessing.Process`."""
+    # Such a process has imported the package completely.
+    parent = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)()
+    return None if parent is None else parent.pid
+
+
+def is_multiprocessing_child() -> bool:
+    """Return whether multiprocessing started this process, which may still be importing the main module."""
+    process = getattr(sys.modules.get("multiprocessing"), "current_process", lambda: None)()
+    return hasattr(process, "_inheriting") or multiprocessing_parent() is not None
 
 
 def address_of(pid: int, job: str = "") -> str:
@@ -106,7 +115,7 @@ def address_of(pid: int, job: str = "") -> str:
     process = proc.origin(pid)
     # Process ids are reused over time, and by containers that share the host's sockets.
     unique = repr((process and process.started, os.stat("/proc").st_dev, job))
-    return f"{_prefix()}{pid}-{hashlib.blake2s(unique.encode(), digest_size=4).hexdigest()}"
+    return f"{_prefix()}{pid}-{blake2s(unique.encode(), digest_size=4).hexdigest()}"
 
 
 def is_derived(address: str) -> bool:

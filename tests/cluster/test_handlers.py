@@ -64,7 +64,7 @@ class _Program:
         with self.node.lease(NBYTES, "1h") as lease:
             lease.set(b"abc")
             for _ in range(2):
-                self.node._leases.close_handle(lease._held)
+                self.node._features.leases.close_handle(lease._held)
                 lease = self.node.open_lease(lease.token)
                 assert lease.get(0, 3) == b"abc"
 

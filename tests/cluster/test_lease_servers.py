@@ -51,7 +51,7 @@ class Server:
         self.filling = threading.Event()
         self.go_on = threading.Event()
         self.go_on.set()
-        self.stop = node._served.serve(self.demand)
+        self.stop = node._features.served.serve(self.demand)
 
     def add(self, identity, contents=CONTENTS, duration_ms=LONG_MS):
         self.table.add(identity, WRITE, READ, len(contents), contents, now_ms(), duration_ms)
@@ -64,7 +64,7 @@ class Server:
             return False
         digests = record.write_digest, record.read_digest
         remaining = record.remaining_ms(now_ms())
-        self.node._served.adopt(
+        self.node._features.served.adopt(
             record.id, *digests, record.nbytes, remaining, lambda to: self.fill(record, to)
         )
         self.table.move(record.id)

@@ -14,7 +14,8 @@ from dsm.manager.link import Inbox, Traffic
 from dsm.manager.membership import Membership
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
-from dsm.wire.administration import Administer, DrainNode, admin_key
+from dsm.wire.administration import Administer, DrainNode
+from dsm.wire.secret import admin_key
 from helpers.companies import kill_node, node_statuses, wait_protected
 from helpers.etcd import needs_etcd
 from helpers.waiting import wait_value

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import functools
-import multiprocessing
 import threading
 from collections.abc import Callable
 from types import TracebackType
@@ -17,6 +16,7 @@ from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
 from dsm.worker import calls
 from dsm.worker.attachment import HOW_TO_START, Attachment
+from dsm.worker.relatives import multiprocessing_parent
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
 
@@ -463,7 +463,7 @@ def wait_at_barrier(
 
 def _stands_for_rank(attachment: Attachment) -> bool:
     """Return whether the caller is the main thread of its rank's own process."""
-    is_child = attachment.place.guest or multiprocessing.parent_process() is not None
+    is_child = attachment.place.guest or multiprocessing_parent() is not None
     return not is_child and threading.current_thread() is threading.main_thread()
 
 

@@ -1,0 +1,61 @@
+"""The state of a `Node` for leases, heaps, versioned pages and data objects, which load on first use."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+
+from dsm.depotclient.pages import PageCalls
+from dsm.depotclient.session import DepotClient
+from dsm.limits import DEPOT_TIMEOUT_S
+from dsm.objects.calls import ObjectCalls
+from dsm.worker import numpymemory
+from dsm.worker.attachment import Attachment
+from dsm.worker.depot import dial_depot
+from dsm.worker.heap import HeapTable
+from dsm.worker.heapmemory import HeapContext
+from dsm.worker.heldleases import HeldLeases
+from dsm.worker.leaseservers import LocalLeaseServers
+from dsm.worker.objectheaps import ObjectHeaps
+from dsm.worker.paging import PinTable
+from dsm.worker.regions import RegionTable
+
+
+class DepotCalls(PageCalls, ObjectCalls):
+    """The methods that `Node` shares with remote clients."""
+
+
+class NodeFeatures:
+    """The tables of these features.  Creating them starts no thread and opens no connection."""
+
+    def __init__(
+        self, attachment: Attachment, regions: RegionTable, pins: PinTable, acquire: Callable[[], None],
+        release: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._attachment, self._regions, self._pins = attachment, regions, pins
+        dial = functools.partial(dial_depot, attachment)
+        self.depot = DepotClient(dial, DEPOT_TIMEOUT_S, attachment.node_id).used_by(self)
+        self.leases = HeldLeases(attachment, regions)
+        self.served = LocalLeaseServers(attachment, regions, pins)
+        self.heaps = HeapTable(HeapContext(attachment, regions, acquire, release))
+        self.object_heaps = ObjectHeaps(attachment, regions, self.heaps)
+
+    def stop(self) -> None:
+        """Stop the background work, because the program is ending or the node is about to close."""
+        self.leases.drop_callbacks()
+        numpymemory.stop()
+
+    def close_depot(self) -> None:
+        """End the session with the depot, which then reuses the memory of this process's objects."""
+        self.depot.close(self)
+
+    def close(self) -> None:
+        """Close the heaps and leases after the process has detached."""
+        self.heaps.close()
+        self.leases.close()
+
+    def renew(self) -> None:
+        """Reopen the heaps and leases after a forked child has attached."""
+        self.heaps.renew()
+        self.leases.renew()
+        self.served = LocalLeaseServers(self._attachment, self._regions, self._pins)
