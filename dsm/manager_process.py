@@ -214,9 +214,11 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
         The error that the manager reported.
     """
     deadline, line = time.monotonic() + timeout_s, b""
+    poll = select.poll()  # the program may have more open files than `select.select` allows
+    poll.register(descriptor, select.POLLIN)
     while b"\n" not in line:
         left = deadline - time.monotonic()
-        if left <= 0 or not select.select([descriptor], [], [], left)[0]:
+        if left <= 0 or not poll.poll(left * 1000):
             raise NodeLostError(f"it was not ready within {timeout_s:g} s")
         part = os.read(descriptor, 65536)
         if not part:

@@ -35,16 +35,18 @@ class Attachment:
         The manager's socket, and the rank of this process.
     raiser
         Raises an exception in this process when a page fault fails.
+    timeout_s
+        Seconds to wait for the manager's answer; by default, until the manager exits.
 
     Raises
     ------
     OSError
-        No manager is listening there.
+        No manager is listening there, or it did not answer in time.
     NodeLostError
         The manager exited while this process was attaching.
     """
 
-    def __init__(self, place: Place, raiser: Raiser) -> None:
+    def __init__(self, place: Place, raiser: Raiser, timeout_s: float = -1) -> None:
         self.place = place
         self.address = place.address
         self.raiser = raiser
@@ -52,14 +54,14 @@ class Attachment:
         #: call succeeds, even if a signal handler closes the node while it is already being closed.
         self._closer: dict[str, object] = {}
         self._descriptors: tuple[int, ...] = ()
-        self._connect(forked=place.guest)
+        self._connect(forked=place.guest, timeout_s=timeout_s)
 
-    def _connect(self, forked: bool) -> None:
+    def _connect(self, forked: bool, timeout_s: float = -1) -> None:
         self.session = session.connect(self.address)
         self._watcher = Watcher({self.session.fileno(): self.session.receive})
         try:
             attach = control.Attach(os.getpid(), self.place.rank, forked)
-            self.attached, received = self.session.call(attach, control.Attached)
+            self.attached, received = self.session.call(attach, control.Attached, timeout_s=timeout_s)
             self._descriptors = received.take(5)
             node_fd, worker_fd, bell_fd, nudge_fd, pidfd = self._descriptors
             self._descriptors += (publish(self.place),)

@@ -27,6 +27,8 @@ from dsm.worker import invitationfile, launchers, pmix
 
 #: Seconds within which the launcher must answer.
 _ANSWER_S = 8.0
+#: Seconds for which deleting Slurm's copies may delay an error.
+_RECALL_S = 4.0
 #: Hydra limits a value to 256 characters, and each byte takes two.
 _PART_BYTES = 120
 
@@ -34,8 +36,8 @@ _PART_BYTES = 120
 class Courier(Protocol):
     """A launcher's channel for one invitation.  Its constructor and methods may raise `OSError`."""
 
-    def send(self, invitation: Invitation) -> None:
-        """Offer the invitation to all hosts."""
+    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
+        """Offer the invitation to all hosts.  The caller closes `cleanup` if they do not all join."""
 
     def receive(self) -> Invitation | None:
         """Return the invitation; None if it has not been sent yet."""
@@ -49,9 +51,9 @@ def courier_of(job: launchers.LaunchedJob) -> Courier:
     return _HydraCourier(job) if job.command == "mpiexec" else _PmixCourier(job)
 
 
-def _run(command: list[str], **options: Any) -> bytes:
+def _run(command: list[str], timeout_s: float = _ANSWER_S, **options: Any) -> bytes:
     try:
-        done = subprocess.run(command, capture_output=True, timeout=_ANSWER_S, check=True, **options)
+        done = subprocess.run(command, capture_output=True, timeout=timeout_s, check=True, **options)
     except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
         raise OSError(os.fsdecode(error.stderr or str(error)).strip()) from None
     return bytes(done.stdout)
@@ -61,14 +63,27 @@ class _SlurmCourier:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         self._path = invitationfile.local_copy(launchers.cluster_wide_name(job))
 
-    def send(self, invitation: Invitation) -> None:
+    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
         step = "--jobid={SLURM_JOB_ID}.{SLURM_STEP_ID}".format_map(os.environ)
         # With SBCAST_FORCE, sbcast would write into a file that another user has created.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("SBCAST_")}
         with open(os.memfd_create("dsm-invitation"), "wb", buffering=0) as file:
             os.fchmod(file.fileno(), 0o600)  # the copies get this mode
             file.write(invitation.encode().encode())
+            cleanup.callback(self._recall)
             _run(["sbcast", step, "/dev/stdin", self._path], stdin=file, env=environment)
+
+    def _recall(self) -> None:
+        """Delete the copies in another job step, because some hosts may have no node."""
+        # srun would take this step's variables as options.
+        environment = {k: v for k, v in os.environ.items() if not re.match("SRUN_|SLURM_(?!CONF)", k)}
+        command = (
+            "srun --jobid={SLURM_JOB_ID} --nodelist={SLURM_STEP_NODELIST} --nodes={SLURM_STEP_NUM_NODES} "
+            "--ntasks={SLURM_STEP_NUM_NODES} --overlap --mpi=none rm -f"
+        )
+        with contextlib.suppress(OSError, KeyError):
+            words = [*command.format_map(os.environ).split(), self._path]
+            _run(words, _RECALL_S, stdin=subprocess.DEVNULL, env=environment)
 
     def receive(self) -> Invitation | None:
         try:
@@ -87,7 +102,7 @@ class _HydraCourier:
                 raise OSError("PMI_FD is not connected to the launcher")
         atexit.register(self._finalize, os.getpid())
 
-    def send(self, invitation: Invitation) -> None:
+    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
         text = invitation.encode().encode() + b"\n"
         for start in range(0, len(text), _PART_BYTES):
             self._ask(f"publish_name service={self._name}-{start} port={text[start:][:_PART_BYTES].hex()}")
@@ -128,7 +143,7 @@ class _PmixCourier:
         self._path = _library(job.daemon, "libpmix")
         self._unconnected = launchers.running_ranks(job) - {str(job.rank)}
 
-    def send(self, invitation: Invitation) -> None:
+    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
         self._exchange(invitation.encode().encode())
 
     def receive(self) -> Invitation | None:
@@ -141,8 +156,23 @@ class _PmixCourier:
             library = ctypes.CDLL(_library("self", "libpmix"))
         if library and library.PMIx_Initialized():  # by MPI_Init
             return pmix.exchange(library, self._name, value)
+        if _MpiImportGuard not in sys.meta_path:
+            sys.meta_path.insert(0, _MpiImportGuard)
         ranks, self._unconnected = self._unconnected, set()
         return _run([sys.executable, "-IS", pmix.__file__, self._path, self._name, *ranks], input=value)
+
+
+class _MpiImportGuard:
+    """An import hook that raises an error where mpi4py would call MPI_Init, which would probably hang."""
+
+    @staticmethod
+    def find_spec(name: str, path: object, target: object = None) -> None:
+        if name == "mpi4py.MPI":
+            raise UsageError(
+                "cannot initialize MPI: dsm has used PMIx to find the other hosts, so MPI_Init could hang. "
+                "Import mpi4py.MPI before attaching, or set DSM_RENDEZVOUS to a directory that all hosts "
+                "share. If a host was late, raise DSM_JOIN_TIMEOUT"
+            )
 
 
 def _library(pid: int | str, name: str) -> str:

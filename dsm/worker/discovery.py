@@ -3,7 +3,8 @@
 Under Dask or Ray, `locate` selects the node.  Otherwise, the first matching rule does:
 
 1. ``DSM_PRIVATE=1``: a separate private node for this program.
-2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended.
+2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended,
+   and in a job on several hosts.
 3. Under mpirun, mpiexec or srun (`launchers`): the job's node on this host (`rendezvous`).
 4. The node of this program or of the nearest ancestor that has one (`relatives`).
 5. A new private node for this program.
@@ -23,7 +24,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 
-from dsm import proc
+from dsm import config, proc
 from dsm.errors import NodeLostError, UsageError
 from dsm.manager_process import START_TIMEOUT_S, claim_address, cluster_address, start_private
 from dsm.worker import current, launchers, relatives
@@ -42,7 +43,16 @@ def join(raiser: Raiser) -> Attachment:
     """Attach this process to its node."""
     if locate and (place := locate()):
         return Attachment(place, raiser)
-    return _NodeSearch(raiser).run()
+    wants_tls = bool(os.environ.get("DSM_TLS")) and config.tls(os.environ)
+    found = _NodeSearch(raiser).run()
+    # Outside a job, DSM_TLS may be meant only for a lease server or client.
+    if wants_tls and found.place.rank is not None and not found.attached.tls and len(found.nodes()) > 1:
+        found.close(failed=True)
+        raise UsageError(
+            f"cannot attach rank {found.rank}: DSM_TLS is on, but its cluster runs without TLS. Set DSM_TLS "
+            "for all ranks, or pass --tls to `dsm node`"
+        )
+    return found
 
 
 class _NodeSearch:
@@ -114,6 +124,8 @@ class _NodeSearch:
             )
         rank, size = (None, None) if private else launchers.rank_and_size("DSM_RANK", "DSM_SIZE")
         if rank is None and (job := launchers.find_job(self._lineage)):
+            if private and not job.is_on_one_host and not self._cluster:
+                return None  # the node of the program that ran the launcher; other hosts cannot join it
             rank, size = job.rank, job.size
         place = Place(address, private, rank, size)
         if private:

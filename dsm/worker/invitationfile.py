@@ -1,7 +1,7 @@
 """Passes an invitation through a private file in a directory that all hosts share.
 
-The first node deletes the file once all hosts have joined.  If the node is killed before that, a later job
-deletes the file.
+The first node deletes the file once all hosts have joined.  If both the node and the rank that started it are
+killed before that, a later job deletes the file.
 """
 
 from __future__ import annotations
@@ -51,8 +51,7 @@ def write(path: str, invitation: Invitation) -> None:
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}. {ADVICE}") from None
     finally:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
+        remove([temporary])
     _remove_stale(os.path.dirname(path))
 
 
@@ -70,6 +69,13 @@ def read(path: str) -> Invitation | None:
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}. {ADVICE}") from None
     return None
+
+
+def remove(paths: list[str]) -> None:
+    """Delete the files, if they exist."""
+    for path in paths:
+        with contextlib.suppress(OSError):
+            os.unlink(path)
 
 
 def _check_private(path: str, descriptor: int) -> None:

@@ -39,14 +39,18 @@ if TYPE_CHECKING:
 #: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
 #: before the other hosts fail and the launcher kills the job.
 _REACH_SHARE = 0.8
-#: The part of the timeout for which the hosts rely on the home directory alone.
-_FILE_SHARE = 0.4
+#: Under Slurm, the hosts rely on the home directory alone for this part of the timeout, up to these seconds.
+_FILE_SHARE, _FILE_S = 0.4, 10.0
 _BROADCAST_BYTES = 1 << 14
+#: The prefix of a broadcast that carries rank 0's error instead of an invitation.
+_FAILED = b"!"
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
 #: Seconds for one attempt to reach the addresses in a file, which may be stale.
 _ATTEMPT_S = 4.0
 #: Seconds that one step may take even after the deadline.
 _GRACE_S = 1.0
+#: Seconds after the deadline for which a rank waits for its node's answer, which explains a failure best.
+_ANSWER_GRACE_S = 3.0
 
 
 class Rendezvous:
@@ -60,12 +64,23 @@ class Rendezvous:
         self._reach_deadline = self._began + timeout_s * _REACH_SHARE
         channel = os.environ.get("DSM_RENDEZVOUS")
         self._uses_file = channel != "launcher"
-        #: When to start using the launcher's channel.  Only the rank itself may use it, not a child.
-        self._courier_time = self._began + (timeout_s * _FILE_SHARE if self._uses_file else 0)
-        if (channel and self._uses_file) or place.guest:
-            self._courier_time = math.inf
+        #: When to start using the launcher's channel.
+        self._courier_time = self._began + self._courier_delay(channel, timeout_s)
+        #: Deletes the copies of the invitation after a failure, when there may be no node to delete them.
+        self._cleanup = contextlib.ExitStack()
         #: Why a channel has failed, to explain a timeout.
         self._problems: dict[str, str] = {}
+
+    def _courier_delay(self, channel: str | None, timeout_s: float) -> float:
+        if self._place.guest and self._job.command != "srun":  # only the rank itself may use PMI or PMIx
+            return math.inf
+        if channel:
+            return math.inf if self._uses_file else 0
+        if self._job.command == "srun":
+            return min(timeout_s * _FILE_SHARE, _FILE_S)
+        # PMI and PMIx restrict later use of MPI, and a late host looks like one with its own home directory.
+        # So use them only when the job would otherwise fail.
+        return timeout_s * _REACH_SHARE
 
     def attach(self, raiser: Raiser) -> Attachment:
         """Attach to this host's node, once all hosts have joined."""
@@ -79,6 +94,7 @@ class Rendezvous:
             world = self._mpi_world()
             found = self._meet(raiser, None if world is None else self._broadcast(world))
         except DSMError as error:
+            self._cleanup.close()
             who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
             reasons = "\n".join([str(error), *self._problems.values()])
             raise error_for(status_of(error), f"cannot attach {who}: {reasons}") from None
@@ -95,9 +111,13 @@ class Rendezvous:
             if listener := claim_address(self._place.address):
                 with _sharing_errors(listener):
                     self._start_node(listener, invitation)
-            with contextlib.suppress(ConnectionRefusedError):  # the address is bound, but not listening yet
-                return Attachment(self._place, raiser)
-        raise NodeLostError(f"no manager answered at {self._place.address}. See the errors of other ranks")
+            # A connection is refused while the address is bound, but not listening yet.
+            with contextlib.suppress(ConnectionRefusedError, TimeoutError):
+                return Attachment(self._place, raiser, _left(self._deadline + _ANSWER_GRACE_S))
+        raise NodeLostError(
+            f"no manager answered at {self._place.address} in time. Check whether the manager, or the rank "
+            "that starts it, is stopped or has failed. To wait longer, set DSM_JOIN_TIMEOUT"
+        )
 
     def _attempts(self, deadline: float) -> Iterator[None]:
         """Yield at least once, and then after growing pauses until `deadline`."""
@@ -111,10 +131,17 @@ class Rendezvous:
         from dsm.invitation import start_first, start_invited
         from dsm.worker import invitationfile
 
+        if not self._uses_file and self._courier_time == math.inf:
+            raise UsageError(
+                "a child process cannot use DSM_RENDEZVOUS=launcher. Call dsm.attach() before you start "
+                "child processes, or set DSM_RENDEZVOUS to a directory that all hosts share"
+            )
         name = "" if received else launchers.cluster_wide_name(self._job)
         path = invitationfile.path_for(name)
         copies = [invitationfile.local_copy(name)] if name and self._job.command == "srun" else []
+        self._cleanup.callback(invitationfile.remove, copies)
         if received is None and launchers.is_first_host(self._job):
+            self._cleanup.callback(invitationfile.remove, [path])
             with self._manager(listener, [path, *copies]) as start:
                 self._invite(start_first(start), path)
             return
@@ -123,20 +150,19 @@ class Rendezvous:
             f"time. Check rank 0 for errors. {invitationfile.ADVICE}. If the hosts attach at very different "
             "times, raise DSM_JOIN_TIMEOUT"
         )
-        for _ in self._attempts(self._reach_deadline):
+        for _ in self._attempts(self._deadline):
             if invitation := received or self._look_up(path):
                 seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
                 try:
                     route = find_route(list(invitation.addresses), os.environ, seconds)
                 except NodeLostError as error:
                     failure = NodeLostError(f"{error} (the first node is on {invitation.host})")
+                    if time.monotonic() >= self._reach_deadline:
+                        break
                     continue
                 with self._manager(listener, copies) as start:
                     start_invited(invitation, route, start)
                 return
-        for copy in copies:  # this host has no node that would delete it
-            with contextlib.suppress(OSError):
-                os.unlink(copy)
         raise failure
 
     def _invite(self, invitation: Invitation, path: str) -> None:
@@ -147,7 +173,7 @@ class Rendezvous:
             for _ in self._attempts(self._courier_time):
                 if self._uses_file and not os.path.exists(path):  # all hosts have joined
                     return
-            self._ask_launcher(lambda courier: courier.send(invitation))
+            self._ask_launcher(lambda courier: courier.send(invitation, self._cleanup))
 
     def _look_up(self, path: str) -> Invitation | None:
         from dsm.worker import invitationfile
@@ -171,8 +197,8 @@ class Rendezvous:
 
         if self._job.command == "mpirun" and not os.environ.get("DSM_RENDEZVOUS"):
             warnings.warn(
-                "the job's hosts did not meet through the home directory, so dsm uses PMIx, and a later "
-                "MPI_Init may hang. Initialize MPI before attaching, or set DSM_RENDEZVOUS to a shared "
+                "the job's hosts did not meet through the home directory, so dsm uses PMIx, which rules out "
+                "a later MPI_Init. Initialize MPI before attaching, or set DSM_RENDEZVOUS to a shared "
                 "directory. If the program does not use MPI, set DSM_RENDEZVOUS=launcher",
                 RuntimeWarning,
                 stacklevel=1,
@@ -209,22 +235,29 @@ class Rendezvous:
         from dsm.invitation import Invitation, start_first
 
         buffer = bytearray(_BROADCAST_BYTES)
+        failure = None
         if self._job.rank == 0 and (listener := claim_address(self._place.address)):
-            with _sharing_errors(listener), self._manager(listener) as start:
-                text = start_first(start).encode().encode()
+            try:
+                with _sharing_errors(listener), self._manager(listener) as start:
+                    text = start_first(start).encode().encode()
+            except DSMError as error:
+                failure, text = error, (_FAILED + os.fsencode(str(error)))[:_BROADCAST_BYTES]
             memoryview(buffer)[: len(text)] = text
         request = world.Ibcast(buffer, root=0)
         _broadcasts.append((request, buffer))
         while not request.Test():  # MPI makes progress only inside its calls
             if time.monotonic() > self._deadline:
-                raise NodeLostError(
+                raise failure or NodeLostError(
                     "the MPI broadcast from rank 0 did not complete in time. With mpi4py, all ranks must "
                     "call dsm.attach() together. Otherwise, set DSM_RENDEZVOUS to a directory that all hosts "
                     "share. To wait longer, set DSM_JOIN_TIMEOUT"
                 )
             time.sleep(_SHORTEST_PAUSE_S)
         _broadcasts.pop()
-        return Invitation.decode(bytes(buffer).rstrip(b"\0")) if buffer[0] else None
+        text = bytes(buffer).rstrip(b"\0")
+        if text.startswith(_FAILED):
+            raise failure or NodeLostError(f"rank 0 cannot start the first node: {os.fsdecode(text[1:])}")
+        return Invitation.decode(text) if text else None
 
 
 #: Unfinished broadcasts.  MPI cannot cancel them, and may still write to their buffers.

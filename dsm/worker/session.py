@@ -148,6 +148,7 @@ class ManagerSession:
         *,
         arrived: Callable[[R, Descriptors], None] | None = None,
         undo: Callable[[R], Any] | None = None,
+        timeout_s: float = -1,
     ) -> tuple[R, Descriptors]:
         """Send a request and wait for its answer.
 
@@ -164,6 +165,8 @@ class ManagerSession:
         undo
             Called with a successful answer if this call has been interrupted.  Returns a request that undoes
             what the manager did, or None.
+        timeout_s
+            Seconds after which the call raises `TimeoutError`; -1 means no limit.
 
         Returns
         -------
@@ -183,7 +186,7 @@ class ManagerSession:
         waiting = _Waiting(arrived, undo)
         try:
             if self._ask(body, waiting):
-                self._wait(waiting)
+                self._wait(waiting, timeout_s)
         except BaseException:
             self._abandon(waiting)
             raise
@@ -197,9 +200,11 @@ class ManagerSession:
             )
         return waiting.answer, waiting.descriptors
 
-    def _wait(self, waiting: _Waiting) -> None:
+    def _wait(self, waiting: _Waiting, timeout_s: float) -> None:
         """Wait for an answer.  If Python has stopped the watcher at shutdown, read the socket directly."""
-        while not waiting.answered.acquire(not sys.is_finalizing()):
+        while not waiting.answered.acquire(not sys.is_finalizing(), timeout_s):
+            if timeout_s >= 0:
+                raise TimeoutError
             poll = select.poll()
             poll.register(self._socket, select.POLLIN)
             poll.poll()

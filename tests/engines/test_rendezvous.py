@@ -1,5 +1,6 @@
 """The hosts of a launcher's job find each other, fail together, and keep their pages until all finish."""
 
+import contextlib
 import importlib.util
 import os
 import sys
@@ -225,7 +226,7 @@ def test_the_launcher_replaces_the_shared_directory(run, setting):
             time.sleep(1)
         say(len(node.nodes))
     """
-    assert run(program, "env", setting, "DSM_JOIN_TIMEOUT=15", size=4) == ["2"] * 4
+    assert run(program, "env", setting, size=4) == ["2"] * 4
 
 
 @engines_only
@@ -295,3 +296,118 @@ def test_mpiexec_inside_a_slurm_job(hosts, channel):
         command = f"salloc -N 2 mpiexec.hydra -n 2 env DSM_RENDEZVOUS={channel} DSM_TLS=1"
         assert sorted(launcher.output(*command.split(), sys.executable, "-c", program).split()) == ["0", "1"]
         assert_idle(hosts, launcher.daemons)
+
+
+@engines_only
+@needs_mpi4py
+@pytest.mark.parametrize("engine", [openmpi])
+@pytest.mark.parametrize("late", [0, 1])
+def test_mpi_starts_after_a_host_was_late(run, late):
+    program = f"""
+        select.select([], [], [], 13 if rank == {late} else 0)
+        dsm.attach()
+        from mpi4py import MPI
+        say(MPI.COMM_WORLD.allreduce(1))
+    """
+    assert run(program) == ["2"] * 2
+
+
+@engines_only
+@needs_mpi4py
+@pytest.mark.parametrize("engine", [openmpi])
+def test_mpi_raises_an_error_instead_of_hanging_after_pmix(run):
+    program = REFUSED.replace("dsm.attach()", "dsm.attach(); from mpi4py import MPI")
+    assert ["has used PMIx" in line for line in run(program, "env", "DSM_RENDEZVOUS=launcher")] == [True] * 2
+
+
+@engines_only
+@needs_mpi4py
+@pytest.mark.parametrize("engine", [openmpi])
+def test_the_broadcast_carries_the_error_of_rank_0(run):
+    lines = run("    import mpi4py.MPI" + REFUSED, "env", "DSM_INTERFACE=missing")
+    assert ["alpha has no network interface" in line for line in lines] == [True] * 2
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_no_copy_remains_on_a_host_that_never_attaches(run):
+    (line,) = run("    if rank > 0: sys.exit()" + REFUSED, "env", "DSM_JOIN_TIMEOUT=6", size=4)
+    assert "only 1 of the job's hosts" in line
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_a_rank_stops_waiting_for_a_node_that_never_answers(run):
+    program = """
+    from dsm.manager_process import listen_at
+    from dsm.worker import launchers, relatives
+    job = launchers.find_job(relatives.own_lineage())
+    stalled = listen_at(relatives.address_of(job.daemon, job.identity))"""
+    lines = run(program + REFUSED, "env", "DSM_JOIN_TIMEOUT=1")
+    assert ["no manager answered" in line for line in lines] == [True] * 2
+
+
+@engines_only
+@every_engine
+def test_only_slurm_passes_the_invitation_to_a_pool_that_attaches_first(run, engine):
+    program = """
+        import multiprocessing
+        def count():
+            try:
+                return f"{len(dsm.attach().nodes)} nodes"
+            except dsm.UsageError as error:
+                return error
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            say(pool.apply(count))
+    """
+    expected = "2 nodes" if engine is slurm else "before you start child processes"
+    assert [expected in line for line in run(program, "env", "DSM_RENDEZVOUS=launcher")] == [True] * 2
+
+
+@engines_only
+@every_engine
+def test_a_job_ignores_the_private_node_of_the_program_that_launched_it(engine, hosts):
+    driver = "import dsm, subprocess, sys; dsm.attach(); subprocess.run(sys.argv[1:], check=True)"
+    program = PRELUDE + "node = dsm.attach(); node.barrier(); say(node.node_id)"
+    with engine(hosts) as launcher:
+        said = launcher.output(sys.executable, "-c", driver, *launcher.python(2), "-c", program)
+    assert sorted(said.split()) == ["0", "1"]
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+def test_a_rank_with_many_open_files_starts_its_node(run):
+    program = """
+        import resource
+        resource.setrlimit(resource.RLIMIT_NOFILE, (2048, 2048))
+        files = [os.dup(1) for _ in range(1024)]
+        say(dsm.attach().node_id)
+    """
+    assert run(program) == ["0", "1"]
+
+
+@engines_only
+@every_engine
+def test_ranks_use_nodes_that_were_started_by_hand(engine, hosts):
+    program = """
+try:
+    node = dsm.attach()
+    data = node.array("data", 2)
+    data[node.rank] += 1
+    node.barrier("all", parties=2)
+    say((node.node_id, node.rank, int(data.sum())))
+except dsm.UsageError as error:
+    say(error)
+"""
+    with engine(hosts) as launcher, contextlib.ExitStack() as stack:
+        for host, options in enumerate(["--listen alpha:7000", "--listen beta:0 --join alpha:7000"]):
+            command = f"dsm node --secret-file secret --name a0 {options}".split()
+            assert "listens" in stack.enter_context(launcher.start(*command, host=host)).stdout.readline()
+
+        def job(setup):
+            command = launcher.python(2, "env", "DSM_NODE=@dsm-a0")
+            return sorted(launcher.output(*command, "-c", PRELUDE + setup + program).splitlines())
+
+        assert job("") == ["(0, 0, 2)", "(1, 1, 2)"]
+        assert job("os.environ['DSM_RANK'] = str(1 - rank)") == ["(0, 1, 4)", "(1, 0, 4)"]
+        assert ["runs without TLS" in line for line in job("os.environ['DSM_TLS'] = 'on'")] == [True] * 2

@@ -17,6 +17,7 @@ from helpers import engine_programs
 from helpers.commands import CommandProcess
 from helpers.hosts import assert_idle, engines_only, private_hosts
 from helpers.sshd import ssh_server
+from helpers.tls import Authority
 from helpers.waiting import wait_until
 
 PREAMBLE = "import os, signal, socket, subprocess, sys\nrank = int(os.environ['DSM_RANK'])\n"
@@ -222,6 +223,19 @@ def test_the_secret_is_in_no_command_line_or_log(run, hosts, tmp_path):
     assert secret not in job.stderr + "".join(
         Path(f"/proc/{pid}/cmdline").read_text() for pid in hosts.processes()
     )
+
+
+@engines_only
+@pytest.mark.parametrize("certificate", ["job", "site"])
+def test_tls_on_four_hosts_keeps_its_key_private(run, hosts, tmp_path, certificate):
+    files = Authority(tmp_path).issue() if certificate == "site" else {}
+    code = (
+        SHARE + "assert node._attachment.attached.tls; assert 'PRIVATE KEY' not in str(os.environ)\n" + WAIT
+    )
+    job = run("--tls", on=",".join(hosts.names), code=code, environment={"DSM_LOG": "debug", **files})
+    job.wait_stdout("up ", 4)
+    commands = [proc.command_line(pid) for pid in hosts.processes()]
+    assert "PRIVATE KEY" not in f"{job.stdout} {job.stderr} {commands}"
 
 
 @engines_only
