@@ -42,7 +42,7 @@ class JobRanks:
         self.missing = store.records("missing-ranks", dict[int, int])
         #: Missing rank -> whether its program ended normally, on a node that is still alive.
         self._finished = store.records("finished-ranks", dict[int, bool])
-        #: Rank -> the node of its latest holder.
+        #: Rank -> the node of its latest holder, or of its process if it has not attached.
         self._nodes = store.records("rank-nodes", dict[int, int])
         #: In a large cluster: the one missing rank in the latest announcement.
         self._announced: int | None = None
@@ -107,6 +107,12 @@ class JobRanks:
             self.announce(done)
         else:
             done()
+
+    def place(self, ranks: tuple[int, ...], node: int) -> None:
+        """Record where `ranks` run, so that they are lost with `node` even if they have not attached."""
+        for rank in ranks:
+            if rank < self._count and rank not in self._nodes:
+                self._nodes[rank] = node
 
     def cancel_reservation(self, rank: int, node: int, finished: bool = True) -> None:
         """Announce that `rank` is missing, unless a worker holds it."""

@@ -1,6 +1,6 @@
 """The coordinator's barrier for the hosts of a job of srun, mpirun or mpiexec.
 
-Its only state is the unanswered reports, which the nodes repeat if the coordinator changes.
+It stores nothing: the nodes repeat their unanswered reports if the coordinator changes.
 """
 
 from __future__ import annotations
@@ -22,11 +22,14 @@ class RollCall:
         self._live_nodes = live_nodes
         self._waiting: dict[int, tuple[meta.HostReport, Answer]] = {}
         self._launched: dict[int, tuple[meta.HostReport, Answer]] = {}
+        #: The latest node to die.
+        self._dead: int | None = None
 
     def report(self, worker: WorkerId, body: meta.HostReport, answer: Answer) -> None:
         """Record a node's report, which replaces its previous one unless either has the stage launched."""
         if body.stage == "launched":
             self._launched[worker[0]] = body, answer
+            self._ranks.place(body.ranks, worker[0])
             self._find_absent_ranks()
             return
         self._waiting[worker[0]] = body, answer
@@ -35,19 +38,24 @@ class RollCall:
     def remove_node(self, node: int) -> None:
         """Stop waiting for a dead node."""
         self._waiting.pop(node, None)
+        self._dead = node
+        self._find_absent_ranks()
         self._review()
 
     def _find_absent_ranks(self) -> None:
-        """Once all hosts have listed their ranks, announce the others as missing."""
+        """Once all live hosts have listed their ranks, announce the others as missing."""
         reports = {node: report for node, (report, _) in sorted(self._launched.items())}
-        if sum(report.local_size for report in reports.values()) < self._size:
-            return
+        lost = []
+        if (unreported := self._size - sum(report.local_size for report in reports.values())) > 0:
+            if self._dead is None or self._at("joined") or not reports.keys() >= set(self._live_nodes()):
+                return
+            lost = [self._dead] * unreported
         absent = set(range(self._size)).difference(*(report.ranks for report in reports.values()))
         # If several hosts lack ranks, this only guesses which rank was where.
         nodes = [node for node, each in reports.items() for _ in range(each.local_size - len(each.ranks))]
-        for rank, node in zip(sorted(absent), nodes, strict=False):
+        for rank, node in zip(sorted(absent), sorted(nodes + lost), strict=False):
             if rank not in self._ranks.missing:
-                self._ranks.cancel_reservation(rank, node)
+                self._ranks.cancel_reservation(rank, node, finished=not lost)
         while self._launched:
             _, (_, answer) = self._launched.popitem()
             answer(meta.Finished())

@@ -411,3 +411,22 @@ except dsm.UsageError as error:
         assert job("") == ["(0, 0, 2)", "(1, 1, 2)"]
         assert job("os.environ['DSM_RANK'] = str(1 - rank)") == ["(0, 1, 4)", "(1, 0, 4)"]
         assert ["runs without TLS" in line for line in job("os.environ['DSM_TLS'] = 'on'")] == [True] * 2
+
+
+@engines_only
+@pytest.mark.parametrize("engine", [slurm])
+@pytest.mark.parametrize("seconds", [0, 8], ids=["before-its-report", "after-its-report"])
+def test_the_unattached_ranks_of_a_dead_node_count_as_dead(run, seconds):
+    program = f"""
+        if rank == 3:
+            select.select([], [], [], {2 * seconds})
+            sys.exit()
+        node = dsm.attach()
+        if rank == 2:
+            select.select([], [], [], {seconds})
+            os.kill(node._attachment.attached.manager_pid, signal.SIGKILL)
+            os._exit(0)
+        node.barrier()
+        say(node.alive)
+    """
+    assert run(program, "env", "DSM_REPLICAS=1", size=4) == ["(0, 1)"] * 2
