@@ -45,12 +45,19 @@ def cluster():
 # ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00", bytes(4096)])
+@pytest.mark.parametrize("garbage", [b"GET / HTTP/1.1\r\n\r\n", bytes(4096)])
 def test_a_connection_that_sends_garbage_is_closed_immediately(cluster, garbage):
     sock = cluster.connect()
     sock.sendall(garbage)
     assert read_to_end(sock) == b""
     cluster.log.wait("does not speak dsm's node protocol")
+
+
+def test_a_tls_client_gets_a_refusal_from_a_node_without_tls(cluster):
+    sock = cluster.connect()
+    sock.sendall(b"\x16\x03\x01\x02\x00")
+    assert read_to_end(sock).startswith(b"DSMH")
+    cluster.log.wait("the other side uses TLS, but this side does not")
 
 
 def test_a_peer_with_a_wrong_secret_is_refused(cluster):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import pkgutil
 import re
 
 import pytest
@@ -152,6 +153,8 @@ def test_methods_and_counters_exist(path):
     prose = documentation.outside(path.read_text())
     for owner, cls in (("node", dsm.Node), ("lock", dsm.Lock), ("dsm", dsm)):
         named = set(re.findall(rf"`{owner}\.(\w+)", prose))
+        if cls is dsm:  # do not import these modules, because they may need extras
+            named -= {module.name for module in pkgutil.iter_modules(dsm.__path__)}
         assert {name for name in named if not hasattr(cls, name)} == set(), owner
     counters = set(re.findall(r"statistics\(\)\.(\w+)", prose))
     assert {name for name in counters if not hasattr(dsm.Statistics(), name)} == set()

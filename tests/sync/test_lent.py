@@ -53,15 +53,16 @@ class Nodes:
         #: Callbacks of deferred memory releases that are not finished, by node.
         self.unfinished = [deque() for _ in range(nodes)]
         self.links = {(a, b): Link(a) for a in range(nodes) for b in range(nodes) if a != b}
-        self.syncs = [self._sync(node, nodes, defer) for node in range(nodes)]
+        self.links_of = [{b: self.links[a, b] for b in range(nodes) if b != a} for a in range(nodes)]
+        self.syncs = [self._sync(node, defer) for node in range(nodes)]
         self.calls = 0
         self.open(SyncObject(LOCK, "lock", "best", 0))
 
-    def _sync(self, node, nodes, defer):
+    def _sync(self, node, defer):
         ordering = Ordering(Engine(node).fence, driver=None)
         if defer:
             ordering.release_now = self.unfinished[node].append
-        links = {other: self.links[node, other] for other in range(nodes) if other != node}
+        links = self.links_of[node]
 
         def wake(waiter, status, result):
             self.replies.append((waiter, Status(status), result))
@@ -516,7 +517,7 @@ class LendingMachine(RuleBasedStateMachine):
         self.possible_deaths += 1
         for other, sync in enumerate(self.nodes.syncs):
             if other != node:
-                sync._links.pop(node)
+                del self.nodes.links_of[other][node]
                 sync.remove_node(node)
         self.check_replies()
 
