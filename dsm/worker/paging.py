@@ -56,6 +56,8 @@ def region_of(array: Any, table: RegionTable) -> tuple[Region, int] | None:
     region = table.get(found[0]) if found else None
     if region is None or found is None or found[1] + (high - low) > region._info.size:
         return None
+    if region.address + found[1] != low:  # the array is from an earlier cluster, which used the same number
+        return None
     return region, found[1]
 
 

@@ -15,7 +15,7 @@ from typing import Any, overload
 import numpy as np
 
 from dsm import _native
-from dsm.errors import UsageError
+from dsm.errors import ClosedError, UsageError
 from dsm.wire.objects import HEAP_PREFIX
 from dsm.worker import numpyhook
 from dsm.worker.block import Block, BlockRef
@@ -25,6 +25,7 @@ from dsm.worker.lease import Lease, LeaseRef
 from dsm.worker.node import Node
 from dsm.worker.paging import expired, region_of
 from dsm.worker.readonly import ReadOnlyArray
+from dsm.worker.regionlabels import label
 from dsm.worker.regions import Region, array_in
 
 
@@ -178,9 +179,22 @@ def reduce(what: Any) -> Any:
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
     found = None if array.dtype.hasobject else _reference(array)
     node: Node | None = current_node()
-    if found is None or (node is not None and _holds_objects(node._regions.get(found.region))):
+    if found is None:
+        _refuse_closed(array)
+        return NotImplemented
+    if node is not None and _holds_objects(node._regions.get(found.region)):
         return NotImplemented
     return _rebuild, (found, np.ndarray if isinstance(array, ReadOnlyArray) else type(array))
+
+
+def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
+    """Raise the error that a library would otherwise get later, while it writes the array to a socket."""
+    address = array.__array_interface__["data"][0]
+    if array.size and _native.region_closed_end(address) and (found := _native.region_find(address)):
+        raise expired(array) or ClosedError(
+            f"cannot send an array of {label(found[0])}: the region was destroyed, or this process has "
+            "closed its node. Open or create it again"
+        )
 
 
 def _holds_objects(region: Region | None) -> bool:

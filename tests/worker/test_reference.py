@@ -95,6 +95,17 @@ def test_a_reference_to_another_cluster_is_an_error(private):
         reference.array()
 
 
+def test_an_array_of_an_earlier_cluster_is_not_mistaken_for_a_new_one(private):
+    with dsm.attach() as node:
+        old = node.array("old", 5)
+    with dsm.attach() as node:
+        node.array("new", 5)  # has the same region number
+        with pytest.raises(dsm.UsageError, match="not in an open"):
+            node.destroy(old)
+        with pytest.raises(dsm.ClosedError, match="cannot send"):
+            ForkingPickler.dumps(old)
+
+
 # ---- processes ---------------------------------------------------------------------------------------
 
 
