@@ -16,8 +16,15 @@ import numpy as np
 from dsm import _native
 from dsm.worker import regionlabels
 
-#: Functions that store into their first argument.
-_IN_PLACE = frozenset({np.copyto, np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask})
+#: Functions that store into their first argument, and that argument's name.
+_IN_PLACE: dict[object, str] = {
+    np.copyto: "dst",
+    np.fill_diagonal: "a",
+    np.place: "arr",
+    np.put: "a",
+    np.put_along_axis: "arr",
+    np.putmask: "a",
+}
 
 
 def _check_store(target: object) -> None:
@@ -96,6 +103,8 @@ class ReadOnlyArray(np.ndarray[Any, Any]):
         return getattr(ufunc, method)(*map(_plain, inputs), **_plain_options(options))
 
     def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
-        if args and function in _IN_PLACE:
-            _check_store(args[0])
+        if function in _IN_PLACE:
+            _check_store(args[0] if args else options.get(_IN_PLACE[function]))
+        elif not hasattr(function, "_implementation"):  # with ``like=``, on which numpy 1's own method fails
+            return function(*args, **options)
         return super().__array_function__(function, types, tuple(map(_plain, args)), _plain_options(options))

@@ -33,6 +33,7 @@ STORES = [
     lambda a: np.cumsum(VALUES, out=a),
     lambda a: np.add.at(a, [0], 1),
     lambda a: np.copyto(a, 1),
+    lambda a: np.copyto(dst=a, src=1),
     lambda a: a.sort(),
     lambda a: a.fill(1),
     lambda a: a.setflags(write=True),
@@ -124,6 +125,7 @@ def compute(node):
         np.sort, np.zeros_like, np.array, copy.deepcopy, lambda x: x.copy(), lambda x: x + 1,
         lambda x: x[[1, 2]], lambda x: x.astype("f4"), lambda x: np.concatenate([x, x]), lambda x: x.sum(),
         lambda x: x @ x, lambda x: x.std(), lambda x: pickle.loads(pickle.dumps(x, 4)), repr,
+        lambda x: np.array([1], like=x),
     ):  # fmt: skip
         assert type(function(a)) is type(function(VALUES))
         assert np.array_equal(function(a), function(VALUES))
