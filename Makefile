@@ -98,9 +98,10 @@ engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on
 	@DSM_ENGINES=1 $(BIN)/python -m pytest tests/engines tests/docs/test_readme.py $(PYTEST_ARGS)
 
 # MPICH gets its own prefix, because its programs have the same names as Open MPI's.
+# pip reads the extras from the installed dsm, so it does not rebuild the shim while tests are using it.
 $(VENV)/.engines: $(VENV)/.packages
 	@$(BIN)/python -m pip install -qq --prefix $(VENV)/mpich mpich
-	@$(BIN)/python -m pip install -qq --no-compile distributed ray
+	@$(BIN)/python -m pip show -q dsm && $(BIN)/python -m pip install -qq --no-compile 'dsm[dask,ray,mpi,tls]'
 	@touch $@
 
 matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
