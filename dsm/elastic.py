@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import os
+import pkgutil
 import re
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from dsm import config
@@ -57,8 +59,9 @@ class ClusterPass(NamedTuple):
 class _Enrollment:
     """This process's part in one cluster."""
 
-    def __init__(self, cluster_pass: ClusterPass) -> None:
+    def __init__(self, cluster_pass: ClusterPass, daemon: int | None = None) -> None:
         self.cluster_pass = cluster_pass
+        self._node_options = ["--drain-after", str(daemon)] if daemon else []
         self.roles: set[str] = set()
         #: Undoes all changes to this process.
         self.undo = contextlib.ExitStack()
@@ -83,7 +86,7 @@ class _Enrollment:
             raise NodeLostError(reason)
         timeout_s = config.join_timeout(os.environ)
         try:
-            _ensure_node(self.address, self.cluster_pass.invitation, timeout_s)
+            _ensure_node(self.address, self.cluster_pass.invitation, self._node_options, timeout_s)
         except NodeLostError as error:
             self._failure = str(error), time.monotonic() + timeout_s
             raise
@@ -140,10 +143,11 @@ def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
     return enrollment
 
 
-def join(role: str, cluster_pass: ClusterPass, is_client: bool = False) -> None:
+def join(role: str, cluster_pass: ClusterPass, is_client: bool = False, daemon: int | None = None) -> None:
     """Attach to a cluster.  Even if this fails, `dsm.attach` uses no other cluster until `leave`.
 
     A worker or scheduler drops any other node that it has.  A client gets `UsageError` instead.
+    If this process starts a node, that node drains itself once the process `daemon` has exited.
     """
     global _enrollment
     with _lock:
@@ -160,7 +164,7 @@ def join(role: str, cluster_pass: ClusterPass, is_client: bool = False) -> None:
         if _enrollment is None:
             if node is not None and node.cluster != cluster_pass.cluster:
                 node.close()
-            _enrollment = _Enrollment(cluster_pass)
+            _enrollment = _Enrollment(cluster_pass, daemon)
             _set_defaults({**cluster_pass.settings, "DSM_NODE": _enrollment.address}, _enrollment.undo)
             _enrollment.direct_attach(None if is_client else _refuse_new_cluster)
         _enrollment.roles.add(role)
@@ -219,7 +223,7 @@ def _set_defaults(variables: dict[str, str], undo: contextlib.ExitStack) -> None
             undo.callback(os.environ.pop, name, None)
 
 
-def _ensure_node(address: str, invitation: Invitation | None, timeout_s: float) -> None:
+def _ensure_node(address: str, invitation: Invitation | None, options: list[str], timeout_s: float) -> None:
     """Wait until this host's node answers.  Start it if no other process is doing so."""
     deadline, host = time.monotonic() + timeout_s, socket.gethostname()
 
@@ -240,7 +244,7 @@ def _ensure_node(address: str, invitation: Invitation | None, timeout_s: float) 
         # Finding the route first lets all workers of a cut-off host fail together instead of in turn.
         route = find_route(invitation.addresses, os.environ, left_s() * _ROUTE_SHARE)
         if listener := claim_address(address):
-            start_invited(invitation, route, ManagerStart(listener=listener, timeout_s=left_s()))
+            start_invited(invitation, route, ManagerStart(options, listener, timeout_s=left_s()))
         else:
             time.sleep(_PAUSE_S)
 
@@ -282,6 +286,34 @@ def after_receiving() -> None:
     if _enrollment is not None:
         with contextlib.suppress(ClosedError, NodeLostError):  # the arrays raise these errors themselves
             attach().acquire()
+
+
+# -- patching an engine ----------------------------------------------------------------------------------
+
+_TESTED_VERSIONS = {"dask": "2026.11", "ray": "2.61"}
+
+
+def check_engine(extra: str, internals: Iterable[str]) -> None:
+    """Raise an error unless an engine is installed and has all `internals`, given as ``module:attribute``.
+
+    Call this before patching, because tasks could read stale data if only some patches were applied.
+    """
+    for name in internals:
+        try:
+            package = importlib.import_module(name.partition(".")[0])
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(
+                f"cannot import dsm.{extra}: {error}. Install it with `pip install 'dsm[{extra}]'`",
+                name=error.name,
+            ) from None
+        try:
+            pkgutil.resolve_name(name)
+        except (ImportError, AttributeError):
+            raise UsageError(
+                f"cannot use dsm.{extra} on host {socket.gethostname()}: it needs {name}, which version "
+                f"{package.__version__} does not have. Upgrade dsm, or install {extra.title()} "
+                f"{_TESTED_VERSIONS[extra]}"
+            ) from None
 
 
 def run_before(owner: Any, name: str, action: Callable[[], None]) -> None:

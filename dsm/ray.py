@@ -11,18 +11,28 @@ import os
 import sys
 from typing import Any
 
-from dsm import elastic
+from dsm import elastic, proc
 from dsm.errors import DSMError, UsageError
 
-try:
-    import ray
-    from ray._private import serialization, worker
-    from ray.actor import ActorClass, ActorMethod
-    from ray.remote_function import RemoteFunction
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        f"cannot import dsm.ray: {error}. Install Ray with `pip install 'dsm[ray]'`", name=error.name
-    ) from None
+#: Everything that this module and `dsm.worker.libraries` replace.
+_INTERNALS = (
+    "ray._common.serialization:pickle.Pickler",
+    "ray._private.serialization:SerializationContext.deserialize_objects",
+    "ray._private.serialization:SerializationContext.serialize",
+    "ray._private.serialization:pickle.Pickler",
+    "ray._private.worker:Worker.record_task_log_start",
+    "ray._private.worker:disconnect",
+    "ray.actor:ActorClass._remote",
+    "ray.actor:ActorMethod._remote",
+    "ray.remote_function:RemoteFunction._remote",
+)
+elastic.check_engine("ray", _INTERNALS)
+
+# ruff: noqa: E402
+import ray
+from ray._private import serialization, worker
+from ray.actor import ActorClass, ActorMethod
+from ray.remote_function import RemoteFunction
 
 __all__ = ["Hook"]
 
@@ -59,6 +69,11 @@ class Hook:
         self.__name__ = "dsm.ray.Hook"
         self._cluster_pass = elastic.found(_ROLE)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Start a new cluster if ``ray.init`` receives this hook again after ``ray.shutdown()``."""
+        self._cluster_pass = elastic.found(_ROLE)
+        return vars(self)
+
     def __call__(self) -> None:
         """Attach this worker process.  If that fails, each of its tasks raises the error."""
         if os.environ.get(_SUBREAPER, "").lower() in ("1", "true"):
@@ -66,8 +81,9 @@ class Hook:
                 f"cannot attach: Ray would kill this host's node. Start Ray without {_SUBREAPER}"
             )
         _adapt_ray()
+        raylet = next((each.pid for each in proc.lineage("self") if each.name == "raylet"), None)
         try:
-            elastic.join(_ROLE, self._cluster_pass)
+            elastic.join(_ROLE, self._cluster_pass, daemon=raylet)
         except DSMError as error:  # otherwise Ray would start one worker after another, and each would wait
             print(f"dsm: {error}", file=sys.stderr)
 

@@ -1,7 +1,8 @@
 """Changes to Dask for which it has no plugin interface.
 
-Tasks synchronize memory, `dask.array.from_array` does not copy shared arrays, and shared pages do not count
-toward a worker's memory limit.  `dsm.worker.libraries` has the changes that apply without the plugin too.
+Tasks synchronize memory, an invalid reference fails only its task, `dask.array.from_array` does not copy
+shared arrays, and shared pages do not count toward a worker's memory limit.
+`dsm.worker.libraries` has the changes that apply without the plugin too.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
+from collections.abc import Iterator
 from typing import Any
 
 import distributed.worker
@@ -18,6 +20,7 @@ from dask.sizeof import sizeof
 from distributed.client import Client, FutureState
 
 from dsm import elastic
+from dsm.dask import deadrefs
 from dsm.errors import DSMError
 from dsm.worker.current import current_node
 from dsm.worker.imports import when_imported
@@ -29,6 +32,8 @@ def install() -> None:
     """Patch Dask in this process."""
     _synchronize_tasks()
     _synchronize_futures()
+    deadrefs.guard_tasks()
+    deadrefs.guard_transfers()
     _leave_on_close()
     by_value = sizeof.dispatch(np.ndarray)
     sizeof.register(
@@ -42,35 +47,55 @@ def _is_shared(what: Any) -> bool:
     return isinstance(what, np.ndarray) and node is not None and region_of(what, node._regions) is not None
 
 
+@contextlib.contextmanager
+def _synchronized(inputs: dict[Any, Any]) -> Iterator[None]:
+    deadrefs.check_inputs(inputs)
+    elastic.begin_task()
+    try:
+        yield
+    finally:
+        elastic.before_sending()
+
+
 def _synchronize_tasks() -> None:
-    run = distributed.worker._run_task_simple
+    run, run_async = distributed.worker._run_task_simple, distributed.worker._run_task_async
 
     @functools.wraps(run)
     def run_synchronized(task: Any, *args: Any) -> Any:
         def synchronized(data: Any) -> Any:
-            elastic.begin_task()
-            try:
+            with _synchronized(data):
                 return task(data)
-            finally:
-                elastic.before_sending()
 
         return run(synchronized, *args)
 
+    async def await_synchronized(task: Any, *args: Any) -> Any:
+        async def synchronized(data: Any) -> Any:
+            with _synchronized(data):
+                return await task(data)
+
+        return await run_async(synchronized, *args)
+
     distributed.worker._run_task_simple = run_synchronized
+    distributed.worker._run_task_async = await_synchronized
 
 
 def _synchronize_futures() -> None:
-    finish = FutureState.finish
+    finish, set_error = FutureState.finish, FutureState.set_error
 
     def acquire_and_finish(state: Any, *args: Any, **options: Any) -> None:
         try:
             elastic.after_receiving()
         except DSMError as error:
-            state.set_error(error, None)
+            set_error(state, error, None)
         else:
             finish(state, *args, **options)
 
+    def acquire_after_failure() -> None:
+        with contextlib.suppress(DSMError):  # the task's own error takes precedence
+            elastic.after_receiving()
+
     FutureState.finish = acquire_and_finish
+    elastic.run_before(FutureState, "set_error", acquire_after_failure)
     elastic.run_before(Client, "_graph_to_futures", elastic.before_sending)
 
 
@@ -88,6 +113,7 @@ def _leave_on_close() -> None:
 
 def _skip_copy(module: Any) -> None:
     """Change the test that makes `from_array` copy.  The program may already hold the function itself."""
+    elastic.check_engine("dask", ["dask.array.core:is_arraylike"])
     original, from_array = module.is_arraylike, module.from_array.__code__
 
     def is_arraylike(what: Any) -> bool:

@@ -16,6 +16,7 @@ import secrets
 import signal
 import socket
 import sys
+from collections.abc import Callable
 
 if __name__ == "__main__":
     gc.disable()  # until the manager is ready
@@ -48,6 +49,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--report-fd", type=int, help="with replicas, report each epoch to this pipe")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
+    parser.add_argument("--drain-after", type=int, help="drain the node once this process has exited")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
     parser.add_argument(
         "--host-plan", type=lambda text: HostPlan(*json.loads(text)), help="exit when this job has ended"
@@ -125,19 +127,45 @@ def _end_with_workers(manager: Manager, owner: int | None) -> None:
         if not manager.sessions.workers and manager.owner is None:
             manager.stop()
 
-    def owner_exited(_: int) -> None:
-        manager.loop.unwatch(pidfd)
-        os.close(pidfd)
+    def owner_exited() -> None:
         manager.owner = None
         check()
 
-    if owner is not None:
-        with contextlib.suppress(ProcessLookupError):
-            pidfd = os.pidfd_open(owner)
-            manager.owner = owner
-            manager.loop.watch(pidfd, owner_exited)
+    if owner is not None and _watch_exit(manager, owner, owner_exited):
+        manager.owner = owner
     manager.on_empty = check
     manager.loop.call_later(_PRIVATE_WAIT_S, check)
+
+
+def _drain_after(manager: Manager, daemon: int) -> None:
+    """Drain the node once an engine's daemon and all workers have exited."""
+
+    def drain() -> None:
+        if not manager.sessions.workers:
+            manager.administration.drain(lambda outcome: log.logger.info("the engine has left: %r", outcome))
+
+    def daemon_exited() -> None:
+        manager.on_empty = drain
+        manager.pages.when_saved(drain)
+
+    if not _watch_exit(manager, daemon, daemon_exited):
+        manager.loop.call_later(0, daemon_exited)
+
+
+def _watch_exit(manager: Manager, pid: int, then: Callable[[], None]) -> bool:
+    """Call `then` when a process exits.  Return False instead if there is no such process."""
+
+    def exited(_: int) -> None:
+        manager.loop.unwatch(pidfd)
+        os.close(pidfd)
+        then()
+
+    try:
+        pidfd = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return False
+    manager.loop.watch(pidfd, exited)
+    return True
 
 
 def _write_ready(fd: int | None, line: bytes) -> None:
@@ -191,6 +219,8 @@ def main(argv: list[str]) -> int:
         _report_rosters(manager, options.report_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
+    if options.drain_after:
+        _drain_after(manager, options.drain_after)
     if options.ranks and owner:
         manager.follow_job(owner, options.host_plan)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))

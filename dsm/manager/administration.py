@@ -115,7 +115,7 @@ class AdminRequests:
 
     def _carry_out(self, action: wire.NodeAction, report: Report) -> None:
         if isinstance(action, wire.DrainNode):
-            self._drain(report)
+            self.drain(report)
             return
         try:
             _HomeMove(action, self._pages, self._call_later, report).step()
@@ -124,7 +124,8 @@ class AdminRequests:
 
     # -- draining ----------------------------------------------------------------------------------------
 
-    def _drain(self, report: Report) -> None:
+    def drain(self, report: Report) -> None:
+        """Hand over this node's data and stop the node, or report why it must stay."""
         node = self._members.node
 
         def refuse(reason: str) -> None:

@@ -87,6 +87,23 @@ def test_registering_fails_if_the_first_node_is_stopped_and_a_dead_scheduler_end
 
 
 @engines_only
+@both
+def test_64_threads_on_two_hosts_write_the_columns_of_one_matrix(engine):
+    run(engine, "threaded_writers")
+
+
+@engines_only
+def test_a_hook_can_be_reused_and_a_dead_ray_head_ends_the_cluster():
+    run("ray", "hook_reused_and_head_killed")
+
+
+@engines_only
+@both
+def test_an_engine_that_lacks_a_patched_function_is_refused(engine):
+    run(engine, "newer_engine")
+
+
+@engines_only
 def test_unsupported_settings_are_refused():
     run("ray", "refusals")
 

@@ -55,17 +55,18 @@ class DaskEngine(TaskEngine):
             self.add_host(host, count)
         self._workers = sum(workers.values())
 
-    def add_host(self, host, count):
+    def add_host(self, host, count, threads=1):
         return self.spawn(
             host, "-m", "distributed.cli.dask_worker", self.address, f"--host={host}", f"--nworkers={count}",
-            "--nthreads=1", "--no-dashboard", f"--resources={host}=1", "--memory-limit=250MB",
+            f"--nthreads={threads}", "--no-dashboard", f"--resources={host}={threads}",
+            "--memory-limit=250MB",
         )  # fmt: skip
 
     def connect(self):
         import distributed
 
         self.client = self.enter_context(distributed.Client(self.address, timeout=TIMEOUT_S))
-        self.client.wait_for_workers(self._workers, TIMEOUT_S)
+        self.client.wait_for_workers(self._workers or 1, TIMEOUT_S)
         self.client.register_plugin(dsm.dask.Plugin())
 
     def disconnect(self):
@@ -119,12 +120,12 @@ class RayEngine(TaskEngine):
         wait_until(lambda: "--block" in log.read_text() or process.poll(), TIMEOUT_S)
         assert process.returncode is None
 
-    def connect(self):
+    def connect(self, hook=None):
         import ray
 
         self.ray, self.put, self.disconnect = ray, ray.put, ray.shutdown
         self.callback(ray.shutdown)
-        ray.init(self.address, runtime_env={"worker_process_setup_hook": dsm.ray.Hook()})
+        ray.init(self.address, runtime_env={"worker_process_setup_hook": hook or dsm.ray.Hook()})
 
     def submit(self, host, function, *args):
         return self.ray.remote(resources={host: 1})(lambda *given: function(*given)).remote(*args)

@@ -1,6 +1,8 @@
 """Clients of Dask and Ray that check their own results: ``python -m helpers.task_programs ENGINE NAME``."""
 
 import asyncio
+import contextlib
+import importlib
 import operator
 import os
 import signal
@@ -50,6 +52,32 @@ def check_references(engine):
     assert engine.get(created)["x"].tolist() == [7, 1, 2]
 
 
+def add_and_fail(array):
+    array += 1
+    raise ZeroDivisionError
+
+
+def check_failing_tasks(engine):
+    node = dsm.attach()
+    a, gate = node.from_array(None, np.ones(30_000), consistency="release"), node.event("gate")
+    with pytest.raises(ZeroDivisionError):
+        engine.call("beta", add_and_fail, a)
+    assert a.mean() == 2
+
+    queued = engine.submit("beta", lambda array, _: array.sum(), a, engine.submit("beta", gate.wait))
+    results = [engine.submit("alpha", lambda value: value, each) for each in (a, 7)]
+    list(map(engine.get, results))  # the scheduler now has the earlier tasks too
+    node.destroy(a)
+    gate.set()
+    for future in (queued, engine.submit("beta", np.add, *results)):
+        with pytest.raises(Exception, match="was destroyed"):
+            engine.get(future)
+    assert engine.call("beta", int, results[1]) == 7
+    with pytest.raises((dsm.ClosedError, TypeError)) as refusal:  # Dask wraps the error
+        engine.submit("beta", np.sum, a)
+    assert isinstance(refusal.value.__cause__ or refusal.value, dsm.ClosedError)
+
+
 def check_secret_is_hidden():
     (secret,) = {proc.environment(pid)["DSM_SECRET"] for pid in managers()}
     for pid in set(proc.processes_marked("HOME", str(Path.home()))):
@@ -67,6 +95,7 @@ def three_programs(engine):
     for program in (engine_programs.jacobi, engine_programs.columns, engine_programs.lose_worker):
         futures = [engine.submit(host, program, rank, 4) for rank, host in enumerate(places)]
         assert list(map(engine.get, futures)) == places
+    check_failing_tasks(engine)
     check_references(engine)
     assert dsm.attach().nodes == (0, 1)
     assert dsm.attach().rank == 0 != engine.call("beta", lambda: dsm.attach().rank)
@@ -86,12 +115,17 @@ class Doubler:
         self.array *= 2
 
 
+class AsyncDoubler(Doubler):
+    async def double(self):
+        self.array *= 2
+
+
 def settings(engine):
     engine.start(alpha=1, beta=1)
     os.environ.update(DSM_CONSISTENCY="release", DSM_MEMORY="64M", DSM_TLS="1")
     engine.connect()
     check_references(engine)
-    a = engine.call("beta", lambda: dsm.attach().array("a", 3))
+    a = engine.call("beta", lambda: dsm.attach().array("a", 30_000))
     assert dsm.attach().arrays()["a"].consistency == "release"
     assert [proc.environment(pid)["DSM_MEMORY"] for pid in managers()] == ["64M"] * 2
     assert [node.tls for node in ask_status(elastic._enrollment.address).nodes] == [True, True]
@@ -100,11 +134,37 @@ def settings(engine):
     with pytest.raises(dsm.NotPermittedError):
         engine.call("beta", operator.setitem, protected, 0, 2)
     if isinstance(engine, RayEngine):
-        actor = engine.ray.remote(resources={"beta": 1})(Doubler).remote(a)
-        for value in (1, 2, 3):
-            a[:] = value
-            engine.get(actor.double.remote())
-            assert a[0] == 2 * value
+        on_beta = engine.ray.remote(resources={"beta": 0.5}, num_cpus=0)
+        actors = [on_beta(cls).remote(a) for cls in (Doubler, AsyncDoubler)]
+        calls = [actor.double.remote for actor in actors]
+    else:
+        calls = [lambda: engine.submit("beta", AsyncDoubler(a).double)]
+    for value, call in enumerate(calls * 3, 1):
+        a[:] = value
+        engine.get(call())
+        assert (a == 2 * value).all()
+
+
+class ColumnWriter:
+    def write(self, rank):
+        return engine_programs.columns(rank, 64)
+
+
+def threaded_writers(engine):
+    hosts = ["beta", "gamma"]
+    if isinstance(engine, DaskEngine):
+        engine.start()
+        for host in hosts:
+            engine.add_host(host, 1, threads=32)
+        engine.connect()
+        futures = [engine.submit(hosts[rank % 2], ColumnWriter().write, rank) for rank in range(64)]
+    else:
+        engine.start(beta=1, gamma=1)
+        engine.connect()
+        writer = engine.ray.remote(max_concurrency=32)(ColumnWriter)
+        actors = [writer.options(resources={host: 1}).remote() for host in hosts]
+        futures = [actors[rank % 2].write.remote(rank) for rank in range(64)]
+    assert list(map(engine.get, futures)) == hosts * 32
 
 
 def count(counter, stop):
@@ -125,7 +185,11 @@ def hosts_come_and_go(engine):
     counting = engine.submit("beta", count, counter, stop)
     wait_until(lambda: counter[0], TIMEOUT_S)
     earlier = managers()
+    protected = node.array("protected", 3, fill=1, writer=0)
     engine.add_host("gamma", 1)
+    with pytest.raises(dsm.NotPermittedError, match="'protected'"):
+        engine.call("gamma", np.copyto, protected, 2)
+    assert engine.call("gamma", np.sum, protected) == 3
     a = engine.call("gamma", lambda: dsm.attach().from_array(None, np.ones(5000)))
     (manager,) = managers() - earlier
     os.kill(manager, signal.SIGKILL)
@@ -134,7 +198,9 @@ def hosts_come_and_go(engine):
     assert node.nodes == (0, 1, 3)
     if isinstance(engine, DaskEngine):
         engine.client.retire_workers(engine.workers_on("gamma"))
-        wait_for_managers(2)
+    else:
+        os.kill(engine.call("gamma", os.getppid), signal.SIGTERM)  # the raylet
+    wait_for_managers(2)
     stop.set()
     assert engine.get(counting) == counter[0]
     assert a.sum() == 10_000
@@ -190,17 +256,21 @@ def unreachable(engine):
     assert len(managers()) == 2
 
 
-def clients_in_turn(engine):
-    engine.start(beta=1)
+def start_idle_client(engine):
     task = (
         "c.submit(dsm.attach).result()"
         if isinstance(engine, DaskEngine)
         else "ray.get(ray.remote(dsm.attach).remote())"
     )
     code = f"import dsm, signal; {engine.connect_code}; {task}; print('ready', flush=True); signal.pause()"
-    killed = engine.spawn("alpha", "-c", code, stdout=subprocess.PIPE)
-    assert b"ready\n" in killed.stdout and len(managers()) == 2
-    killed.kill()
+    client = engine.spawn("alpha", "-c", code, stdout=subprocess.PIPE)
+    assert b"ready\n" in client.stdout and len(managers()) == 2
+    return client
+
+
+def clients_in_turn(engine):
+    engine.start(beta=1)
+    start_idle_client(engine).kill()
     wait_for_managers(0)
 
     with (
@@ -265,6 +335,31 @@ def stopped_and_killed(engine):
     wait_for_managers(0)
 
 
+def hook_reused_and_head_killed(engine):
+    engine.environment["RAY_gcs_rpc_server_reconnect_timeout_s"] = "5"
+    engine.start(beta=1)
+    hook, first = dsm.ray.Hook(), cluster_id()
+    engine.connect(hook)
+    engine.disconnect()
+    engine.connect(hook)
+    assert engine.call("beta", cluster_id) == cluster_id() != first
+    engine.disconnect()
+    wait_for_managers(0)
+
+    start_idle_client(engine)
+    daemons = [daemon for child in proc.children(os.getpid()) for daemon in proc.children(child.pid)]
+    for daemon in daemons:
+        for agent in proc.children(daemon.pid):  # Ray leaves some of these behind
+            engine.callback(kill_if_alive, os.pidfd_open(agent.pid))
+    os.kill(next(daemon.pid for daemon in daemons if daemon.name == "gcs_server"), signal.SIGKILL)
+    wait_for_managers(0)
+
+
+def kill_if_alive(pidfd):
+    with contextlib.suppress(ProcessLookupError):
+        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+
+
 def refusals(_engine):
     for name, value in {
         "DSM_METADATA": "etcd",
@@ -276,6 +371,18 @@ def refusals(_engine):
         with pytest.raises(dsm.UsageError, match=name):
             dsm.ray.Hook()()
         del os.environ[name]
+
+
+def newer_engine(_engine):
+    extra = sys.argv[1]
+    module, name = {
+        "dask": ("dask.tokenize", "_normalize_pickle"),
+        "ray": ("ray._common.serialization", "pickle"),
+    }[extra]
+    delattr(importlib.import_module(module), name)
+    for _ in range(2):
+        with pytest.raises(dsm.UsageError, match=f"on host alpha: it needs {module}:{name}.* Upgrade dsm"):
+            getattr(dsm, extra)
 
 
 def one_process(_engine):
