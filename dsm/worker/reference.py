@@ -184,7 +184,8 @@ def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
         return NotImplemented
     if node is not None and _holds_objects(node._regions.get(found.region)):
         return NotImplemented
-    return _rebuild, (found, np.ndarray if isinstance(array, ReadOnlyArray) else type(array))
+    # Send the name, because cloudpickle clones the class recarray unless numpy.rec has been imported.
+    return _rebuild, (found, "ndarray" if isinstance(array, ReadOnlyArray) else type(array).__name__)
 
 
 def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
@@ -202,9 +203,9 @@ def _holds_objects(region: Region | None) -> bool:
     return region is not None and (region.options.heap or "").startswith(HEAP_PREFIX)
 
 
-def _rebuild(reference: ArrayRef, cls: type[np.ndarray[Any, Any]]) -> np.ndarray[Any, Any]:
+def _rebuild(reference: ArrayRef, class_name: str) -> np.ndarray[Any, Any]:
     array = reference.array()
-    return array if cls is np.ndarray else array.view(cls)
+    return array if class_name == "ndarray" else array.view(getattr(np, class_name))
 
 
 def _reduce_storage(storage: Any) -> Any:

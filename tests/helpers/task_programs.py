@@ -50,6 +50,8 @@ def check_references(engine):
     created = engine.submit("beta", lambda: {"x": dsm.attach().from_array(None, np.arange(3))})
     engine.call("alpha", lambda result: result["x"].put(0, 7), created)
     assert engine.get(created)["x"].tolist() == [7, 1, 2]
+    records = a.view([("x", "f8")], np.recarray)
+    assert np.shares_memory(engine.call("beta", lambda same: same, records).x, a)
 
 
 def add_and_fail(array):
