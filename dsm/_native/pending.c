@@ -30,6 +30,8 @@ void dsm_error_hook(const struct dsm_interpreter *interpreter) { python = *inter
 
 /* The profile function.  It removes itself as soon as the exception is raised. */
 static int raise_at_return(void *object, void *frame, int event, void *value) {
+  (void)object;
+  (void)value;
   struct thread_state *thread = python.running_state();
   if (thread->pending && event != EVENT_RETURN) return 0;
   thread->profile = NULL;
