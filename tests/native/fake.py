@@ -357,11 +357,12 @@ class Remote:
         self.pid = pid
         self.pidfd = os.pidfd_open(pid)
         self.control = control
+        self._answer = bytearray(1 << 20)  # allocated now, because some tests use up all memory maps
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         def ask(*arguments: Any) -> Any:
             self.control.send(json.dumps([name, arguments]).encode())
-            return json.loads(self.control.recv(1 << 20))
+            return json.loads(self._answer[: self.control.recv_into(self._answer)])
 
         return ask
 

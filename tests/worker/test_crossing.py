@@ -70,7 +70,7 @@ def test_an_interrupted_close_has_closed_the_node_or_can_be_repeated(manager, mo
     for at in itertools.count(1):
         node = dsm.attach()
         leave = node._attachment.close
-        monkeypatch.setattr(node._attachment, "close", lambda failed, stopped: None)
+        monkeypatch.setattr(node._attachment, "close", lambda failed, stopped=None: None)
         come = InterruptAtStep(at, break_off, {node_module.__name__})
         with come, contextlib.suppress(KeyboardInterrupt):
             node.close()
