@@ -88,7 +88,7 @@ versions: setup  ## run the test suite with every version of Python: VERSIONS="3
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
 
 libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
-	@$(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
+	@DSM_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
 
 $(VENV)/.libraries: $(VENV)/.shim
 	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'
