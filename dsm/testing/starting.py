@@ -27,13 +27,17 @@ from dsm.errors import NodeLostError
 from dsm.interpreter import module_command, search_path
 from dsm.launch.processes import become_subreaper
 
-#: Modules that every manager or worker needs.
+#: The modules of managers and workers, including those that load on first use.
 _IMPORTED = (
     "dsm.manager.__main__",
     "dsm.testing.serving",
+    "dsm.worker.arrayinfo",
     "dsm.worker.attach",
     "dsm.worker.features",
+    "dsm.worker.loading",
+    "dsm.worker.pagetable",
     "dsm.worker.reference",
+    "dsm.worker.saving",
     "dsm.worker.statistics",
 )
 #: Maximum size of a request, which consists mostly of environment variables.
