@@ -146,9 +146,14 @@ def _prepare() -> None:
     hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
     deferred.install()
-    libraries.install(lambda what: reference.reduce(what))
+    libraries.install(_reduce)
     ending.install()
     os.register_at_fork(after_in_child=_after_fork)
+
+
+def _reduce(what: object) -> object:
+    """Load and call `reference.reduce`.  This cannot be a lambda, because Dask pickles it."""
+    return reference.reduce(what)
 
 
 def _current_raiser() -> Raiser:
