@@ -298,3 +298,12 @@ def describe_options(options: RegionOptions) -> dict[str, str]:
         "fill": fill if options.fill else "0",
         **words,
     }
+
+
+def __getattr__(name: str) -> Any:
+    """Find `ArrayInfo` for pickles from version 0.1.0, which name this module."""
+    if name != "ArrayInfo":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from dsm.worker.arrayinfo import ArrayInfo
+
+    return ArrayInfo

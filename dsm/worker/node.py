@@ -46,28 +46,28 @@ if TYPE_CHECKING:
     from dsm.worker import (
         arrayinfo,
         features,
-        lease,
         loading,
         npy,
         numpymemory,
         pagetable,
         saving,
-        statistics,
     )
+    from dsm.worker import heap as heap_module
+    from dsm.worker import lease as lease_module
+    from dsm.worker import statistics as statistics_module
     from dsm.worker.features import DepotCalls
-    from dsm.worker.heap import Heap
-    from dsm.worker.lease import Lease, LeaseInfo
     from dsm.worker.objectheaps import ObjectHeaps
-    from dsm.worker.statistics import Statistics
 else:
     arrayinfo = DeferredModule("dsm.worker.arrayinfo")
     features = DeferredModule("dsm.worker.features")
-    lease = DeferredModule("dsm.worker.lease")
+    heap_module = DeferredModule("dsm.worker.heap")
+    lease_module = DeferredModule("dsm.worker.lease")
     loading = DeferredModule("dsm.worker.loading")
+    npy = DeferredModule("dsm.worker.npy")
     numpymemory = DeferredModule("dsm.worker.numpymemory")
     pagetable = DeferredModule("dsm.worker.pagetable")
     saving = DeferredModule("dsm.worker.saving")
-    statistics = DeferredModule("dsm.worker.statistics")
+    statistics_module = DeferredModule("dsm.worker.statistics")
     DepotCalls = type(
         "DepotCalls", (), {name: DeferredMethod(features, "DepotCalls") for name in _DEPOT_METHODS}
     )
@@ -918,7 +918,7 @@ class Node(DepotCalls):
 
     # -- leases and heaps --------------------------------------------------------------------------------
 
-    def lease(self, nbytes: int | str, duration: float | str, *, heap: Any = None) -> Lease:
+    def lease(self, nbytes: int | str, duration: float | str, *, heap: Any = None) -> lease_module.Lease:
         """Lease memory from the cluster for a limited time.
 
         The memory is zeroed, and its pages contain no other data.  Any worker in the cluster can map the
@@ -956,9 +956,9 @@ class Node(DepotCalls):
         >>> lease = node.lease("1M", "60s")  # doctest: +SKIP
         >>> lease.array((512, 256), "f8")[:] = 1.0  # doctest: +SKIP
         """
-        return lease.take_lease(self._features.leases, nbytes, duration, heap)
+        return lease_module.take_lease(self._features.leases, nbytes, duration, heap)
 
-    def open_lease(self, what: str | uuid.UUID | bytes, key: bytes | str | None = None) -> Lease:
+    def open_lease(self, what: str | uuid.UUID | bytes, key: bytes | str | None = None) -> lease_module.Lease:
         """Open an existing lease in the cluster or on one of its lease servers.
 
         Parameters
@@ -986,22 +986,22 @@ class Node(DepotCalls):
         PageTimeoutError
             A lease server that may have the lease did not answer.
         """
-        identity, given = lease.identity_of(what, key)
+        identity, given = lease_module.identity_of(what, key)
         return self._open_lease(identity, given, len(self._features.served) > 0)
 
-    def _open_lease(self, identity: bytes, key: bytes, own_servers: bool) -> Lease:
+    def _open_lease(self, identity: bytes, key: bytes, own_servers: bool) -> lease_module.Lease:
         """Open a lease.  If `own_servers` is true, also search this process's own lease servers."""
-        return lease.open_lease(self._features.leases, identity, key, own_servers)
+        return lease_module.open_lease(self._features.leases, identity, key, own_servers)
 
-    def leases(self) -> list[LeaseInfo]:
+    def leases(self) -> list[lease_module.LeaseInfo]:
         """Return descriptions of all mapped leases in the cluster, oldest first."""
-        return lease.list_leases(self._attachment)
+        return lease_module.list_leases(self._attachment)
 
     def heap(
         self, name: str, *, kind: str | None = None, manager: str | None = None,
         min_system_alloc: int | str | None = None, max_bytes: int | str | None = None,
         page_size: int | str | None = None, consistency: str | None = None, debug: bool | None = None,
-    ) -> Heap:  # fmt: skip
+    ) -> heap_module.Heap:  # fmt: skip
         """Create a heap, or open it if a heap with that name exists.
 
         All workers that pass the same name get the same heap.  An existing heap keeps its options, and any
@@ -1053,7 +1053,7 @@ class Node(DepotCalls):
         }  # fmt: skip
         return self._features.heaps.open(*heap_options(name, given, os.environ))
 
-    def numpy_memory(self) -> AbstractContextManager[Heap]:
+    def numpy_memory(self) -> AbstractContextManager[heap_module.Heap]:
         """Return a context manager in which numpy places new arrays in shared memory.
 
         It applies to the calling thread or task, including the libraries that it calls.  The arrays stay
@@ -1079,10 +1079,10 @@ class Node(DepotCalls):
 
     # -- the node itself ---------------------------------------------------------------------------------
 
-    def statistics(self) -> Statistics:
+    def statistics(self) -> statistics_module.Statistics:
         """Return the current counters of this node."""
         reply, _ = self._attachment.session.call(control.GetStatistics(), control.NodeCounters)
-        return statistics.statistics_of(reply.values, reply.latency_ns_log2)
+        return statistics_module.statistics_of(reply.values, reply.latency_ns_log2)
 
     def check(self) -> None:
         """If one of this thread's memory accesses has failed and its error is still pending, raise it now."""

@@ -1,7 +1,9 @@
 """A worker loads its less common features on first use, whenever that happens."""
 
+import pickle
 import subprocess
 import sys
+import typing
 
 import pytest
 
@@ -147,3 +149,13 @@ next(suspended := generate(dsm.attach()))
 
 def test_a_first_use_after_imports_have_shut_down_says_what_to_do(run):
     assert run(TOO_LATE).endswith("Make this call in an atexit function")
+
+
+def test_annotations_with_deferred_types_can_be_resolved():
+    methods = {name: each for name, each in vars(dsm.Node).items() if callable(each)}
+    hints = {name: typing.get_type_hints(method) for name, method in methods.items()}
+    assert hints["heap"]["return"] is dsm.Heap
+
+
+def test_pickles_of_the_first_release_find_array_info():
+    assert pickle.loads(b"cdsm.worker.layouts\nArrayInfo\n.") is dsm.ArrayInfo
