@@ -193,9 +193,11 @@ def test_a_revocation_succeeds_when_no_map_is_left(run):
             r.bytes[0] = 1
             _native.region_apply(1, 0, 4000, 1)  # one map, which is not merged because it is pinned
             assert (r.applied() == _native.WRITE | _native.PINNED).all()
+            spare = [r.applied() for _ in range(8)]
             used = helper.use_up_maps(0)
             if used < 69_000:
                 manager.lower(1, 1000, 1, 0)
+                spare.clear()  # the checks need maps of their own
                 assert r.applied()[1000] & _native.LEVEL == 0
                 assert len(fake.maps()) == 1
     """)
