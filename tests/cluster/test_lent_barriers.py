@@ -80,7 +80,9 @@ def test_each_node_sends_one_message_per_round(four):
     group = Group(four, range(4), "counted")
     before = four.all(messages)
     group.all(meet, 100)
-    assert [after - count for after, count in zip(four.all(messages), before, strict=True)] == [100] * 4
+    sent = [after - count for after, count in zip(four.all(messages), before, strict=True)]
+    # Concurrent tests of the command line ask every cluster on this machine for its status.
+    assert all(100 <= count < 110 for count in sent), sent
 
 
 @pytest.mark.parametrize("ranks", [(3, 2), (3, 2, 0)], ids=str)
