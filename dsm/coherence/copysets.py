@@ -2,7 +2,7 @@
 
 Callers see a set of nodes as an integer with bit n for node n.  If all its nodes are below 63, that integer
 is the page's word.  Any other set is *interned*: it is stored once for the region, and the word is a key with
-bit 63 set.  Either way, equal sets have equal words, and the word of the empty set is 0.
+bit 63 set.  Either way, equal sets have equal words, and the empty set is stored as 0.
 """
 
 from __future__ import annotations

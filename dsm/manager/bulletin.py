@@ -20,7 +20,7 @@ _DELAY_S = 0.25
 
 
 class Bulletin:
-    """The coordinator's record of what each node knows about the members.
+    """The coordinator's record of each node's view of the membership.
 
     Parameters
     ----------
