@@ -138,6 +138,7 @@ class Board:
         "_events",
         "_ready",
         "_wait",
+        "advise",
         "replay",
     )
 
@@ -150,6 +151,8 @@ class Board:
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
         #: Called before `wait` returns, if a short path has recorded work.
         self.replay: Callable[[], None]
+        #: Called when a short path asks for advice.  The wait continues if this returns True.
+        self.advise: Callable[[], bool]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
         self._c_wait = lib.dsm_board_wait
         self._c_complete = lib.dsm_complete
@@ -189,6 +192,8 @@ class Board:
         """
         wait = self._wait
         found = self._c_wait(self._board, wait, epoll_fd, spin_ns, timeout_ns)
+        while wait.wants_advice and self.advise():
+            found = lib.dsm_board_continue(self._board, wait)
         if found < 0:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING

@@ -9,7 +9,7 @@
  *      grants the access: map_page maps the page, and the handler returns.
  *   3  Otherwise ask_manager posts the fault in a slot (slots.c) and waits.  The manager fetches the page into the
  *      region's frames, raises the page's wanted level, and answers.
- *   4  map_page maps the page as the wanted table now allows, together with following pages of the same level.  The
+ *   4  map_page maps the page as the wanted table now allows, together with adjacent pages of the same level.  The
  *      handler returns, and the kernel runs the instruction again.
  *
  * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).  So does a thread
@@ -119,8 +119,8 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
     dsm_page_unlock(region, page, load_relaxed(&region->applied[page]));
     return NOT_WANTED;
   }
-  uint64_t end = level == DSM_NONE ? page + 1 : dsm_lock_neighbours(region, page, level, now);
-  uint64_t first = dsm_lock_backwards(region, page, level, now);
+  uint64_t first = page, end = page + 1;
+  if (level != DSM_NONE) level = dsm_lock_neighbours(region, &first, &end, level, need, now);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
@@ -155,9 +155,8 @@ SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) 
 
 /* ---- asking for the page ---- */
 
-SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t start) {
+SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
   struct dsm_worker_board *board = dsm_worker.board;
-  uint64_t ns = dsm_now() - start;
   uint32_t bucket = 63u - (uint32_t)__builtin_clzll(ns | 1);
   add_relaxed(need == DSM_WRITE ? &board->faults_write : &board->faults_read, 1);
   add_relaxed(&board->latency[bucket < DSM_BUCKETS ? bucket : DSM_BUCKETS - 1], 1);
@@ -192,8 +191,10 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   /* After a restart of the worker, the slot belongs to another thread.  Otherwise free it, but only after the page is
    * mapped: the manager calls dsm_unapplied to learn whether the thread has its page. */
   if (load_ordered(&dsm_worker.generation) == generation) {
+    uint64_t end = dsm_now();
+    store_relaxed(&dsm_worker.board->slots[slot].mapped_at, end);
     dsm_slot_free((uint32_t)slot);
-    count_fault(fault->need, start);
+    count_fault(fault->need, end - start);
   }
   if (marked) dsm_report_touched(fault->region->number, fault->page);
   if (status) {

@@ -6,7 +6,7 @@
  * the wait reports the end of the link after the messages that the peer has already sent.
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
- * front.  A long payload bypasses the buffer: Python names a sink, and the kernel writes the rest directly into it.
+ * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest there.
  */
 #include "links.h"
 #include "os.h"
@@ -195,12 +195,18 @@ void dsm_link_send(struct dsm_link *link, const char *header, const char *payloa
   link->messages_out++;
 }
 
-void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
+struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, const void *payload, uint64_t bytes) {
   dsm_link_send(link, header, NULL, 0, false);
   struct dsm_part *part = append(link, 0, false);
-  if (!part) return;
-  part->data = (const uint8_t *)payload;
+  if (!part) return NULL;
+  part->data = payload;
   part->bytes = bytes;
+  return part;
+}
+
+void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
+  struct dsm_part *part = dsm_link_refer(link, header, payload, bytes);
+  if (!part) return;
   part->referenced = true;
   link->referenced++;
   if (!counts) return;
@@ -308,8 +314,9 @@ static void receive(struct dsm_link *link) {
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events) {
   if (events & (EPOLLIN | EPOLLHUP | EPOLLERR)) receive(link);
   if (!(events & EPOLLOUT)) return 0;
+  uint32_t referenced = link->referenced;
   write_queue(link);
-  return link->queue ? 0 : DSM_LINK_DRAINED;
+  return link->queue || (!referenced && !link->is_awaited) ? 0 : DSM_LINK_DRAINED;
 }
 
 /* The same rules as `check` in dsm/wire/header.py, which produces the error message. */
@@ -319,11 +326,18 @@ static bool is_valid(const struct dsm_links *links, const struct dsm_header *hea
          (header->node < links->nodes || header->family == DSM_FAMILY_METADATA);
 }
 
-bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header) {
-  uint32_t held = link->end - link->start;
-  if (link->length || held < HEADER_BYTES) return false;
+static bool peek_header(const struct dsm_link *link, struct dsm_header *header) {
+  if (link->length || link->end - link->start < HEADER_BYTES) return false;
   memcpy(header, link->buffer + link->start, HEADER_BYTES);
-  return is_valid(link->links, header) && header->length <= held - HEADER_BYTES;
+  return is_valid(link->links, header);
+}
+
+bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header) {
+  return peek_header(link, header) && header->length <= link->end - link->start - HEADER_BYTES;
+}
+
+bool dsm_link_peek_long(const struct dsm_link *link, struct dsm_header *header) {
+  return peek_header(link, header) && header->length > DSM_INLINE_BYTES && !dsm_link_peek(link, header);
 }
 
 uint32_t dsm_link_cut(struct dsm_link *link) {

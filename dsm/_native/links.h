@@ -33,6 +33,10 @@ void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_hea
 void dsm_links_flush(struct dsm_links *links, bool all);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
+/* Queue a message whose payload stays valid as long as the link is blocked.  NULL if the link has failed. */
+struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, const void *payload, uint64_t bytes);
+/* Copy the next header and return true if it is valid, and its payload is long and incomplete. */
+bool dsm_link_peek_long(const struct dsm_link *link, struct dsm_header *header);
 /* Copy the next header and return true if the buffer holds its whole, valid message. */
 bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header);
 
@@ -44,8 +48,12 @@ struct dsm_paths {
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
-  bool has_records;
+  bool has_records, wants_advice;
 };
+
+/* Call the hooks of these names.  The first returns the earliest deadline, or 0. */
+uint64_t dsm_offer_pass(struct dsm_paths *paths);
+bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot);
 
 /* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */
 uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count);

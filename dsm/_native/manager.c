@@ -21,6 +21,7 @@
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <time.h>
 
@@ -45,6 +46,7 @@ struct dsm_board {
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct member members[DSM_WORKERS];
+  uint64_t spin_ns, end;   /* of the current wait */
   uint64_t idle_since;     /* when the wait ran out of work; 0: it has just had some */
   uint64_t deferred_until; /* when to send the deferred messages; 0: nothing is deferred */
   struct dsm_links links;
@@ -85,6 +87,7 @@ struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   board->bell_fd = bell_fd;
   board->epoll_fd = -1;
   board->paths.links = &board->links;
+  prctl(PR_SET_TIMERSLACK, 1); /* the default would double a hold time */
   return board;
 }
 
@@ -274,50 +277,84 @@ static void flush(struct dsm_board *board, bool all) {
   }
 }
 
-static int serve_until(struct dsm_board *board, struct dsm_wait *wait, uint64_t spin_ns, uint64_t end) {
-  for (int64_t sleep_ns = 0;;) {
-    int found = serve(board, wait, sleep_ns);
-    if (found < 0 || board->paths.to_python) return found;
-    uint64_t now = dsm_now();
-    if (now >= end) return 0;
-    if (!board->idle_since) board->idle_since = now;
+static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
+  struct dsm_paths *paths = &board->paths;
+  for (bool is_first = true;; is_first = false) {
+    uint64_t deadline = dsm_offer_pass(paths), now = dsm_now();
+    if (paths->to_python || (!is_first && now >= board->end)) return 0;
     flush(board, false);
-    sleep_ns = 0;
-    if (dsm_poll_again(now - board->idle_since, spin_ns)) continue;
-    flush(board, true);
-    sleep_ns = end == UINT64_MAX ? -1 : (int64_t)(end - now);
+    if (paths->wants_advice) {
+      wait->wants_advice = true;
+      return 0;
+    }
+    if (!board->idle_since) board->idle_since = now;
+    int64_t sleep_ns = 0;
+    if (!is_first && !dsm_poll_again(now - board->idle_since, board->spin_ns)) {
+      flush(board, true);
+      uint64_t until = deadline && deadline < board->end ? deadline : board->end;
+      sleep_ns = until == UINT64_MAX ? -1 : until > now ? (int64_t)(until - now) : 0;
+    }
+    int found = serve(board, wait, sleep_ns);
+    if (found < 0 || paths->to_python) return found;
   }
 }
 
+int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait) {
+  wait->wants_advice = board->paths.wants_advice = false;
+  int result = serve_until_end(board, wait);
+  dsm_links_flush(&board->links, false); /* deferred messages may still leave together with Python's */
+  wait->has_records = board->paths.has_records;
+  board->paths.has_records &= wait->wants_advice;
+  board->paths.to_python = false;
+  return result == -EINTR ? 0 : result;
+}
+
 int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns) {
-  struct dsm_paths *paths = &board->paths;
   wait->ready_count = 0;
-  wait->has_records = paths->has_records = false;
-  paths->to_python = epoll_fd < 0;
+  wait->has_records = wait->wants_advice = false;
   if (epoll_fd < 0) {
+    struct dsm_paths none = {.to_python = true};
     uint32_t found = collect(board, wait->events, wait->max_events);
-    return (int)dsm_offer_events(paths, (struct dsm_event *)wait->events, found);
+    return (int)dsm_offer_events(&none, (struct dsm_event *)wait->events, found);
   }
   int result = use_epoll(board, epoll_fd);
   if (result < 0) return result;
-  flush(board, false);
-  result = serve_until(board, wait, (uint64_t)spin_ns, timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns);
-  dsm_links_flush(&board->links, false); /* deferred messages may still leave together with Python's */
-  wait->has_records = paths->has_records;
-  return result == -EINTR ? 0 : result;
+  board->spin_ns = (uint64_t)spin_ns;
+  board->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
+  return dsm_board_continue(board, wait);
 }
 
 /* ---- answering ---- */
 
+/* WAITING in dsm/wire/calls.py: acquiring a lock, a readers-writer lock or units; barriers, events and conditions. */
+static bool is_waiting_call(uint32_t op) {
+  return op == 32 || op == 34 || op == 42 || op == 43 || op == 45 || op == 52 || op == 53;
+}
+
+static struct dsm_slot *slot_of(struct dsm_board *board, uint32_t worker, uint32_t slot) {
+  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !board->members[worker].board) return NULL;
+  return &board->members[worker].board->slots[slot];
+}
+
+static void wake(struct dsm_slot *slot) {
+  slot->is_withheld = false;
+  store_ordered(&slot->state, DSM_SLOT_DONE);
+  fence_ordered(); /* see dsm_slot_wait */
+  if (load_ordered(&slot->sleeping)) dsm_futex_wake(&slot->state);
+}
+
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
-  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !board->members[worker].board) return;
-  struct dsm_slot *to = &board->members[worker].board->slots[slot];
-  if (load_acquire(&to->state) != DSM_SLOT_POSTED) return;
+  struct dsm_slot *to = slot_of(board, worker, slot);
+  if (!to || load_acquire(&to->state) != DSM_SLOT_POSTED || to->is_withheld) return;
   to->status = status;
   to->result = result;
-  store_ordered(&to->state, DSM_SLOT_DONE);
-  fence_ordered(); /* see dsm_slot_wait */
-  if (load_ordered(&to->sleeping)) dsm_futex_wake(&to->state);
+  to->is_withheld = !status && is_waiting_call(to->op) && dsm_offer_grant(&board->paths, to->object, worker, slot);
+  if (!to->is_withheld) wake(to);
+}
+
+void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *to = slot_of(board, worker, slot);
+  if (to && to->is_withheld) wake(to);
 }
 
 void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text) {
@@ -325,8 +362,15 @@ void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text)
 }
 
 int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot) {
-  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !board->members[worker].board) return 0;
-  return load_ordered(&board->members[worker].board->slots[slot].state) == DSM_SLOT_DONE;
+  struct dsm_slot *found = slot_of(board, worker, slot);
+  return found && load_ordered(&found->state) == DSM_SLOT_DONE;
+}
+
+uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *found = slot_of(board, worker, slot);
+  if (dsm_unapplied(board, worker, slot)) return 0;
+  uint64_t now = dsm_now(), time = found ? load_relaxed(&found->mapped_at) : now;
+  return time && time < now ? time : now;
 }
 
 /* ---- status ---- */
@@ -432,11 +476,21 @@ int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker) {
 void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark) {
   if (page >= tables->pages || count > tables->pages - page) return;
   for (uint64_t p = page; p < page + count; p++) {
-    uint8_t old = load_relaxed(&tables->wanted[p]) & DSM_LEVEL;
-    uint8_t new = old > level ? old : (uint8_t)level;
+    uint8_t new = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
     store_release(&tables->wanted[p], p == mark ? new | DSM_MARK : new);
   }
   fence_ordered();
+}
+
+void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order) {
+  for (uint64_t p = page; p < page + count; p++) {
+    atomic_fetch_or(&tables->wanted[p], (uint8_t)((order + 1) << DSM_PROBE_SHIFT));
+  }
+}
+
+bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
+  if (!(load_relaxed(&tables->wanted[page]) & DSM_PROBE)) return false;
+  return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;
 }
 
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order) { store_ordered(&tables->gate->order, order); }
@@ -501,7 +555,7 @@ static uint64_t post_command(struct member *member, uint32_t region, uint64_t pa
 static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   for (uint64_t p = page; p < page + count; p++) {
     /* Levels are nested sets of bits.  This also clears the mark. */
-    store_release(&tables->wanted[p], load_relaxed(&tables->wanted[p]) & (uint8_t)level);
+    store_release(&tables->wanted[p], load_relaxed(&tables->wanted[p]) & (uint8_t)(level | DSM_PROBE));
   }
 }
 

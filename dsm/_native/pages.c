@@ -60,31 +60,40 @@ SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, u
 
 /* ---- locking runs of pages with the same wanted level ---- */
 
-/* Try to lock another page, to raise it to `level` together with those that this thread has locked. */
-SIGNAL_SAFE static bool try_join(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now) {
-  uint8_t applied = load_relaxed(&region->applied[page]);
+/* Try to lock another page with this byte in the wanted table, to raise it together with those that this thread has
+ * locked.  A page with a mark or another probe does not join, because its first use must fault. */
+SIGNAL_SAFE static bool try_join(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t now) {
+  uint8_t applied = load_relaxed(&region->applied[page]), level = wanted & DSM_LEVEL;
   if ((applied & DSM_LOCKED) || (applied & DSM_LEVEL) >= level) return false;
-  if (load_relaxed(&region->wanted[page]) != level) return false; /* or it is marked: its first use must fault */
+  if (load_relaxed(&region->wanted[page]) != wanted) return false;
   if (!atomic_compare_exchange_strong(&region->applied[page], &applied, applied | DSM_LOCKED)) return false;
-  if (load_ordered(&region->wanted[page]) == level && dsm_wanted_level(region, page, now) == level) return true;
+  if (load_ordered(&region->wanted[page]) == wanted && dsm_wanted_level(region, page, now) == level) return true;
   dsm_page_unlock(region, page, applied);
   return false;
 }
 
-SIGNAL_SAFE uint64_t dsm_lock_neighbours(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now) {
-  uint64_t most = NEIGHBOUR_BYTES >> region->page_shift, end = page + 1;
-  if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
-  if (most > region->pages - page) most = region->pages - page;
-  while (end < page + most && try_join(region, end, level, now)) end++;
-  return end;
+/* How many pages before `page` a fault may map: none, unless it continues a backward scan. */
+SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t most) {
+  if (page + 1 == region->pages || (load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) < level) return 0;
+  if (region->on_disk) return (page << region->page_shift) % SLAB_BYTES >> region->page_shift;
+  return page < most ? page : most - 1;
 }
 
-SIGNAL_SAFE uint64_t dsm_lock_backwards(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now) {
-  if (!region->on_disk || page + 1 == region->pages) return page;
-  if ((load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) < level) return page;
-  uint64_t first = page;
-  while ((first << region->page_shift) % SLAB_BYTES && try_join(region, first - 1, level, now)) first--;
-  return first;
+SIGNAL_SAFE uint8_t dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t level,
+                                        uint32_t need, uint64_t now) {
+  uint64_t page = *first, most = NEIGHBOUR_BYTES >> region->page_shift;
+  if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
+  uint8_t probe = load_relaxed(&region->wanted[page]) & DSM_PROBE;
+  if (probe) most = UINT64_C(1) << ((probe >> DSM_PROBE_SHIFT) - 1);
+  uint64_t low = page - (probe ? page % most : reach_back(region, page, level, most));
+  uint64_t high = (probe ? low : page) + most;
+  while (*end < high && *end < region->pages && try_join(region, *end, level | probe, now)) ++*end;
+  while (*first > low && try_join(region, *first - 1, level | probe, now)) --*first;
+  if (!probe) return level;
+  /* Pages that were fetched for writing count as used only when they are written. */
+  if (level == DSM_WRITE && need == DSM_READ && !(load_relaxed(&region->applied[page]) & DSM_LEVEL)) return DSM_READ;
+  for (uint64_t p = *first; p < *end; p++) atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_PROBE);
+  return level;
 }
 
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,

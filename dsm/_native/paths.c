@@ -10,14 +10,18 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) {
   return node < links->nodes && links->by_node[node];
 }
 
+static struct dsm_header completed(const struct dsm_links *links, struct dsm_header header) {
+  header.magic = DSM_WIRE_MAGIC;
+  header.version = (uint8_t)links->version;
+  header.epoch = links->epoch;
+  return header;
+}
+
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later) {
   struct dsm_links *links = path->paths->links;
   if (node >= links->nodes) return;
-  struct dsm_header whole = *header;
-  whole.magic = DSM_WIRE_MAGIC;
-  whole.version = (uint8_t)links->version;
-  whole.epoch = links->epoch;
+  struct dsm_header whole = completed(links, *header);
   if (dsm_path_reaches(path, node)) {
     dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
   } else {
@@ -25,6 +29,18 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
     dsm_path_alert(path);
   }
 }
+
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload) {
+  struct dsm_links *links = path->paths->links;
+  struct dsm_header whole = completed(links, *header);
+  if (dsm_path_reaches(path, node)) {
+    dsm_link_refer(links->by_node[node], &whole, payload, whole.length);
+  } else {
+    dsm_path_send(path, node, header, payload, false);
+  }
+}
+
+void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
 
 void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
 
@@ -44,6 +60,10 @@ static void sort_no_reply_first(struct dsm_event *events, uint32_t count) {
 }
 
 static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
+  bool is_call = event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL;
+  for (uint32_t i = 0; is_call && i < paths->count && !paths->to_python; i++) {
+    if (paths->added[i]->call) paths->added[i]->call(paths->added[i], (uint32_t)event->worker);
+  }
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
     if (path->event && path->event(path, event)) return true;
@@ -62,7 +82,6 @@ uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uin
 }
 
 static bool offer_message(struct dsm_paths *paths, const struct dsm_link *link, const struct dsm_header *header) {
-  if (link->node < 0 || header->length > DSM_INLINE_BYTES) return false;
   const uint8_t *payload = link->buffer + link->start + sizeof *header;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
@@ -71,13 +90,59 @@ static bool offer_message(struct dsm_paths *paths, const struct dsm_link *link, 
   return false;
 }
 
-uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link) {
+static void offer_header(struct dsm_paths *paths, struct dsm_link *link, const struct dsm_header *header) {
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    struct dsm_path *path = paths->added[i];
+    void *sink = path->header ? path->header(path, (uint32_t)link->node, header) : NULL;
+    if (!sink) continue;
+    link->receiver = path;
+    memcpy(link->arriving, header, sizeof *header);
+    dsm_link_begin(link, header->length);
+    dsm_link_sink(link, sink);
+    return;
+  }
+}
+
+static void offer_payload(struct dsm_paths *paths, struct dsm_link *link) {
+  struct dsm_path *path = link->receiver;
   struct dsm_header header;
+  memcpy(&header, link->arriving, sizeof header);
+  if (paths->to_python || !path->message(path, (uint32_t)link->node, &header, NULL)) return;
+  link->receiver = NULL;
+  link->length = 0;
+  link->messages_in++;
+}
+
+static void offer_input(struct dsm_paths *paths, struct dsm_link *link) {
+  struct dsm_header header;
+  if (link->receiver && !link->missing) offer_payload(paths, link);
   while (dsm_link_peek(link, &header) && offer_message(paths, link, &header)) {
     link->start += sizeof header + header.length;
     link->messages_in++;
   }
+  if (dsm_link_peek_long(link, &header)) offer_header(paths, link, &header);
+}
+
+uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link) {
+  if (link->node >= 0) offer_input(paths, link);
   uint32_t news = dsm_link_cut(link);
   if (news) paths->to_python = true;
   return news;
+}
+
+bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (path->grant && path->grant(path, object, worker, slot)) return true;
+  }
+  return false;
+}
+
+uint64_t dsm_offer_pass(struct dsm_paths *paths) {
+  uint64_t earliest = 0;
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
+    if (deadline && (!earliest || deadline < earliest)) earliest = deadline;
+  }
+  return earliest;
 }

@@ -5,8 +5,8 @@
  * returns to Python.  So a hook never overtakes an item that was left for Python, and never runs while Python does.
  * Python must be able to handle every item, because any item may come after one that was left.
  *
- * The path for pages records what it did.  When the wait returns, Python replays these records before it does anything
- * else (shortpages.py).
+ * The path for pages may have unfinished work when the wait returns.  Python adopts it before it does anything else
+ * (shortpages.py).  The exception is *advice*: Python then only predicts accesses, and continues the same wait.
  */
 #ifndef DSM_PATHS_H
 #define DSM_PATHS_H
@@ -28,7 +28,7 @@ _Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITT
 #define DSM_FAMILY_SYNC 2u
 #define DSM_FAMILY_METADATA 3u
 
-#define DSM_INLINE_BYTES 65536u /* hooks are offered payloads up to this size */
+#define DSM_INLINE_BYTES 65536u /* payloads up to this size always arrive in the link's buffer */
 
 /* What a worker has posted.  Only `worker` and `slot` are known to be valid.  For DSM_OP_DONE, a is commands_done. */
 struct dsm_event {
@@ -42,6 +42,16 @@ struct dsm_path {
   /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
+  /* A long payload has begun to arrive.  Return memory for it, or NULL.  When it is complete, `message` gets the header
+   * again, with NULL as its payload. */
+  void *(*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
+  /* A worker's synchronization call is about to be offered. */
+  void (*call)(struct dsm_path *path, uint32_t worker);
+  /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
+   * dsm_resume.  This hook may run while Python does. */
+  bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
+  /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
+  uint64_t (*pass)(struct dsm_path *path);
   /* Set when the path is added: */
   struct dsm_board *board; /* for dsm_complete */
   struct dsm_paths *paths;
@@ -55,7 +65,11 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
  * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later);
-/* Make Python replay the records when the wait returns. */
+/* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
+/* Let Python give advice after this pass. */
+void dsm_path_ask_advice(struct dsm_path *path);
+/* Make Python take the pages back when the wait returns. */
 void dsm_path_recorded(struct dsm_path *path);
 /* Offer nothing more and return to Python, because it must act now. */
 void dsm_path_alert(struct dsm_path *path);

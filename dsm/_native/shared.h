@@ -6,7 +6,7 @@
  *   node board       node               sleeping                        doorbell
  *   worker board     worker             commands, commands_posted,      commands_done, statistics;
  *                                       sweep; answers in slots         questions in slots
- *   wanted table     region and node    the access wanted for each      clears DSM_MARK
+ *   wanted table     region and node    the access wanted for each      clears DSM_MARK and DSM_PROBE
  *                                       page; expiries; the gate
  *   applied table    region and worker                                  the access that its memory maps now give
  *   frames           region and node    pages that arrive               pages, through its maps
@@ -62,6 +62,8 @@
 #define DSM_LEVEL 3u /* mask */
 
 #define DSM_MARK 0x10u     /* wanted: report the first use of this page by a worker */
+#define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, and clears this for the piece */
+#define DSM_PROBE_SHIFT 5  /* ... which has 1 << (DSM_PROBE's value - 1) pages */
 #define DSM_POISONED 0x20u /* applied: private memory covers a part of the page (poison.c) */
 #define DSM_PINNED 0x40u   /* applied: keep the page mapped when memory maps run out */
 #define DSM_LOCKED 0x80u   /* applied: the page lock, held to change the byte and the map */
@@ -107,8 +109,10 @@ struct dsm_slot {
   uint64_t thread; /* kernel thread id */
   uint64_t result; /* the answer */
   uint32_t status;
-  _Atomic uint64_t since; /* when the thread began to wait, for `dsm status`; 0: not yet */
-  uint32_t unused[12];
+  uint32_t is_withheld;       /* the manager has stored the answer, but the thread must keep waiting */
+  _Atomic uint64_t since;     /* when the thread began to wait, for `dsm status`; 0: not yet */
+  _Atomic uint64_t mapped_at; /* when the latest fault in this slot ended */
+  uint32_t unused[10];
 };
 _Static_assert(sizeof(struct dsm_slot) == 128, "no two slots share a cache line");
 

@@ -30,7 +30,8 @@ struct dsm_wait {
   uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
   uint32_t max_events, max_ready;
   uint32_t ready_count;
-  uint32_t has_records; /* a short path has recorded work that Python must replay */
+  uint32_t has_records;  /* Python must take the pages back from the short path */
+  uint32_t wants_advice; /* but only if it does not call dsm_board_continue instead */
 };
 
 /* Serve the links and the short paths until there is work for Python: posted slots, finished commands, descriptors of
@@ -38,16 +39,21 @@ struct dsm_wait {
  * signal or `timeout_ns` (-1: without limit).  Returns the number of events.  If `epoll_fd` is -1, this only collects
  * events, and may be called while Python is still handling the results of a wait. */
 int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns);
+/* Continue a wait that returned with `wants_advice`. */
+int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait);
 /* Add a struct dsm_path (paths.h). */
 int dsm_board_add_path(struct dsm_board *board, void *path);
 /* The links that the wait serves.  Close them before freeing the board. */
 struct dsm_links *dsm_board_links(struct dsm_board *board);
-/* Answer the question in a slot and wake its thread. */
+/* Answer the question in a slot and wake its thread, unless a short path withholds the answer until dsm_resume. */
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
+void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot);
 /* Store why an access got no memory.  The answer to its thread carries `number`. */
 void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text);
 /* 1 while the thread has not yet mapped the page that this answer granted. */
 int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot);
+/* When it did so, or a later time; 0 until then. */
+uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot);
 
 /* The counters of a worker, in the order of struct dsm_worker_board, then the latency histogram. */
 int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max);
@@ -70,6 +76,8 @@ struct dsm_link {
   uint32_t capacity, first, start, end;
   uint32_t length, missing; /* of the payload that bypasses the buffer; 0: none */
   char *sink;               /* where that payload begins; NULL: it is dropped */
+  void *receiver;           /* the short path that named the sink; Python clears this to adopt the payload */
+  char arriving[48];        /* the header that this path got */
   _Bool ended;
   int receive_error;
   /* Output. */
@@ -80,6 +88,7 @@ struct dsm_link {
   _Bool listed;        /* in links->unflushed */
   _Bool urgent;        /* not all new output is deferred */
   _Bool blocked;       /* the socket is full, or there is none yet */
+  _Bool is_awaited;    /* Python wants to know when the queue is empty */
   int send_error;      /* EOVERFLOW: the queue was too long */
 };
 
@@ -141,6 +150,10 @@ int dsm_lower(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t
 int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
 /* Only post the commands of dsm_lower_runs, after closing the sections of these runs. */
 int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
+/* Find out whether workers use these pages, in aligned pieces of 1 << order pages (shared.h). */
+void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order);
+/* End the probe of a page.  True if it had one, and no worker has used its piece. */
+_Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);

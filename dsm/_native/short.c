@@ -1,343 +1,197 @@
-/* The decisions of the short path for pages (docs/internals/short-path.md).
+/* The short path for pages: events, and the inbox that connects its roles (docs/internals/short-path.md).
  *
- * These functions make the same decisions as the coherence engine, for single pages that the engine has not reserved.
- * They do no I/O: they change the engine's page table and list effects, which shortio.c performs and the simulator
- * compares with the engine's.  A function that returns false has left its event to the engine.
+ * C carries out the ordinary transactions of the single-writer protocol, on the engine's page table and with the
+ * engine's table of transitions.  It does no I/O: the driver performs its effects.  The driver is shortio.c, or the
+ * simulator.
  *
- * An *operation* is the work for one page between two events: a fault or request starts it, and an answer or the
- * workers' acknowledgement ends it.  The page table changes only at the end.  So the engine can adopt an unfinished
- * operation by handling its first event again (ordering rule 49).
+ * C has no code for anything unusual, such as a pin, an eviction, a timeout or a death.  Instead, the engine can adopt
+ * all unfinished work between any two steps (ordering rule 49).  So a function that cannot handle its event changes
+ * nothing and returns false, and a message that cannot be handled stays in the inbox.
  */
-#include "short.h"
-#include "os.h"
-#include "shared.h"
+#include "roles.h"
 
-/* As in dsm/coherence: messages.py, states.py, copysets.py and hold.py. */
-enum { GET = 1, FETCH = 3, INVALIDATE = 4, INVALIDATED = 5, DATA = 6, GRANT = 7, CONFIRM = 8 };
-enum { WRITE = 1, HAVE = 2, FRESH = 4, MUST_CONFIRM = 16 };
-enum { INVALID, SHARED, EXCLUSIVE };
-enum { NODES = 63, REGION_SHIFT = 44 };
+#define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
 
-#define LENGTH(array) (sizeof(array) / sizeof *(array))
-#define BIT(node) (UINT64_C(1) << (node))
+/* ---- the hand-over ---- */
 
-/* ---- regions ---- */
-
-static struct dsm_short_region **place_of(struct dsm_short *path, uint64_t number) {
-  struct dsm_short_region **place = &path->regions[number % LENGTH(path->regions)];
+static region_t **place_of(struct dsm_short *path, uint64_t number) {
+  region_t **place = &path->regions[number % LENGTH(path->regions)];
   while (*place && (*place)->number != number) place = &(*place)->next;
   return place;
 }
 
-struct dsm_short_region *dsm_short_find(struct dsm_short *path, uint64_t number) { return *place_of(path, number); }
+void dsm_short_add(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region; }
 
-void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region) {
-  *place_of(path, region->number) = region;
-}
+void dsm_short_remove(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region->next; }
 
-void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region) {
-  *place_of(path, region->number) = region->next;
-}
-
-void dsm_short_reserve(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t reason, bool on) {
-  uint8_t *bytes = region->reserved + page;
-  for (uint64_t i = 0; i < count; i++) bytes[i] = (uint8_t)(on ? bytes[i] | reason : bytes[i] & ~reason);
-}
-
-/* Return the region if an operation for this page may start.  The log keeps room for all operations to end. */
-static struct dsm_short_region *available(struct dsm_short *path, uint64_t number, uint64_t page) {
-  struct dsm_short_region *region = *place_of(path, number);
-  if (!region || region->closed || page >= region->pages || region->reserved[page]) return NULL;
-  if (region->has_interned && region->copysets[page] >> NODES) return NULL; /* only the engine can read this copyset */
-  if (path->operation_count == LENGTH(path->operations)) return NULL;
-  return path->record_count + path->operation_count + 2 <= LENGTH(path->records) ? region : NULL;
-}
-
-/* Placement.directory and Homes.directory. */
-static uint32_t directory_of(const struct dsm_short_region *region, uint64_t page) {
-  if (region->homes && region->homes[page]) return region->homes[page] - 1u;
-  uint64_t run = page / region->run_pages;
-  if (region->first_touch) run = run * 0x9E3779B1u >> 7;
-  return region->members[run % region->member_count];
-}
-
-static bool is_peer(const struct dsm_short *path, uint64_t node) {
-  return node < NODES && node != path->node && !(path->dead & BIT(node));
-}
-
-static uint64_t key_of(uint64_t region, uint64_t page) { return region << REGION_SHIFT | page; }
-
-/* ---- operations, effects and records ---- */
-
-static struct dsm_operation *begin(struct dsm_short *path, struct dsm_short_region *region,
-                                   const struct dsm_short_message *asked, uint32_t awaits) {
-  struct dsm_operation *operation = &path->operations[path->operation_count++];
-  *operation = (struct dsm_operation){.region = region, .asked = *asked, .awaits = awaits};
-  region->reserved[asked->page] = DSM_RESERVED_OPERATION;
-  return operation;
-}
-
-/* The page of a fault stays reserved, because the engine has yet to learn of its hold time. */
-static void end(struct dsm_short *path, struct dsm_operation *operation) {
-  if (operation->awaits != DSM_AWAITS_PAGE) operation->region->reserved[operation->asked.page] = 0;
-  memmove(operation, operation + 1,
-          (size_t)(path->operations + --path->operation_count - operation) * sizeof *operation);
-}
-
-static struct dsm_operation *answered_by(struct dsm_short *path, const struct dsm_short_message *answer,
-                                         uint32_t awaits) {
-  for (struct dsm_operation *operation = path->operations; operation < path->operations + path->operation_count;
-       operation++) {
-    const struct dsm_short_message *asked = &operation->asked;
-    if (asked->region != answer->region || asked->page != answer->page || answer->count != 1) continue;
-    return operation->awaits == awaits && asked->request == answer->request && asked->node == answer->node ? operation
-                                                                                                           : NULL;
-  }
-  return NULL;
-}
-
-static struct dsm_short_effect *effect(struct dsm_short *path, const struct dsm_operation *operation, uint32_t kind,
-                                       uint64_t argument) {
-  struct dsm_short_effect *next = &path->effects[path->effect_count++];
-  *next = (struct dsm_short_effect){kind, argument, operation->region, operation->asked};
-  return next;
-}
-
-static struct dsm_short_message *tell(struct dsm_short *path, const struct dsm_operation *operation, uint32_t node,
-                                      uint32_t kind, uint32_t flags) {
-  uint32_t how = kind == DATA ? DSM_DO_SEND_PAGE : kind == CONFIRM ? DSM_DO_SEND_LATER : DSM_DO_SEND;
-  struct dsm_short_message *message = &effect(path, operation, how, node)->message;
-  message->kind = kind;
-  message->flags = flags;
-  return message;
-}
-
-static struct dsm_short_record *record(struct dsm_short *path, const struct dsm_operation *operation, uint32_t kind) {
-  struct dsm_short_record *next = &path->records[path->record_count++];
-  *next = (struct dsm_short_record){.kind = kind, .region = operation->asked.region, .page = operation->asked.page};
-  return next;
+void dsm_short_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
+  uint8_t *notes = region->notes + page;
+  for (uint64_t i = 0; i < count; i++) notes[i] = (uint8_t)(on ? notes[i] | bit : notes[i] & ~bit);
 }
 
 void dsm_short_reset(struct dsm_short *path) {
-  while (path->operation_count) end(path, &path->operations[path->operation_count - 1]);
-  for (uint32_t i = 0; i < path->record_count; i++) {
-    (*place_of(path, path->records[i].region))->reserved[path->records[i].page] = 0;
+  path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
+  path->hold_count = path->inbox_count = 0;
+  path->deadline = 0;
+  path->is_stuck = false;
+}
+
+/* Return the region if C may work on these pages. */
+static region_t *available(const struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count) {
+  region_t *region = find_region(path, number);
+  if (!region || region->closed || path->is_stuck || !has_room(path)) return NULL;
+  if (!count || page >= region->pages || count > request_end(region, page) - page) return NULL;
+  return allows_bulk(path, region) || (count == 1 && region->page_size < path->loan_bytes) ? region : NULL;
+}
+
+/* ---- the inbox ---- */
+
+static bool take_answer(struct dsm_short *path, region_t *region, uint32_t sender, const message_t *answer) {
+  if (answer->kind == INVALIDATED || answer->kind == CONFIRM) {
+    return answer->node == sender && !answer->flags && dsm_continue_transaction(path, region, answer);
   }
-  path->record_count = path->unseen_faults = 0;
-  path->repeated = 0;
-  path->has_acted = false;
+  struct dsm_request *request = dsm_answered_request(path, region, sender, answer);
+  if (request) dsm_take_answer(path, region, request, answer);
+  return request != NULL;
 }
 
-/* ---- the directory ---- */
-
-/* Directory._record. */
-static void enter_copy(const struct dsm_operation *operation, bool exclusive) {
-  struct dsm_short_region *region = operation->region;
-  uint64_t page = operation->asked.page;
-  if (exclusive) region->owners[page] = (uint16_t)(operation->asked.node + 1);
-  region->copysets[page] = (exclusive ? 0 : region->copysets[page]) | BIT(operation->asked.node);
+static enum outcome handle(struct dsm_short *path, message_t *message) {
+  region_t *region = find_region(path, message->region);
+  if (!has_room(path)) return REFUSED;
+  if (message->kind == GET || message->kind == AHEAD) return dsm_serve_request(path, region, message);
+  if (message->kind == FETCH || message->kind == INVALIDATE) return dsm_revoke_copy(path, region, message);
+  return take_answer(path, region, path->node, message) ? DONE : REFUSED;
 }
 
-/* True if the page's owner can answer a GET, and no other copy must be invalidated first. */
-static bool owner_suffices(const struct dsm_short *path, const struct dsm_short_region *region,
-                           const struct dsm_short_message *get) {
-  uint32_t owner = region->owners[get->page] - 1u;
-  if (owner == get->node || (owner != path->node && !is_peer(path, owner))) return false;
-  return get->flags == 0 || (get->flags == WRITE && region->copysets[get->page] == BIT(owner));
-}
-
-/* ---- the requester ---- */
-
-/* Remember a fault.  True if it is next to a recent fault of its worker, or continues a stride.  Read-ahead must see
- * such a fault immediately; it sees the others when the engine reads the log. */
-static bool continues_pattern(struct dsm_short *path, uint64_t worker, uint64_t key) {
-  uint64_t *recent = path->recent[worker];
-  const size_t count = LENGTH(path->recent[0]);
-  bool found = false;
-  for (size_t i = 0; i < count; i++) {
-    uint64_t step = key - recent[i];
-    found |= step == 1 || step == UINT64_MAX;
-    for (size_t older = i + 1; step && older < count; older++) found |= recent[i] - recent[older] == step;
+/* After any progress, start again with the oldest message, so that the requests for a page keep their order. */
+void dsm_drain(struct dsm_short *path) {
+  path->deadline = 0;
+  for (message_t *message = path->inbox; message < path->inbox + path->inbox_count && !path->is_stuck;) {
+    enum outcome outcome = handle(path, message);
+    if (outcome == DONE) REMOVE(path->inbox, path->inbox_count, message);
+    path->is_stuck = outcome == REFUSED;
+    message = outcome == WAITS ? message + 1 : path->inbox;
   }
-  memmove(recent + 1, recent, (count - 1) * sizeof *recent);
-  recent[0] = key;
-  return found;
+  if (path->is_stuck) perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);
 }
 
-static void install(struct dsm_short *path, struct dsm_operation *operation, uint32_t flags, uint64_t now) {
-  struct dsm_short_region *region = operation->region;
-  uint32_t directory = directory_of(region, operation->asked.page);
-  region->states[operation->asked.page] = flags & WRITE ? EXCLUSIVE : SHARED;
-  effect(path, operation, DSM_DO_RAISE, flags & WRITE ? DSM_WRITE : DSM_READ);
-  effect(path, operation, DSM_DO_WAKE, operation->fault->waiter);
-  if (directory == path->node) {
-    enter_copy(operation, flags & WRITE);
-  } else if (flags & MUST_CONFIRM) {
-    tell(path, operation, directory, CONFIRM, 0);
+/* ---- hold times ---- */
+
+static void set_time(struct dsm_short *path, uint64_t now) {
+  path->now = now;
+  for (struct dsm_hold *hold = path->holds + path->hold_count; hold-- > path->holds;) {
+    if (hold->until <= now) REMOVE(path->holds, path->hold_count, hold);
   }
-  operation->fault->kind = DSM_DID_FAULT;
-  struct dsm_short_record *installed = record(path, operation, DSM_DID_INSTALL);
-  installed->waiter = operation->fault->waiter;
-  installed->time = now;
-  path->faults++;
-  path->unseen_faults++;
-  end(path, operation);
 }
+
+void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t time) {
+  hold->is_mapped = true;
+  hold->until = time + path->hold_ns;
+}
+
+void dsm_short_tick(struct dsm_short *path, uint64_t now) {
+  set_time(path, now);
+  dsm_drain(path);
+}
+
+void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
+  path->trails[worker].calls++;
+  for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
+    if (hold->worker == worker && hold->is_mapped) hold->until = 0;
+  }
+  dsm_short_tick(path, now);
+}
+
+/* ---- this node's workers ---- */
 
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now) {
-  uint64_t key = key_of(number, page);
-  if (continues_pattern(path, worker, key) || path->delays_revocations) return false;
-  struct dsm_short_region *region = available(path, number, page);
-  if (!region || (region->homes && (write || region->grouped[page]))) return false;
-  bool upgrade = write && region->states[page] == SHARED;
-  if (region->states[page] != INVALID && !upgrade) return false;
-  uint32_t flags = upgrade ? WRITE | HAVE : write ? WRITE : 0, directory = directory_of(region, page);
-  const struct dsm_short_message get = {GET, region->number, page, 1, path->last_request + 1, path->node, flags, 0};
-  if (directory != path->node) {
-    if (!is_peer(path, directory)) return false;
-  } else if (region->homes || (region->owners[page] ? !owner_suffices(path, region, &get) : region->has_fill)) {
-    return false;
-  }
+  set_time(path, now);
+  uint64_t key = number << REGION_SHIFT | page;
+  region_t *region = available(path, number, page, 1);
+  /* Only the engine lets an instruction keep some pages while it waits for another (ordering rule 52). */
+  if (!region || dsm_is_cycling(path, worker, ip, key) || path->wait_count == LENGTH(path->waits)) return false;
+  uint8_t state = region->states[page];
+  uint32_t directory = directory_of(region, page);
+  if (region->notes[page] & DSM_NOTE_BUSY || !is_usable(path, directory)) return false;
+  if (region->homes && (write || region->grouped[page] || state != INVALID || directory == path->node)) return false;
 
-  path->last_request++;
-  bool again = region->counts_wrapped || region->faults_read[page] || region->faults_write[page];
-  if (again && key > path->repeated) path->repeated = key;
-  struct dsm_operation *operation = begin(path, region, &get, DSM_AWAITS_PAGE);
-  operation->fault = &path->records[path->record_count++];
-  *operation->fault = (struct dsm_short_record){DSM_DID_ASK, number, page, write, waiter, worker, ip, now, get.request};
-  if (directory != path->node) {
-    tell(path, operation, directory, GET, flags);
-  } else if (region->owners[page]) {
-    tell(path, operation, region->owners[page] - 1u, FETCH, flags);
-  } else {
-    install(path, operation, WRITE, now);
+  bool is_requested = !permits(state, write) && !is_missing(state, write);
+  bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
+  enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(&path->trails[worker], key, write);
+  if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
+  if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
+  if (lead != NO_LEAD || region->homes) {
+    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, is_requested});
+    if (lead == STRONG_LEAD || (!write && ++path->unseen_faults == FAULT_BATCH)) {
+      perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
+    }
   }
+  dsm_await_page(path, region, &(struct dsm_fault_wait){number, page, write, waiter, worker, now});
+  dsm_drain(path);
   return true;
 }
 
-/* True for exactly the answers that a correct node gives to this operation's request. */
-static bool is_expected(const struct dsm_short *path, const struct dsm_operation *operation, uint32_t sender,
-                        const struct dsm_short_message *answer) {
-  const struct dsm_short_region *region = operation->region;
-  if (!is_peer(path, sender)) return false;
-  if (region->homes) return answer->kind == DATA && answer->flags == 0 && answer->value == sender + 1;
-  if (answer->value) return false;
-  bool from_directory = sender == directory_of(region, answer->page);
-  if (operation->asked.flags & HAVE) return answer->kind == GRANT && from_directory && answer->flags == WRITE;
-  if (answer->kind == GRANT) return from_directory && answer->flags == (WRITE | FRESH) && !region->has_fill;
-  return answer->kind == DATA && answer->flags == (operation->asked.flags | (from_directory ? 0 : MUST_CONFIRM));
-}
-
-struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t sender,
-                                           const struct dsm_short_message *message) {
-  struct dsm_operation *operation = answered_by(path, message, DSM_AWAITS_PAGE);
-  return operation && is_expected(path, operation, sender, message) ? operation->region : NULL;
-}
-
-static bool take_answer(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *answer, uint64_t now) {
-  struct dsm_operation *operation = answered_by(path, answer, DSM_AWAITS_PAGE);
-  if (!operation || !is_expected(path, operation, sender, answer)) return false;
-  if (operation->region->homes) operation->region->homes[answer->page] = (uint16_t)answer->value;
-  install(path, operation, answer->flags, now);
+bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t worker) {
+  region_t *region = available(path, number, page, 1);
+  if (!region || !allows_bulk(path, region)) return false;
+  dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
+  perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;
 }
 
-/* ---- the holder and the home ---- */
-
-static bool takes_all(const struct dsm_short_region *region, const struct dsm_short_message *asked) {
-  return !region->homes && (asked->kind == INVALIDATE || asked->flags & WRITE);
-}
-
-/* Holder._answer and Home._answer. */
-static void answer_request(struct dsm_short *path, struct dsm_operation *operation) {
-  const struct dsm_short_message *asked = &operation->asked;
-  struct dsm_short_region *region = operation->region;
-  if (asked->kind == INVALIDATE) {
-    tell(path, operation, directory_of(region, asked->page), INVALIDATED, 0)->node = path->node;
-  } else if (asked->kind == FETCH) {
-    tell(path, operation, asked->node, DATA, asked->flags | MUST_CONFIRM);
-  } else {
-    tell(path, operation, asked->node, DATA, asked->flags)->value = region->homes ? path->node + 1 : 0;
-    enter_copy(operation, takes_all(region, asked));
+void dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write, uint64_t mark,
+                     uint64_t now) {
+  set_time(path, now);
+  region_t *region;
+  for (uint64_t end = page + count; page < end && (region = available(path, number, page, 1));) {
+    if (!allows_bulk(path, region)) return;
+    message_t asked = dsm_ask_ahead(path, region, page, MIN(end, region->pages), write ? WRITE : 0, mark);
+    page = asked.page + asked.count;
+    dsm_drain(path);
   }
-  path->requests++;
-  end(path, operation);
 }
 
-/* Answer a request for this node's copy, if necessary after the workers have lost access. */
-static bool serve_copy(struct dsm_short *path, struct dsm_short_region *region, const struct dsm_short_message *asked) {
-  uint8_t state = region->states[asked->page];
-  if (state != SHARED && state != EXCLUSIVE) return false;
-  bool all = takes_all(region, asked), tracked = region->homes && region->copysets[asked->page];
-  bool revokes = all || (state == EXCLUSIVE && !tracked);
-  if (revokes && path->delays_revocations) return false;
-  /* An instruction that faults on a page again may be entitled to keep its lower pages (hold.py). */
-  if (revokes && !region->homes && key_of(region->number, asked->page) < path->repeated) return false;
-  struct dsm_operation *operation = begin(path, region, asked, DSM_AWAITS_WORKERS);
-  if (revokes) {
-    operation->token = ++path->last_token;
-    effect(path, operation, DSM_DO_LOWER, all ? DSM_NONE : DSM_READ);
-  } else {
-    answer_request(path, operation);
-  }
-  return true;
-}
-
-bool dsm_short_lowered(struct dsm_short *path, uint64_t token) {
-  for (struct dsm_operation *operation = path->operations; operation < path->operations + path->operation_count;
-       operation++) {
-    if (operation->awaits != DSM_AWAITS_WORKERS || operation->token != token) continue;
-    bool all = takes_all(operation->region, &operation->asked);
-    operation->region->states[operation->asked.page] = all ? INVALID : SHARED;
-    if (all) record(path, operation, operation->asked.kind == INVALIDATE ? DSM_DID_INVALIDATE : DSM_DID_GIVE);
-    answer_request(path, operation);
+bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now) {
+  set_time(path, now);
+  for (uint32_t i = 0; i < path->revocation_count && has_room(path); i++) {
+    if (path->revocations[i].token != token) continue;
+    dsm_finish_revocation(path, &path->revocations[i]);
+    dsm_drain(path);
     return true;
   }
   return false;
 }
 
-/* ---- messages ---- */
+/* ---- other nodes ---- */
 
-static bool serve_get(struct dsm_short *path, struct dsm_short_region *region, const struct dsm_short_message *get) {
-  if (region->homes) {
-    bool unclaimed = region->first_touch && !region->homes[get->page];
-    return !unclaimed && !region->twinned[get->page] && serve_copy(path, region, get);
-  }
-  uint32_t owner = region->owners[get->page];
-  if (owner && !owner_suffices(path, region, get)) return false;
-  if (owner == path->node + 1) return serve_copy(path, region, get);
-  struct dsm_operation *operation = begin(path, region, get, DSM_AWAITS_CONFIRM);
-  if (owner) {
-    tell(path, operation, owner - 1, FETCH, get->flags);
-    return true;
-  }
-  tell(path, operation, get->node, GRANT, WRITE | FRESH);
-  enter_copy(operation, true);
-  path->requests++;
-  end(path, operation);
-  return true;
+/* The checks of dsm/manager/validation.py, because the engine does not repeat them for the messages that it adopts. */
+static bool is_valid_request(const struct dsm_short *path, const region_t *region, uint32_t sender,
+                             const message_t *request) {
+  uint32_t directory = directory_of(region, request->page), flags = request->flags & ~(uint32_t)PLANNED;
+  if (request->value || !is_peer(path, request->node)) return false;
+  if (region->homes) return request->kind == GET && request->flags <= WRITE && directory == path->node;
+  if (request->kind == FETCH) return directory == sender && (flags <= WRITE || flags == SPECULATIVE);
+  if (request->kind == INVALIDATE) return directory == sender && !flags;
+  if (directory != path->node || request->node != sender) return false;
+  return !flags || (request->kind == GET && (flags == WRITE || flags == (WRITE | HAVE)));
 }
 
-static bool take_confirmation(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *confirm) {
-  struct dsm_operation *operation = answered_by(path, confirm, DSM_AWAITS_CONFIRM);
-  if (!operation || confirm->node != sender || confirm->flags) return false;
-  enter_copy(operation, operation->asked.flags & WRITE);
-  path->requests++;
-  end(path, operation);
-  return true;
+region_t *dsm_short_accepts(struct dsm_short *path, uint32_t sender, const message_t *message) {
+  region_t *region = available(path, message->region, message->page, message->count);
+  return region && is_peer(path, sender) && dsm_answered_request(path, region, sender, message) ? region : NULL;
 }
 
-bool dsm_short_receive(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *message, uint64_t now) {
-  if (message->kind == DATA || message->kind == GRANT) return take_answer(path, sender, message, now);
-  if (message->kind == CONFIRM) return take_confirmation(path, sender, message);
-  if (message->count != 1 || message->flags > WRITE || message->value) return false;
-  struct dsm_short_region *region = available(path, message->region, message->page);
-  if (!region || !is_peer(path, sender) || !is_peer(path, message->node)) return false;
-  uint32_t directory = directory_of(region, message->page);
-  if (message->kind == GET) {
-    return directory == path->node && (region->homes || message->node == sender) && serve_get(path, region, message);
+bool dsm_short_receive(struct dsm_short *path, uint32_t sender, const message_t *message, uint64_t now) {
+  set_time(path, now);
+  region_t *region = available(path, message->region, message->page, message->count);
+  if (!region || !is_peer(path, sender) || message->kind < GET || message->kind > DECLINE) return false;
+  if (message->kind > INVALIDATE) {
+    if (!take_answer(path, region, sender, message)) return false;
+  } else {
+    if (!is_valid_request(path, region, sender, message)) return false;
+    path->inbox[path->inbox_count++] = *message;
   }
-  if (message->kind != FETCH && message->kind != INVALIDATE) return false;
-  return !region->homes && directory == sender && serve_copy(path, region, message);
+  dsm_drain(path);
+  return true;
 }

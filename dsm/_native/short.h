@@ -1,5 +1,5 @@
 /* The short path for pages: the data that C shares with dsm/manager/handover.py, and the functions that Python calls.
- * build_shim.py passes these declarations to cffi.  short.c explains operations.
+ * build_shim.py passes these declarations to cffi.  short.c explains how the parts work together.
  */
 #ifndef DSM_SHORT_H
 #define DSM_SHORT_H
@@ -9,32 +9,38 @@
 
 struct dsm_tables;
 
-/* The bits of a page's byte in `reserved`.  An operation can start only if the byte is 0. */
-enum { DSM_RESERVED_BUSY = 1, DSM_RESERVED_PINNED = 2, DSM_RESERVED_HELD = 4, DSM_RESERVED_OPERATION = 8 };
+/* The bits of a page's byte in `notes`.  With the first three, the engine reserves the page. */
+enum {
+  DSM_NOTE_BUSY = 1,
+  DSM_NOTE_PINNED = 2,
+  DSM_NOTE_HELD = 4,
+  DSM_NOTE_PLANNED = 8,          /* the latest request for the page came from a plan */
+  DSM_NOTE_CONTESTED_READ = 16,  /* faults of this kind are expected, and no prediction could avoid them */
+  DSM_NOTE_CONTESTED_WRITE = 32
+};
+
+enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS, DSM_COUNTERS };
 
 struct dsm_short_region {
   struct dsm_short_region *next; /* in the same bucket */
-  uint32_t number;
+  uint32_t number, page_size;
   uint64_t pages;
-  bool has_fill;       /* untouched pages are not zeros */
-  bool closed;         /* the engine has reserved all pages */
-  bool counts_wrapped; /* a page whose fault counters are 0 may have had faults */
-  bool has_interned;   /* a word in `copysets` may be a key instead of bits */
-  uint8_t *reserved;
-  /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under sequential consistency. */
-  uint8_t *states, *faults_read, *faults_write, *twinned, *grouped;
+  bool has_fill; /* untouched pages are not zeros */
+  bool closed;   /* the engine has reserved all pages */
+  uint8_t *notes;
+  /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under the single-writer protocol. */
+  uint8_t *states, *counters[3], *twinned, *grouped;
   uint16_t *owners, *homes;
   uint64_t *copysets;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
-  uint64_t run_pages;
+  uint64_t run_pages, chunk_pages;
   uint32_t member_count;
   uint16_t *members;
   /* For shortio.c: */
   struct dsm_tables *tables;
   uint64_t frames;
   int frames_fd;
-  uint32_t page_size;
 };
 
 /* dsm.coherence.messages.Message */
@@ -45,92 +51,163 @@ struct dsm_short_message {
   uint64_t value;
 };
 
-enum { DSM_DO_SEND, DSM_DO_SEND_LATER, DSM_DO_SEND_PAGE, DSM_DO_RAISE, DSM_DO_LOWER, DSM_DO_WAKE };
-
-/* The token of a DSM_DO_LOWER is `last_token`. */
-struct dsm_short_effect {
-  uint32_t kind;
-  uint64_t argument; /* the receiving node, the level, or the waiter */
-  struct dsm_short_region *region;
-  struct dsm_short_message message; /* names the page for all kinds */
-};
+/* ---- effects ---- */
 
 enum {
-  DSM_DID_ASK,       /* a thread faulted and is still waiting */
-  DSM_DID_FAULT,     /* a thread faulted, and a DSM_DID_INSTALL follows */
-  DSM_DID_INSTALL,   /* the page arrived and the thread was woken */
-  DSM_DID_GIVE,      /* the page went to a writer */
-  DSM_DID_INVALIDATE /* the copy was dropped */
+  DSM_DO_SEND,         /* to node `argument`; DATA takes its pages along */
+  DSM_DO_RAISE,        /* to the level that the message grants; `argument` is the marked page */
+  DSM_DO_LOWER,        /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
+  DSM_DO_WAKE,         /* the waiter `argument` */
+  DSM_DO_DISCARD,      /* the frames are obsolete */
+  DSM_DO_PROBE,        /* find out which pieces of 1 << `argument` pages the workers use */
+  DSM_DO_END_PROBE,    /* pass the pieces that they have not used to dsm_plans_found */
+  DSM_DO_RESUME,       /* wake the waiter `argument`, whose grant was withheld */
+  DSM_DO_ASK_ADVICE,   /* let Python read the log or a plan's findings; it need not take the pages back for that */
+  DSM_DO_CALL_ENGINE   /* Python must take the pages back */
+};
+
+struct dsm_short_effect {
+  uint32_t kind;
+  uint64_t argument;
+  struct dsm_short_region *region;
+  struct dsm_short_message message; /* names the pages */
+};
+
+/* ---- unfinished work, which the engine can adopt ---- */
+
+/* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
+struct dsm_request {
+  struct dsm_short_message asked;
+  uint64_t mark; /* UINT64_MAX: none */
+};
+
+struct dsm_fault_wait {
+  uint64_t region, page, write, waiter, worker, since;
+};
+
+struct dsm_transaction {
+  struct dsm_short_message asked; /* the part of a GET that it serves */
+  uint64_t awaiting;              /* the nodes that have yet to answer with INVALIDATED */
+  int32_t source;                 /* the node that was asked to send the pages, or -1 */
+  bool upgrade;
+};
+
+/* A request for this node's copy, while the workers are losing access. */
+struct dsm_revocation {
+  struct dsm_short_message asked;
+  uint64_t token;
+};
+
+struct dsm_hold {
+  uint64_t region, page, waiter, worker, until;
+  bool is_mapped; /* until then, `until` is only an upper limit */
+};
+
+/* ---- the log, which Python reads at its leisure ---- */
+
+enum {
+  DSM_DID_FAULT,   /* a: worker, b: write, c: the page was in flight */
+  DSM_DID_TOUCH,   /* a: worker */
+  DSM_DID_MISS,    /* the directory declined a read-ahead */
+  DSM_DID_COPY,    /* the page's home now lists this node */
+  DSM_DID_OVERFLOW /* a: counter, b: number of pages */
 };
 
 struct dsm_short_record {
-  uint64_t kind, region, page, write, waiter, worker, ip, time, request;
+  uint64_t kind, region, page, a, b, c;
 };
 
-enum { DSM_AWAITS_PAGE, DSM_AWAITS_WORKERS, DSM_AWAITS_CONFIRM };
-enum { DSM_OPERATIONS = 64 };
+/* ---- recent faults (trails.c) ---- */
 
-struct dsm_operation {
-  struct dsm_short_region *region;
-  struct dsm_short_message asked; /* the request that this node received, or the GET for its own fault */
-  uint32_t awaits;
-  uint64_t token;                 /* with DSM_AWAITS_WORKERS */
-  struct dsm_short_record *fault; /* with DSM_AWAITS_PAGE */
+struct dsm_trail {
+  uint64_t faults[8]; /* newest first */
+  uint32_t muted;     /* how many further faults read-ahead does not see */
+  uint32_t calls;     /* counts the worker's synchronizations */
+};
+
+struct dsm_instruction {
+  uint64_t worker, ip;
+  uint64_t pages[4]; /* newest first */
+  uint32_t calls, cycles;
+};
+
+/* The events of dsm.coherence.states.TRANSITIONS that C uses. */
+enum {
+  DSM_ASK_READ,
+  DSM_ASK_WRITE,
+  DSM_ASK_AHEAD,
+  DSM_INSTALL_SHARED,
+  DSM_INSTALL_EXCLUSIVE,
+  DSM_DECLINED,
+  DSM_DOWNGRADE,
+  DSM_DOWNGRADED,
+  DSM_INVALIDATE,
+  DSM_INVALIDATED,
+  DSM_EVENTS
 };
 
 /* Starts as zeros. */
 struct dsm_short {
-  /* Set by the engine: */
+  /* Set by the driver: */
+  bool (*perform)(struct dsm_short *path, const struct dsm_short_effect *effect);
+  void *driver;
   uint32_t node;
-  uint64_t dead;           /* a bit for each node below 63 */
-  bool delays_revocations; /* it retries them when a fault or another revocation ends */
-  bool engine_lowers;      /* it is waiting for an acknowledgement from a worker */
+  uint8_t transitions[10][16]; /* by event and state */
+  uint64_t hold_ns, unmapped_ns;
+  uint64_t dead;       /* a bit for each node below 63 */
+  uint64_t borrowers;  /* the nodes to which the engine may lend long runs ... */
+  uint64_t loan_bytes; /* ... of at least this size */
+  bool is_gated;       /* the node is short of memory, so the engine must see all bulk transfers */
+  bool engine_lowers;  /* the engine is waiting for an acknowledgement from a worker */
   /* Both sides continue these numbers: */
   uint32_t last_request;
   uint64_t last_token;
   /* Statistics: */
-  uint64_t faults, requests, pages_in, pages_out, bytes_in, bytes_out;
+  uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, bytes_in, bytes_out;
   /* Since dsm_short_reset: */
-  bool has_acted;
-  uint64_t repeated; /* the key of the highest page that faulted, but not for the first time */
-  uint32_t unseen_faults, operation_count, record_count;
-  struct dsm_operation operations[DSM_OPERATIONS]; /* oldest first */
+  uint64_t now;
+  uint64_t deadline; /* when to call dsm_short_tick; 0: never */
+  bool is_stuck;     /* the first message that is not waiting for anything needs the engine */
+  uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
+  struct dsm_request requests[256];
+  struct dsm_fault_wait waits[32];
+  struct dsm_transaction transactions[256];
+  struct dsm_revocation revocations[256];
+  struct dsm_hold holds[128];
+  struct dsm_short_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
+  uint32_t record_count, unseen_faults;
   struct dsm_short_record records[256];
-  /* The caller performs and removes the effects after each event. */
-  uint32_t effect_count;
-  struct dsm_short_effect effects[4];
-  uint64_t recent[256][8];               /* for each worker, the keys of its last faults, newest first */
-  struct dsm_short_region *regions[256]; /* a hash table */
+  struct dsm_trail trails[256];            /* by worker */
+  struct dsm_instruction instructions[64]; /* most recently used first */
+  struct dsm_short_region *regions[256];   /* a hash table */
 };
 
 /* ---- the hand-over (short.c) ---- */
 
-struct dsm_short_region *dsm_short_find(struct dsm_short *path, uint64_t number);
 void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
 void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);
-/* Set or clear one bit in the bytes of a range of pages. */
-void dsm_short_reserve(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t reason, bool on);
-/* Forget all operations and records, because the engine has read them. */
+/* Set or clear one bit in the notes of a range of pages. */
+void dsm_short_note(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
+/* Forget all unfinished work, because the engine has adopted it. */
 void dsm_short_reset(struct dsm_short *path);
 
 /* ---- events (short.c): false leaves the event to the engine ---- */
 
 bool dsm_short_fault(struct dsm_short *path, uint64_t region, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now);
+bool dsm_short_touched(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t worker);
 /* The region into which the payload of a DATA message must be stored before dsm_short_receive; NULL to leave it. */
 struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t sender,
                                            const struct dsm_short_message *message);
 bool dsm_short_receive(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *message, uint64_t now);
-bool dsm_short_lowered(struct dsm_short *path, uint64_t token);
-
-/* ---- the hooks for the manager's wait (shortio.c) ---- */
-
-struct dsm_short_io; /* starts with a struct dsm_path */
-
-/* NULL if there is no memory. */
-struct dsm_short_io *dsm_short_io_new(struct dsm_short *path);
-void dsm_short_io_free(struct dsm_short_io *io);
-/* Pages must be smaller than this. */
-uint32_t dsm_short_page_limit(void);
+bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now);
+/* The thread of a hold mapped its page at this time. */
+void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t time);
+/* A worker has made a synchronization call, so the instruction that it faulted on is complete. */
+void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
+void dsm_short_tick(struct dsm_short *path, uint64_t now);
+/* Request the missing pages of a range, as far as there is room.  The first read of `mark` is logged. */
+void dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, bool write, uint64_t mark,
+                     uint64_t now);
 
 #endif

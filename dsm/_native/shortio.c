@@ -1,17 +1,16 @@
-/* Connects the short path for pages to the manager's wait: passes faults, acknowledgements and messages to short.c, and
- * performs its effects.  dsm/manager/pages.py does the same for the engine.
+/* Connects the short path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
+ * short.c and plans.c, and performs their effects.  dsm/manager/pages.py does the same for the engine.
  */
-#include "os.h"
 #include "paths.h"
-#include "shared.h"
+#include "plans.h"
+#include "roles.h"
 #include "shim.h"
-#include "short.h"
 
 #include <stdlib.h>
 
-#define SLOT_BITS 16   /* of a waiter, as in pages.py */
-#define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
-#define DATA 6
+#define SLOT_BITS 16 /* of a waiter, as in pages.py */
+#define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
+#define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -21,140 +20,237 @@ struct command {
 struct dsm_short_io {
   struct dsm_path hooks;
   struct dsm_short *path;
+  struct dsm_plans *plans;
+  struct dsm_discards *discards;
+  uint32_t payloads; /* long ones that are arriving */
   uint32_t command_count;
-  struct command commands[DSM_OPERATIONS * DSM_WORKERS]; /* those of one token are adjacent */
-  uint8_t page[DSM_INLINE_BYTES];
+  struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
+  uint8_t copy[DSM_FEW_BYTES];
 };
+
+static uint8_t *frame_of(const region_t *region, uint64_t page) {
+  return (uint8_t *)region->frames + page * region->page_size;
+}
 
 /* ---- effects ---- */
 
-static void send_message(struct dsm_short_io *io, const struct dsm_short_effect *effect) {
-  const struct dsm_short_message *message = &effect->message;
-  const struct dsm_short_region *region = effect->region;
-  uint32_t node = (uint32_t)effect->argument;
+static void send_message(struct dsm_short_io *io, uint32_t node, const region_t *region, const message_t *message) {
   struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                               .kind = (uint8_t)message->kind,
                               .flags = (uint8_t)message->flags,
                               .node = (uint16_t)message->node,
+                              .length = message->kind == DATA ? message->count * region->page_size : 0,
                               .region = message->region,
                               .count = message->count,
                               .request = message->request,
                               .page = message->page,
                               .value = message->value};
-  const void *payload = NULL;
-  if (effect->kind == DSM_DO_SEND_PAGE) {
-    uint64_t at = message->page * region->page_size;
-    header.length = region->page_size;
-    /* Reading the file saves the page fault that the first access through the map costs. */
-    bool copied = pread(region->frames_fd, io->page, header.length, (off_t)at) == (ssize_t)header.length;
-    payload = copied ? io->page : (const void *)(region->frames + at);
-    io->path->pages_out++;
-    io->path->bytes_out += header.length;
+  const uint8_t *payload = frame_of(region, message->page);
+  if (header.length) io->path->pages_out += message->count;
+  io->path->bytes_out += header.length;
+  if (header.length > sizeof io->copy && !region->homes) {
+    dsm_path_send_frames(&io->hooks, node, &header, payload);
+    return;
   }
-  dsm_path_send(&io->hooks, node, &header, payload, effect->kind == DSM_DO_SEND_LATER);
+  /* Reading the file saves the page fault that the first access through the map costs. */
+  off_t at = (off_t)(message->page * region->page_size);
+  if (header.length && header.length <= sizeof io->copy &&
+      pread(region->frames_fd, io->copy, header.length, at) == (ssize_t)header.length) {
+    payload = io->copy;
+  }
+  dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
 }
 
-static void lower(struct dsm_short_io *io, const struct dsm_short_effect *effect) {
-  uint64_t awaited[2 * DSM_WORKERS], token = io->path->last_token;
-  int workers = dsm_lower(effect->region->tables, effect->message.page, 1, (uint32_t)effect->argument, awaited);
+static void raise_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint64_t mark) {
+  dsm_raise(region->tables, pages->page, pages->count, pages->flags & WRITE ? DSM_WRITE : DSM_READ, mark);
+  if (pages->flags & (PLANNED | FRESH)) return;
+  dsm_plans_found(io->plans, DSM_FOUND_NEEDED, region->number, pages->page, pages->count, pages->flags & WRITE);
+}
+
+static bool lower_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint32_t level) {
+  uint64_t awaited[2 * DSM_WORKERS];
+  int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
   for (int i = 0; i < workers; i++) {
-    io->commands[io->command_count++] = (struct command){token, awaited[2 * i], awaited[2 * i + 1]};
+    io->commands[io->command_count++] = (struct command){io->path->last_token, awaited[2 * i], awaited[2 * i + 1]};
   }
-  if (workers == 0) dsm_short_lowered(io->path, token);
+  return workers == 0;
 }
 
-static void perform(struct dsm_short_io *io) {
+/* A plan will fetch its pages again soon, so their frames are worth keeping. */
+static void discard(struct dsm_short_io *io, const region_t *region, const message_t *pages) {
+  struct dsm_discards *all = io->discards;
+  if (region->notes[pages->page] & DSM_NOTE_PLANNED && !io->path->is_gated) return;
+  uint32_t at = io->path->is_gated ? all->count : 0;
+  while (at < all->count && all->entries[at][0] != region->number) at++;
+  if (at == LENGTH(all->entries)) return;
+  uint64_t *entry = all->entries[at];
+  if (at == all->count) memcpy(all->entries[all->count++], (uint64_t[3]){region->number, pages->page, 0}, 24);
+  entry[2] += pages->count;
+  bool is_due = entry[2] * region->page_size >= all->reclaim_bytes || all->count == LENGTH(all->entries) / 2;
+  if (is_due) dsm_path_alert(&io->hooks);
+}
+
+static void end_probe(struct dsm_short_io *io, const region_t *region, const message_t *pages) {
+  for (uint64_t page = pages->page; page < pages->page + pages->count; page++) {
+    if (!dsm_end_probe(region->tables, page)) continue;
+    dsm_plans_found(io->plans, DSM_FOUND_UNUSED, region->number, page, 1, pages->flags & WRITE);
+  }
+}
+
+static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect *effect) {
+  struct dsm_short_io *io = path->driver;
+  const region_t *region = effect->region;
+  const message_t *message = &effect->message;
+  uint64_t argument = effect->argument;
+  dsm_path_recorded(&io->hooks);
+  switch (effect->kind) {
+  case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
+  case DSM_DO_RAISE: raise_level(io, region, message, argument); break;
+  case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
+  case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
+  case DSM_DO_DISCARD: discard(io, region, message); break;
+  case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
+  case DSM_DO_END_PROBE: end_probe(io, region, message); break;
+  case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
+  case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;
+  default: dsm_path_alert(&io->hooks);
+  }
+  return true;
+}
+
+/* ---- workers ---- */
+
+/* Start the hold times of the pages that woken threads have mapped, and return the time. */
+static uint64_t poll_holds(struct dsm_short_io *io) {
   struct dsm_short *path = io->path;
-  if (!path->has_acted) {
-    path->has_acted = true;
-    io->command_count = 0; /* the engine has adopted the earlier ones */
-    dsm_path_recorded(&io->hooks);
+  for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
+    uint64_t time = hold->is_mapped ? 0 : dsm_mapped_at(io->hooks.board, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
+    if (time) dsm_short_mapped(path, hold, time);
   }
-  for (uint32_t i = 0; i < path->effect_count; i++) {
-    const struct dsm_short_effect *effect = &path->effects[i];
-    uint32_t argument = (uint32_t)effect->argument;
-    if (effect->kind == DSM_DO_RAISE) {
-      dsm_raise(effect->region->tables, effect->message.page, 1, argument, UINT64_MAX);
-    } else if (effect->kind == DSM_DO_WAKE) {
-      dsm_complete(io->hooks.board, argument >> SLOT_BITS, argument % (1u << SLOT_BITS), 0, 0);
-    } else if (effect->kind == DSM_DO_LOWER) {
-      lower(io, effect);
-    } else {
-      send_message(io, effect);
-    }
-  }
-  path->effect_count = 0;
-  if (path->unseen_faults >= FAULT_BATCH) dsm_path_alert(&io->hooks);
+  return dsm_now();
 }
 
-/* ---- hooks ---- */
+static bool is_commanded(const struct dsm_short_io *io, uint64_t token) {
+  for (uint32_t i = 0; i < io->command_count; i++) {
+    if (io->commands[i].token == token) return true;
+  }
+  return false;
+}
 
 /* One acknowledgement covers all earlier commands, so the engine must get it if it is waiting for any. */
 static bool acknowledged(struct dsm_short_io *io, uint64_t worker, uint64_t sequence) {
-  if (!io->path->has_acted || !io->command_count || io->path->engine_lowers) return false;
-  uint32_t kept = 0;
-  for (uint32_t i = 0; i < io->command_count; i++) {
-    struct command command = io->commands[i];
-    if (command.worker != worker || command.sequence > sequence) {
-      io->commands[kept++] = command;
+  if (io->path->engine_lowers) return false;
+  for (struct command *command = io->commands; command < io->commands + io->command_count;) {
+    if (command->worker != worker || command->sequence > sequence) {
+      command++;
       continue;
     }
-    if (kept && io->commands[kept - 1].token == command.token) continue;
-    if (i + 1 < io->command_count && io->commands[i + 1].token == command.token) continue;
-    dsm_short_lowered(io->path, command.token);
-    perform(io);
+    uint64_t token = command->token;
+    REMOVE(io->commands, io->command_count, command);
+    if (!is_commanded(io, token) && !dsm_short_lowered(io->path, token, poll_holds(io))) return false;
   }
-  io->command_count = kept;
   return true;
 }
 
 /* Only the manager's budget opens sections.  Requests from other nodes need no check, because they fill no frames. */
 static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
-  const struct dsm_short_region *region = dsm_short_find(io->path, number);
+  const region_t *region = find_region(io->path, number);
   return region && page < region->pages && !dsm_is_open(region->tables, page);
 }
 
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
+  if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
   bool write = event->op == DSM_OP_FAULT_WRITE;
-  if (!write && event->op != DSM_OP_FAULT_READ) return false;
-  if (is_closed(io, event->object, event->a)) return false;
+  if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
-  if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, dsm_now())) {
-    return false;
-  }
-  perform(io);
-  return true;
+  dsm_path_recorded(hooks);
+  return dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io));
+}
+
+static void on_call(struct dsm_path *hooks, uint32_t worker) {
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  dsm_short_called(io->path, worker, poll_holds(io));
+}
+
+static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, uint32_t slot) {
+  bool is_withheld = dsm_plans_grant(((struct dsm_short_io *)hooks)->plans, object, worker << SLOT_BITS | slot);
+  if (is_withheld) dsm_path_recorded(hooks);
+  return is_withheld;
+}
+
+static uint64_t on_pass(struct dsm_path *hooks) {
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_short *path = io->path;
+  if (path->deadline) dsm_short_tick(path, poll_holds(io));
+  uint64_t deadline = dsm_plans_advance(io->plans, dsm_now());
+  return path->deadline && (!deadline || path->deadline < deadline) ? path->deadline : deadline;
+}
+
+/* ---- messages ---- */
+
+static message_t message_of(const struct dsm_header *header) {
+  return (message_t){header->kind,    header->region, header->page,  header->count,
+                     header->request, header->node,   header->flags, header->value};
+}
+
+/* The region of a DATA message that C is waiting for. */
+static const region_t *awaits(struct dsm_short_io *io, uint32_t sender, const struct dsm_header *header) {
+  const message_t message = message_of(header);
+  if (header->family != DSM_FAMILY_COHERENCE || header->kind != DATA) return NULL;
+  const region_t *region = dsm_short_accepts(io->path, sender, &message);
+  return region && header->length == message.count * region->page_size ? region : NULL;
+}
+
+static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  const region_t *region = awaits(io, sender, header);
+  if (!region) return NULL;
+  io->payloads++;
+  return frame_of(region, header->page);
 }
 
 static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (header->family != DSM_FAMILY_COHERENCE) return false;
-  const struct dsm_short_message message = {header->kind,    header->region, header->page,  header->count,
-                                            header->request, header->node,   header->flags, header->value};
+  if (header->kind == DATA && payload) {
+    const region_t *region = awaits(io, sender, header);
+    off_t at = region ? (off_t)(header->page * region->page_size) : 0;
+    if (!region || pwrite(region->frames_fd, payload, header->length, at) != (ssize_t)header->length) return false;
+  }
+  const message_t message = message_of(header);
+  if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
+  dsm_path_recorded(hooks);
   if (header->kind == DATA) {
-    const struct dsm_short_region *region = dsm_short_accepts(io->path, sender, &message);
-    if (!region || header->length != region->page_size) return false;
-    off_t at = (off_t)(header->page * region->page_size);
-    if (pwrite(region->frames_fd, payload, header->length, at) != (ssize_t)header->length) return false;
-    io->path->pages_in++;
+    io->payloads -= !payload;
+    io->path->pages_in += header->count;
     io->path->bytes_in += header->length;
   }
-  if (!dsm_short_receive(io->path, sender, &message, dsm_now())) return false;
-  perform(io);
   return true;
 }
 
-struct dsm_short_io *dsm_short_io_new(struct dsm_short *path) {
+/* ---- for Python ---- */
+
+struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discards *discards) {
   struct dsm_short_io *io = calloc(1, sizeof *io);
   if (!io) return NULL;
-  io->hooks = (struct dsm_path){.event = on_event, .message = on_message};
-  io->path = path;
+  io->hooks = (struct dsm_path){
+      .event = on_event, .message = on_message, .header = on_header, .call = on_call, .grant = on_grant, .pass = on_pass};
+  io->plans = plans;
+  io->discards = discards;
+  io->path = plans->path;
+  io->path->perform = perform_effect;
+  io->path->driver = io;
   return io;
 }
 
 void dsm_short_io_free(struct dsm_short_io *io) { free(io); }
 
-uint32_t dsm_short_page_limit(void) { return DSM_INLINE_BYTES; }
+uint32_t dsm_short_io_stop(struct dsm_short_io *io) {
+  uint32_t payloads = io->payloads;
+  dsm_short_tick(io->path, poll_holds(io));
+  io->payloads = io->command_count = 0; /* the engine repeats the commands */
+  return payloads;
+}

@@ -180,10 +180,10 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
  * that now have more access.  Returns the end of the locked run. */
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now);
-/* The same for a fault: lock only pages that cost little to map with it. */
-SIGNAL_SAFE uint64_t dsm_lock_neighbours(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now);
-/* If a fault continues a backward scan of a spill file, also lock pages before it.  Returns the first locked page. */
-SIGNAL_SAFE uint64_t dsm_lock_backwards(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t now);
+/* The same for a fault: extend the locked page [first, end) by pages that cost little to map with it.  Returns the level
+ * to map them with. */
+SIGNAL_SAFE uint8_t dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t level,
+                                        uint32_t need, uint64_t now);
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);

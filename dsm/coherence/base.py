@@ -67,8 +67,6 @@ class EngineBase(abc.ABC):
         #: Numbers of the regions whose reservations may have changed since the last hand-over to the short
         #: path.
         self.changed: set[int] = set()
-        #: False while a fault is adopted from the short path, which reports it to read-ahead separately.
-        self.looks_ahead = True
         self.last_token = 0
         #: The last request number that was assigned.
         self.last_request = 0

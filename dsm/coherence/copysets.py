@@ -50,11 +50,6 @@ class Copysets:
         #: Number of interned sets that were in use at the last sweep.
         self._survivors = 0
 
-    @property
-    def has_interned(self) -> bool:
-        """True if some word may be a key."""
-        return bool(self._sets)
-
     def of(self, page: int) -> int:
         """Return the copyset of a page."""
         word = self.word[page]

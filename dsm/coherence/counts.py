@@ -37,11 +37,6 @@ class PageCounts:
         """The lowest byte of each counter."""
         return self._low
 
-    @property
-    def has_wrapped(self) -> bool:
-        """True once any byte has overflowed."""
-        return bool(self._high)
-
     def one(self, page: int) -> None:
         """Increment the counter of a page."""
         low = self._low
@@ -72,13 +67,17 @@ class PageCounts:
             for full in pages[lows == 0].tolist():
                 self._overflow(full)
 
+    def carry(self, page: int, count: int) -> None:
+        """Count the overflows of bytes in `low_bytes`, which may have been incremented again since."""
+        for each in range(page, page + count):
+            if each in self._high or len(self._high) < MAX_HOT:
+                self._high[each] = self._high.get(each, 0) + 1
+            else:
+                self._low[each] = _FULL
+
     def _overflow(self, page: int) -> None:
-        high = self._high
-        if page in high or len(high) < MAX_HOT:
-            high[page] = high.get(page, 0) + 1
-            self._low[page] = 0
-        else:
-            self._low[page] = _FULL
+        self._low[page] = 0
+        self.carry(page, 1)
 
     def of(self, page: int) -> int:
         """Return the count of one page."""

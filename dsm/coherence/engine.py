@@ -314,24 +314,6 @@ class Engine(EngineBase):
         self.effects.clear()
         return effects
 
-    # -- the short path ----------------------------------------------------------------------------------
-
-    def adopt_fault(
-        self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int
-    ) -> None:
-        """Handle a fault like `fault`, but leave read-ahead to a later `look_ahead`."""
-        self.looks_ahead = False
-        self.fault(region, page, write, waiter, worker, ip, now)
-        self.looks_ahead = True
-
-    def look_ahead(self, faults: list[tuple[int, int, int, bool]], now: int) -> None:
-        """Report the short path's faults (region, page, worker, write) to read-ahead."""
-        self.now = now
-        for region, page, worker, write in faults:
-            self.changed.add(region)
-            self.regions[region].requester.look_ahead(page, worker, write)
-        self._drain()
-
     # -- reports -----------------------------------------------------------------------------------------
 
     @property

@@ -139,8 +139,7 @@ class Requester:
         self.waiting.setdefault(page, []).append(FaultWait(waiter, write, engine.ages, engine.now))
         if state in (_INVALID, _SHARED):
             self.ask(page, 1, write)
-        if engine.looks_ahead:
-            self.look_ahead(page, worker, write, state in _PENDING)
+        self.look_ahead(page, worker, write, state in _PENDING)
 
     def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
         """Request the pages that are likely to follow a fault.
@@ -204,7 +203,7 @@ class Requester:
         if mark >= 0 and table.state[mark] == _INVALID:
             region.marks.add(mark)
         for page, pages in table.missing_runs(start, end, False):
-            if count == 1 and mark < 0:  # the other node's short path serves a GET, but not an AHEAD
+            if count == 1 and mark < 0:  # a home's short path serves a GET, but not an AHEAD
                 self.ask(page, 1, False)
             else:
                 self.post(_AHEAD, "ask-ahead", page, pages, 0)
@@ -277,23 +276,20 @@ class Requester:
         if not request.close(page, count):
             del self.requests[number]
 
-    # -- faults that the short path has served -----------------------------------------------------------
+    # -- the short path ----------------------------------------------------------------------------------
 
-    def note_fault(
-        self, page: int, write: bool, waiter: int, worker: int, instruction: int, now: int
-    ) -> None:
-        """Do the bookkeeping of `fault`."""
-        region = self.region
-        (region.table.faults_write if write else region.table.faults_read).one(page)
-        region.hold.applied(waiter, now)
-        region.hold.fault(region.base + page, waiter, worker, instruction, now)
+    def adopt(self, number: int, page: int, count: int, speculative: bool, now: int) -> None:
+        """Wait for pages that the short path has requested.  A request may be adopted in several parts."""
+        known = self.requests.get(number)
+        request = self.requests[number] = Request(page, count, speculative, now)
+        if known is not None:
+            left = request.open = {*range(page, page + count)}
+            left.update(known.open or range(known.page, known.page + known.count))
+            request.page, request.count = min(left), max(left) + 1 - min(left)
 
-    def note_installed(self, page: int, waiter: int, now: int) -> None:
-        """Do the bookkeeping of `install`."""
-        region = self.region
-        region.table.versions.one(page)
-        region.marks.discard(page)
-        region.hold.granted(waiter, region.base + page, now)
+    def note_fault(self, page: int, worker: int, write: bool) -> None:
+        """Read ahead after a fault that the short path has served."""
+        self.look_ahead(page, worker, write)
 
     # -- declined and void read-ahead -------------------------------------------------------------------
 

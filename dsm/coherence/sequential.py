@@ -20,7 +20,7 @@ from dsm.coherence.states import READABLE, State
 from dsm.coherence.table import LOST
 from dsm.types import RegionInfo
 
-_UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM)
+_UNKNOWN_FLAGS = ~int(Flag.WRITE | Flag.HAVE | Flag.FRESH | Flag.SPECULATIVE | Flag.CONFIRM | Flag.PLANNED)
 
 
 class SequentialRegion(RegionBase):

@@ -515,7 +515,6 @@ class Holder:
             if message.flags & _SPECULATIVE and count > 1 and self._start_parts(message):
                 return
             table.transition("downgrade", page, count)
-            level = _LEVEL_READ
         else:
             before = (table.state[page],) if count == 1 else bytes(table.state[page : page + count])
             if _AHEAD in before:
@@ -525,7 +524,14 @@ class Holder:
                 self._answer(revocation)
                 self.requester.serve_waiters(page, count)
                 return
-            level = _LEVEL_NONE
+        self.lower(message)
+
+    def lower(self, message: Message) -> None:
+        """Revoke the workers' access for a FETCH or INVALIDATE whose pages are already in their transient state."""
+        region = self.region
+        page, count = message.page, message.count
+        level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE
+        revocation = Revocation(message)
         revocation.started = True
         self.pending.append(revocation)
         if self.requester.bulks.active:

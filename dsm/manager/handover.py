@@ -2,7 +2,8 @@
 
 The two never run at the same time.  Before the manager waits, `hand_over` reserves the pages that the engine
 is working on, in one byte for each page.  C may then serve faults and requests for all other pages
-(``dsm/_native/short.c``).  When the wait returns, `take_back` tells the engine what C has done.
+(``dsm/_native/short.c``).  When the wait returns, `take_back` lets the engine adopt C's unfinished work.  In
+between, C may ask Python to `advise` it: to predict accesses, which needs no protocol state.
 
 This module does no I/O, so the simulator runs it too.  docs/internals/short-path.md explains the design.
 """
@@ -10,7 +11,7 @@ This module does no I/O, so the simulator runs it too.  docs/internals/short-pat
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -18,15 +19,28 @@ import numpy as np
 from dsm._native import ffi, lib
 from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
-from dsm.coherence.hold import page_of
-from dsm.coherence.messages import Discard, Message, Send
+from dsm.coherence.hold import key_of, page_of
+from dsm.coherence.messages import Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.requester import FaultWait
+from dsm.coherence.sequential import SequentialRegion
+from dsm.coherence.states import TABLES, State
+from dsm.coherence.streams import Proposal
+from dsm.coherence.transactions import DirectoryTransaction
+from dsm.limits import HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
+from dsm.manager.plans import PlanTable
 from dsm.types import RegionInfo
 
 #: A `struct dsm_short_record`.
-_RECORD = struct.Struct("9Q")
-_ASK, _FAULT, _INSTALL = lib.DSM_DID_ASK, lib.DSM_DID_FAULT, lib.DSM_DID_INSTALL
-_HELD = lib.DSM_RESERVED_HELD
+_RECORD = struct.Struct("6Q")
+_FAULT, _TOUCH, _MISS, _COPY = lib.DSM_DID_FAULT, lib.DSM_DID_TOUCH, lib.DSM_DID_MISS, lib.DSM_DID_COPY
+_HELD = lib.DSM_NOTE_HELD
+_NO_MARK = (1 << 64) - 1
+#: The events of the page table in the order of short.h.
+_EVENTS = (
+    "ask-read", "ask-write", "ask-ahead", "install-shared", "install-exclusive", "declined", "downgrade",
+    "downgraded", "invalidate", "invalidated",
+)  # fmt: skip
 
 #: Ranges of pages as (page, count).
 Ranges = set[tuple[int, int]]
@@ -35,22 +49,18 @@ Ranges = set[tuple[int, int]]
 class Reservations:
     """The pages of one region that C must leave to the engine."""
 
-    __slots__ = ("_busy", "_members", "_pins", "native", "region", "reserved")
+    __slots__ = ("_busy", "_members", "_pins", "counters", "native", "notes", "region")
 
     def __init__(self, region: AnyRegion, info: RegionInfo) -> None:
         self.region = region
-        #: Why each page is reserved.  0 means that it is not, so untouched pages need no memory.
-        self.reserved = memoryview(np.zeros(info.pages, np.uint8).data)
+        #: Why each page is reserved, and other notes (short.h).  Untouched pages need no memory.
+        self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
         table, home = region.table, info.options.home
         members = [home] if isinstance(home, int) and len(info.members) > 1 else list(info.members)
-        arrays = {
-            "reserved": self.reserved,
-            "states": table.state,
-            "faults_read": table.faults_read.low_bytes,
-            "faults_write": table.faults_write.low_bytes,
-        }
+        arrays = {"notes": self.notes, "states": table.state}
+        self.counters = table.faults_read, table.faults_write, table.versions
         self._members = np.array(members, np.uint16).data
         nodes = {"owners": table.owner, "members": self._members}
         if isinstance(region, ReleaseRegion):
@@ -60,12 +70,14 @@ class Reservations:
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},
             **{name: ffi.from_buffer("uint16_t[]", array) for name, array in nodes.items()},
             "copysets": ffi.from_buffer("uint64_t[]", table.copysets.word),
+            "counters": [ffi.from_buffer("uint8_t[]", each.low_bytes) for each in self.counters],
             "number": info.region,
             "pages": info.pages,
             "page_size": info.options.page_size,
             "has_fill": not info.options.starts_as_zeros,
             "first_touch": home == "first-touch" and len(members) > 1,
             "run_pages": region.placement.run_pages,
+            "chunk_pages": region.placement.chunk_pages,
             "member_count": len(members),
         }
         #: The region's `struct dsm_short_region`, which points into the arrays of `region`.
@@ -75,11 +87,9 @@ class Reservations:
         """Reserve the pages that are busy or pinned now, and release the others."""
         region, native = self.region, self.native
         native.closed = self.has_range_calls()
-        native.has_interned = region.table.copysets.has_interned
-        native.counts_wrapped = region.table.faults_read.has_wrapped or region.table.faults_write.has_wrapped
         busy = region.busy_ranges()  # ordering rule 50
         if busy != self._busy:
-            self._change(lib.DSM_RESERVED_BUSY, self._busy - busy, busy)
+            self._change(lib.DSM_NOTE_BUSY, self._busy - busy, busy)
             self._busy = busy
         if region.pins != self._pins:
             self.reserve_pins()
@@ -94,14 +104,14 @@ class Reservations:
     def reserve_pins(self) -> None:
         """Reserve the pinned pages (ordering rule 51)."""
         old, new = ({(page, end - page) for page, end, _ in pins} for pins in (self._pins, self.region.pins))
-        self._change(lib.DSM_RESERVED_PINNED, old - new, new if old - new else new - old)
+        self._change(lib.DSM_NOTE_PINNED, old - new, new if old - new else new - old)
         self._pins = self.region.pins.copy()
 
     def _change(self, reason: int, released: Ranges, reserved: Ranges) -> None:
         for page, count in released:  # first, because ranges may overlap
-            lib.dsm_short_reserve(self.native, page, count, reason, False)
+            lib.dsm_short_note(self.native, page, count, reason, False)
         for page, count in reserved:
-            lib.dsm_short_reserve(self.native, page, count, reason, True)
+            lib.dsm_short_note(self.native, page, count, reason, True)
 
 
 class Handover:
@@ -116,11 +126,23 @@ class Handover:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         #: The `struct dsm_short`.
-        self.native = ffi.new("struct dsm_short *", {"node": engine.node})
+        self.native = ffi.new(
+            "struct dsm_short *",
+            {
+                "node": engine.node,
+                "transitions": [list(TABLES[event][:16]) for event in _EVENTS],
+                "hold_ns": HOLD_NS,
+                "unmapped_ns": UNAPPLIED_MAX_NS,
+                "loan_bytes": LOAN_MIN_BYTES,
+            },
+        )
+        self.plans = PlanTable(self.native, self._note)
         self._records = memoryview(ffi.buffer(self.native.records))
         self.regions: dict[int, Reservations] = {}
         #: Keys of the pages that are reserved for their hold time.
         self._held: set[int] = set()
+        #: The runs that read-ahead has proposed and C has yet to request: region, runs, write.
+        self._proposals: list[tuple[int, Proposal, bool]] = []
 
     def add_region(self, info: RegionInfo) -> Reservations | None:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
@@ -136,14 +158,17 @@ class Handover:
         if number in self.regions:
             lib.dsm_short_remove(self.native, self.regions.pop(number).native)
 
+    def _note(self, region: int, page: int, count: int, bit: int, on: bool) -> None:
+        if region in self.regions:
+            lib.dsm_short_note(self.regions[region].native, page, count, bit, on)
+
     # -- from the engine to C ----------------------------------------------------------------------------
 
-    def hand_over(self) -> None:
+    def hand_over(self, now: int) -> None:
         """Tell C what has changed in the engine, whose effects must all have been performed."""
         engine, native = self.engine, self.native
         native.last_request = engine.last_request
         native.last_token = engine.last_token
-        native.delays_revocations = bool(engine.held_back)
         if engine.changed:
             for number in engine.changed:
                 if number in self.regions:
@@ -152,70 +177,153 @@ class Handover:
             self.reserve_held()
             if engine.dead:
                 self.exclude_dead()
+        if self._proposals:
+            self._request_proposals(now)
 
     def reserve_held(self) -> None:
         """Reserve the pages that have a hold time, or are about to get one (ordering rule 52)."""
         held = self.engine.hold.held(self.engine.now)
         for key in held ^ self._held:
             number, page = page_of(key)
-            if number in self.regions and number not in self.engine.fence.regions:
-                self.regions[number].reserved[page] ^= _HELD
+            if number not in self.engine.fence.regions:
+                self._note(number, page, 1, _HELD, key in held)
         self._held = held
 
     def exclude_dead(self) -> None:
         """Keep all work that involves a dead node for the engine (ordering rule 53)."""
         self.native.dead = sum(1 << node for node in self.engine.dead if node < INLINE_NODES)
 
+    # -- advice ------------------------------------------------------------------------------------------
+
+    def advise(self, now: int) -> bool:
+        """Read the log and revise plans while C keeps its pages; return False if that needs the engine."""
+        records = self._records[: self.native.record_count * _RECORD.size].cast("Q")
+        if not all(map(self._allows_bulk, set(records[1 :: _RECORD.size // 8]))):
+            return False
+        self.read_log()
+        self.plans.read_report()
+        self._request_proposals(now)
+        return True
+
+    def _allows_bulk(self, number: int) -> bool:
+        return not self.native.is_gated and number not in self.engine.fence.regions
+
+    def read_log(self) -> None:
+        """Let read-ahead see the faults that C has served, and complete their bookkeeping."""
+        native = self.native
+        records = list(_RECORD.iter_unpack(self._records[: native.record_count * _RECORD.size]))
+        native.record_count = native.unseen_faults = 0
+        for kind, number, page, a, b, c in records:
+            region = self.engine.regions[number]
+            if kind == _FAULT and not self._allows_bulk(number):
+                region.requester.note_fault(page, a, bool(b))
+            elif kind == _FAULT:
+                self._propose(number, region.read_ahead.fault(page, a, bool(b), bool(c)), bool(b))
+            elif kind == _TOUCH:
+                self._propose(number, region.read_ahead.touched(page, a), False)
+            elif kind == _MISS:
+                region.read_ahead.declined(page)
+            elif kind != _COPY:
+                self.regions[number].counters[a].carry(page, b)
+            elif isinstance(region, ReleaseRegion):
+                region.requester.note_copy(page)
+
+    def _propose(self, region: int, runs: Proposal, write: bool) -> None:
+        if runs:
+            self._proposals.append((region, runs, write))
+
+    def _request_proposals(self, now: int) -> None:
+        proposals, self._proposals = self._proposals, []
+        for region, runs, write in proposals:
+            for page, count, mark in runs:
+                if (start := max(0, page)) < page + count:
+                    lib.dsm_short_ahead(
+                        self.native, region, start, page + count - start, write, mark & _NO_MARK, now
+                    )
+
     # -- from C to the engine ----------------------------------------------------------------------------
 
-    def take_back(self, now: int) -> None:
-        """Bring the engine up to date (ordering rule 49).  The caller then performs the engine's effects."""
-        engine, native = self.engine, self.native
-        earlier = len(engine.effects)
-        self.adopt_requests()
-        faults = self.replay(_RECORD.iter_unpack(self._records[: native.record_count * _RECORD.size]))
-        # C has sent the messages of the adopted operations.  Repeating a `Lower` is harmless, and tells the
-        # driver which workers to wait for.
-        engine.effects[earlier:] = [each for each in engine.effects[earlier:] if type(each) is not Send]
-        self.continue_numbers()
-        lib.dsm_short_reset(native)
-        engine.look_ahead(faults, now)
+    def take_back(self, now: int, adopt_payloads: Callable[[], None] | None = None) -> None:
+        """Bring the engine up to date (ordering rule 49).  The caller then performs the engine's effects.
 
-    def adopt_requests(self) -> None:
-        """Let the engine start the requests of other nodes that C has not finished.
-
-        This comes before the log, because a later fault may hold a page that C is already revoking.
+        `adopt_payloads` runs when the engine knows C's requests, but has not changed them yet.
         """
-        engine = self.engine
-        for operation in self.native.operations[0 : self.native.operation_count]:
-            if operation.awaits != lib.DSM_AWAITS_PAGE:
-                engine.last_token = operation.token - 1
-                engine.message(message_of(operation.asked), engine.now)
-
-    def replay(self, records: Iterable[tuple[int, ...]]) -> list[tuple[int, int, int, bool]]:
-        """Apply the log in order; return its faults as (region, page, worker, write)."""
-        engine = self.engine
-        faults = []
-        for kind, number, page, write, waiter, worker, ip, time, request in records:
-            region = engine.regions[number]
-            if kind == _INSTALL:
-                region.requester.note_installed(page, waiter, time)
-            elif kind == _FAULT:
-                region.requester.note_fault(page, bool(write), waiter, worker, ip, time)
-                faults.append((number, page, worker, bool(write)))
-            elif kind == _ASK:
-                engine.last_request = request - 1
-                engine.adopt_fault(number, page, bool(write), waiter, worker, ip, time)
-                faults.append((number, page, worker, bool(write)))
-            else:
-                region.invalidations += kind == lib.DSM_DID_INVALIDATE
-                engine.effects.append(Discard(number, page, 1))
-        return faults
+        engine, native = self.engine, self.native
+        lib.dsm_plans_resume(self.plans.native)
+        self.continue_numbers()
+        if native.hold_count:
+            self.adopt_holds(now)
+        if native.request_count or native.wait_count:
+            self.adopt_requests(now)
+        if adopt_payloads:
+            adopt_payloads()
+        if native.transaction_count:
+            self.adopt_transactions()
+        if native.revocation_count:
+            self.adopt_revocations()
+        if native.inbox_count:
+            self.adopt_inbox()
+        lib.dsm_short_reset(native)
+        if engine.inbox:
+            engine.run(lambda: None, now)
+        if native.record_count:
+            engine.run(self.read_log, now)
+        self.plans.read_report()
 
     def continue_numbers(self) -> None:
         """Skip the request numbers and tokens that C has used (ordering rule 54)."""
         self.engine.last_request = self.native.last_request
         self.engine.last_token = self.native.last_token
+
+    def adopt_holds(self, now: int) -> None:
+        """Let the engine continue the hold times."""
+        times = self.engine.hold
+        for hold in self.native.holds[0 : self.native.hold_count]:
+            times.granted(hold.waiter, key_of(hold.region, hold.page), now)
+            if hold.is_mapped:
+                times.applied(hold.waiter, hold.until - HOLD_NS)
+            self.engine.changed.add(hold.region)
+
+    def adopt_requests(self, now: int) -> None:
+        """Let the engine wait for the answers to C's requests, and wake the threads."""
+        engine, native = self.engine, self.native
+        for each in native.requests[0 : native.request_count]:
+            asked = each.asked
+            region = engine.regions[asked.region]
+            region.requester.adopt(asked.request, asked.page, asked.count, asked.kind == Kind.AHEAD, now)
+            if 0 <= each.mark - asked.page < asked.count:
+                region.marks.add(each.mark)
+        for wait in native.waits[0 : native.wait_count]:
+            waits = engine.regions[wait.region].requester.waiting.setdefault(wait.page, [])
+            waits.append(FaultWait(wait.waiter, bool(wait.write), engine.ages, wait.since))
+
+    def adopt_transactions(self) -> None:
+        """Let the engine's directories continue C's transactions."""
+        for each in self.native.transactions[0 : self.native.transaction_count]:
+            asked = message_of(each.asked)
+            transaction = DirectoryTransaction(asked, asked.page, asked.count)
+            transaction.awaiting, transaction.source = each.awaiting, each.source
+            transaction.upgrade = each.upgrade
+            region = self.engine.regions[asked.region]
+            assert isinstance(region, SequentialRegion)
+            region.directory.busy.update(dict.fromkeys(range(asked.page, asked.page + asked.count), transaction))
+            self.engine.changed.add(asked.region)
+
+    def adopt_revocations(self) -> None:
+        """Lower the access again, which is harmless and tells the driver which workers to wait for."""
+        for each in self.native.revocations[0 : self.native.revocation_count]:
+            asked = message_of(each.asked)
+            region = self.engine.regions[asked.region]
+            if isinstance(region, SequentialRegion):
+                region.holder.lower(asked)
+            else:  # the home starts again
+                region.table.state[asked.page] = State.EXCLUSIVE
+                self.engine.inbox.append(asked)
+            self.engine.changed.add(asked.region)
+
+    def adopt_inbox(self) -> None:
+        """Let the engine handle the messages that C has not handled, in order."""
+        self.engine.inbox.extend(map(message_of, self.native.inbox[0 : self.native.inbox_count]))
 
 
 def message_of(native: Any) -> Message:

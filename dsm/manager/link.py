@@ -173,6 +173,7 @@ class Link:
     def sending(self) -> bool:
         """Whether data is queued for sending.  The queue may refer to frames, which must not change."""
         self._release()
+        self._c.is_awaited = self._c.blocked
         return bool(self._referenced or self._c.blocked)
 
     @property
@@ -248,6 +249,7 @@ class Link:
         except WireError as error:
             self.lose(str(error))
         if news & _DRAINED:
+            self._c.is_awaited = False
             self._release()
         if news & _ENDED:
             self.lose(self._why_ended())
@@ -265,6 +267,13 @@ class Link:
             self._inbox.pages(self, fields)
         else:
             self.sink(memoryview(bytearray(fields[7])))
+
+    def adopt_payload(self) -> None:
+        """Take over the pages that a short path is receiving, if there are any."""
+        if self._c.receiver:
+            self._c.receiver = ffi.NULL
+            self._arriving = unpack(ffi.buffer(self._c.arriving))
+            self._inbox.pages(self, self._arriving)
 
     def _finish_payload(self) -> None:
         fields, memory, self._sink = self._arriving, self._sink, ffi.NULL

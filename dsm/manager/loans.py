@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from dsm import proc
+from dsm.coherence.copysets import MESSAGE_MASK
 from dsm.coherence.messages import Kind, Message
 from dsm.errors import WireError
 from dsm.limits import LOAN_MIN_BYTES, MAX_DATA_BYTES
@@ -171,6 +172,8 @@ class FrameLoans:
         }
         #: Number of pages that this node has borrowed.
         self.pages_in = 0
+        #: A bit for each node below 64 that may accept loans.  The short path leaves long runs for them to Python.
+        self.borrowers = MESSAGE_MASK if enabled else 0
 
     def receive(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a message of the family LOANS."""
@@ -201,6 +204,7 @@ class FrameLoans:
         return self._enabled and not (frames.live or frames.region.options.replicas or frames.on_disk)
 
     def _offer(self, link: Link, frames: Frames, epoch: int) -> None:
+        self.borrowers &= ~(1 << link.node)
         try:
             lender = self._lenders[link] = self._lenders.get(link) or _FrameLender(link)
         except OSError:
@@ -214,6 +218,7 @@ class FrameLoans:
         lender = self._lenders.get(link)
         if lender is not None and fields[8] in lender.accepted:
             lender.accepted[fields[8]] = True
+            self.borrowers |= 1 << link.node & MESSAGE_MASK
 
     def recall(self, frames: Frames, page: int, count: int) -> None:
         """Make sure that no borrower sees later changes to these frames."""

@@ -35,6 +35,7 @@ from dsm.coherence.messages import (
     Effect,
     Fill,
     Kind,
+    Level,
     Lower,
     Message,
     Raise,
@@ -67,6 +68,7 @@ from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
 _DATA, _CONFIRM, _DIFF = int(Kind.DATA), int(Kind.CONFIRM), int(Kind.DIFF)
+_WRITE_LEVEL = int(Level.WRITE)
 
 #: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
 SLOT_BITS = 16
@@ -136,7 +138,6 @@ class PageDriver:
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
         self.access = WorkerAccess(board, self._lowered)
-        self.short = ShortPages(self.engine, self.access, self.perform)
         self.frames: dict[int, Frames] = {}
         #: The directory of ``--spill``; None if frames and backups are in memory.
         self.spill = spill_directory(os.environ)
@@ -153,6 +154,9 @@ class PageDriver:
         self._board = board
         self._payloads = Payloads(self.engine, self.frames)
         self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
+        self.short = ShortPages(
+            self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
+        )
         #: Regions with discarded frames whose memory must be returned to the system.
         self._reclaim: set[int] = set()
         #: Frames of destroyed regions whose memory has not been freed yet.
@@ -541,6 +545,7 @@ class PageDriver:
     def _raise(self, effect: Raise) -> None:
         if self.frames[effect.region].failed:
             return
+        self.short.plans.arrived(effect.region, effect.page, effect.count, effect.level == _WRITE_LEVEL)
         tables = self.access.tables[effect.region]
         if effect.mark < 0:
             tables.raise_(effect.page, effect.count, effect.level)
@@ -595,7 +600,8 @@ class PageDriver:
     @property
     def invalidations(self) -> int:
         """How many pages this node has invalidated because another node was writing to them."""
-        return self._past_invalidations + sum(r.invalidations for r in self.engine.regions.values())
+        past = self._past_invalidations + int(self.short.native.invalidations)
+        return past + sum(r.invalidations for r in self.engine.regions.values())
 
     @property
     def backup_bytes(self) -> int:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from dsm._native import ffi, lib
 from dsm._native.paths import ShortPaths
 from dsm.coherence.engine import Engine
+from dsm.coherence.messages import Discard
 from dsm.loop import Loop
 from dsm.manager.access import WorkerAccess
-from dsm.manager.frames import Frames
+from dsm.manager.frames import RECLAIM_BYTES, Frames
 from dsm.manager.handover import Handover
+from dsm.manager.link import Link
+from dsm.manager.loans import FrameLoans
 
 
 class ShortPages(Handover):
@@ -19,38 +23,66 @@ class ShortPages(Handover):
 
     Parameters
     ----------
-    engine, access
-        The node's engine and access tables.
+    engine, access, links, loans
+        The node's engine, access tables, open links and frame loans.
+    is_gated
+        Returns whether the node's regions may exceed its memory limit.
     perform
         Carries out the engine's effects.
     """
 
-    def __init__(self, engine: Engine, access: WorkerAccess, perform: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        access: WorkerAccess,
+        links: Mapping[int, Link],
+        loans: FrameLoans,
+        is_gated: Callable[[], bool],
+        perform: Callable[[], None],
+    ) -> None:
         super().__init__(engine)
         self._access = access
+        self._links = links
+        self._loans = loans
+        self._is_gated = is_gated
         self._perform = perform
+        self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
+        self._hooks: Any = None
 
     def start(self, paths: ShortPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless short paths are turned off."""
         if paths.enabled:
-            hooks = lib.dsm_short_io_new(self.native)
+            hooks = lib.dsm_short_io_new(self.plans.native, self._discards)
             if not hooks:
                 raise MemoryError("cannot allocate the short path for pages")
-            paths.add(ffi.gc(hooks, lib.dsm_short_io_free))
+            self._hooks = ffi.gc(hooks, lib.dsm_short_io_free)
+            paths.add(self._hooks)
             paths.board.replay = self._replay
+            paths.board.advise = lambda: self.advise(time.monotonic_ns())
             loop.before_wait.append(self._before_wait)
 
     def add_frames(self, frames: Frames) -> None:
         """Let C serve a new region if it can."""
-        if frames.page_size < lib.dsm_short_page_limit() and (added := self.add_region(frames.region)):
+        if added := self.add_region(frames.region):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
             added.native.frames_fd = frames.direct_fd
 
     def _before_wait(self) -> None:
-        self.native.engine_lowers = self._access.is_revoking
-        self.hand_over()
+        native = self.native
+        native.engine_lowers = self._access.is_revoking
+        native.is_gated = self._is_gated()
+        native.borrowers = self._loans.borrowers
+        self.hand_over(time.monotonic_ns())
 
     def _replay(self) -> None:
-        self.take_back(time.monotonic_ns())
+        has_payloads = lib.dsm_short_io_stop(self._hooks)
+        discards = self._discards
+        self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]
+        discards.count = 0
+        self.take_back(time.monotonic_ns(), self._adopt_payloads if has_payloads else None)
         self._perform()
+
+    def _adopt_payloads(self) -> None:
+        for link in self._links.values():
+            link.adopt_payload()

@@ -42,6 +42,8 @@ class Statistics:
     short_faults, short_requests
         Faults of this node, and page requests from other nodes, that the manager served on its short path,
         without running Python.
+    pages_planned
+        Pages, or write access to them, that a prefetch plan obtained before a worker needed them.
     pages_direct
         The part of `pages_in` that was copied directly from the memory of a node on the same host.
     memory_used, memory_limit
@@ -77,6 +79,7 @@ class Statistics:
     bytes_evicted: int = 0
     bytes_moved: int = 0
     bytes_spilled: int = 0
+    pages_planned: int = 0
 
     @property
     def faults(self) -> int:

@@ -351,17 +351,14 @@ class ReleaseRequester(Requester):
         """One byte for each page, nonzero if a fault on it must fetch its write group immediately."""
         return self._patterns.written.data
 
-    def note_installed(self, page: int, waiter: int, now: int) -> None:
+    def note_copy(self, page: int) -> None:
         """Do the bookkeeping of `install`."""
         self.in_copyset[page] = True
-        super().note_installed(page, waiter, now)
 
-    def note_fault(
-        self, page: int, write: bool, waiter: int, worker: int, instruction: int, now: int
-    ) -> None:
-        """Do the bookkeeping of `fault`."""
+    def note_fault(self, page: int, worker: int, write: bool) -> None:
+        """Do the bookkeeping of `fault`, and read ahead."""
         self._patterns.used(page)
-        super().note_fault(page, write, waiter, worker, instruction, now)
+        super().note_fault(page, worker, write)
 
     # -- data that is no longer wanted ---------------------------------------------------------------------
 

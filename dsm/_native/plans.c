@@ -1,0 +1,151 @@
+/* Carries out prefetch plans (docs/internals/plans.md).
+ *
+ * A *step* lasts from one grant of a barrier, lock or other object on this node until the next.  At a grant, C requests
+ * the runs of the object's plan that are due.  These are ordinary requests, so a wrong plan can only cost time.
+ *
+ * The granted threads sleep until the pages have arrived.  That leaves their processors to the managers, and spares
+ * them a fault for each run.  They continue earlier if the pages stop arriving (ordering rule 77).
+ *
+ * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
+ * fetched in vain.  Python sees only steps with findings.
+ */
+#include "plans.h"
+#include "roles.h"
+
+#define WINDOW 32           /* requests in flight */
+#define PROBED_GRANTS 8     /* this many grants in a row are probed, which covers every phase ... */
+#define PROBE_INTERVAL 64   /* ... out of this many */
+#define PIECES 16           /* a probe divides a run into at least this many pieces */
+#define MOST_PIECE_ORDER 6
+
+static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
+  return &plans->plans[object % LENGTH(plans->plans)];
+}
+
+/* The region of a run that is due, if C may fetch its pages. */
+static region_t *due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
+  if (plans->current->grant % run->period != run->phase) return NULL;
+  region_t *region = find_region(plans->path, run->region);
+  return region && run->page + run->count <= region->pages && !region->homes ? region : NULL;
+}
+
+/* ---- findings ---- */
+
+void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,
+                     bool write) {
+  const region_t *region = find_region(plans->path, number);
+  if (!plans->current || !region) return;
+  if (kind != DSM_FOUND_UNUSED) {
+    if (plans->current->grant < plans->current->quiet_until || !allows_bulk(plans->path, region)) return;
+    if (count == 1 && is_contested(region, page, write)) return;
+  }
+  struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
+  if (last && last->kind == kind && last->region == number && last->write == write && last->page + last->count == page) {
+    last->count += count;
+  } else if (plans->finding_count < LENGTH(plans->findings) / (kind == DSM_FOUND_UNUSED ? 1 : 2)) {
+    plans->findings[plans->finding_count++] = (struct dsm_finding){kind, number, page, count, write};
+  }
+}
+
+static void end_step(struct dsm_plans *plans) {
+  struct dsm_plan *plan = plans->current;
+  for (uint32_t i = 0; plans->is_probing && i < plan->run_count; i++) {
+    const struct dsm_planned_run *run = &plan->runs[i];
+    region_t *region = due_region(plans, run);
+    const message_t pages = {.page = run->page, .count = (uint32_t)run->count, .flags = run->write ? WRITE : 0};
+    if (region) perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
+  }
+  plans->current = NULL;
+  /* An object that is used only once never needs a plan. */
+  if (plans->finding_count && plan->grant > 1) {
+    plans->report = plan;
+    perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
+  }
+}
+
+/* ---- requests ---- */
+
+/* The threads that leave a barrier together share one step. */
+static void begin_step(struct dsm_plans *plans, uint64_t now) {
+  uint32_t object = plans->grants[plans->begun_count].object;
+  while (plans->begun_count < plans->grant_count && plans->grants[plans->begun_count].object == object) {
+    plans->begun_count++;
+  }
+  struct dsm_plan *plan = plans->current = place_of(plans, object);
+  if (plan->object != object) *plan = (struct dsm_plan){.object = object};
+  plan->grant++;
+  plans->is_probing = plan->grant < plan->probe_until || plan->grant % PROBE_INTERVAL < PROBED_GRANTS;
+  plans->next_run = plans->finding_count = 0;
+  plans->next_page = 0;
+  plans->deadline = now + plans->patience_ns;
+}
+
+static uint32_t piece_order(uint64_t pages) {
+  uint32_t order = 0;
+  while (order < MOST_PIECE_ORDER && pages >> (order + 1) >= PIECES) order++;
+  return order;
+}
+
+static uint32_t in_flight(const struct dsm_short *path) {
+  uint32_t count = 0;
+  for (uint32_t i = 0; i < path->request_count; i++) count += (path->requests[i].asked.flags & PLANNED) != 0;
+  return count;
+}
+
+/* Request further runs.  Returns whether the plan is complete. */
+static bool request_runs(struct dsm_plans *plans) {
+  struct dsm_short *path = plans->path;
+  while (plans->current && plans->next_run < plans->current->run_count) {
+    const struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
+    region_t *region = due_region(plans, run);
+    if (!region || region->closed || !allows_bulk(path, region) || plans->next_page == run->count) {
+      plans->next_run++;
+      plans->next_page = 0;
+      continue;
+    }
+    if (path->is_stuck || !has_room(path) || in_flight(path) >= WINDOW) return false;
+    uint32_t flags = run->write ? PLANNED | WRITE : PLANNED;
+    message_t asked = dsm_ask_ahead(path, region, run->page + plans->next_page, run->page + run->count, flags, NO_MARK);
+    plans->next_page = asked.page + asked.count - run->page;
+    if (asked.count && plans->is_probing) perform(path, DSM_DO_PROBE, piece_order(run->count), region, &asked);
+    dsm_drain(path);
+  }
+  return !in_flight(path);
+}
+
+/* ---- grants ---- */
+
+bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter) {
+  if (plans->grant_count == LENGTH(plans->grants)) return false;
+  const struct dsm_plan *plan = place_of(plans, object);
+  bool is_withheld = plan->object == object && plan->run_count;
+  plans->grants[plans->grant_count++] = (struct dsm_grant){object, is_withheld, waiter};
+  return is_withheld;
+}
+
+void dsm_plans_resume(struct dsm_plans *plans) {
+  for (struct dsm_grant *grant = plans->grants; grant < plans->grants + plans->grant_count; grant++) {
+    if (grant->is_withheld) perform(plans->path, DSM_DO_RESUME, grant->waiter, NULL, NULL);
+    grant->is_withheld = false;
+  }
+}
+
+uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
+  while (!plans->report && plans->begun_count < plans->grant_count) {
+    if (plans->current) {
+      end_step(plans);
+    } else {
+      begin_step(plans, now);
+      request_runs(plans);
+    }
+  }
+  if (plans->report) return 0;
+  bool is_complete = request_runs(plans);
+  if (!plans->grant_count) return 0;
+  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + plans->patience_ns;
+  plans->pages_planned = plans->path->pages_planned;
+  if (!is_complete && now < plans->deadline) return plans->deadline;
+  dsm_plans_resume(plans);
+  plans->grant_count = plans->begun_count = 0;
+  return 0;
+}

@@ -1,0 +1,84 @@
+/* Prefetch plans: the data that C shares with dsm/manager/plans.py.  build_shim.py passes these declarations to cffi.
+ * plans.c explains how plans run.
+ */
+#ifndef DSM_PLANS_H
+#define DSM_PLANS_H
+
+#include "short.h"
+
+/* Pages to request at every grant whose number modulo `period` is `phase`. */
+struct dsm_planned_run {
+  uint64_t region, page, count, write, period, phase;
+};
+
+/* The plan of one synchronization object. */
+struct dsm_plan {
+  uint32_t object;
+  uint64_t grant; /* the number of the latest one */
+  /* Set by the planner: */
+  uint64_t quiet_until; /* it wants to see no arrivals before this grant */
+  uint64_t probe_until; /* probe every run before this grant */
+  uint32_t run_count;
+  struct dsm_planned_run *runs;
+};
+
+enum {
+  DSM_FOUND_ARRIVED, /* the engine installed the pages, perhaps for a plan's request that it had adopted */
+  DSM_FOUND_NEEDED,  /* C fetched them, but not for a plan */
+  DSM_FOUND_UNUSED   /* a plan fetched them in vain */
+};
+
+struct dsm_finding {
+  uint64_t kind, region, page, count, write;
+};
+
+struct dsm_grant {
+  uint32_t object;
+  bool is_withheld;
+  uint64_t waiter;
+};
+
+/* Starts as zeros. */
+struct dsm_plans {
+  struct dsm_short *path;
+  uint64_t patience_ns;     /* threads wait at most this long for the next planned page */
+  struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
+  struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
+  bool is_probing;
+  uint32_t next_run; /* the first run, and the first page in it, that have not been requested */
+  uint64_t next_page;
+  uint64_t pages_planned, deadline; /* the progress that was last seen, and when the patience ends */
+  uint32_t grant_count, begun_count, finding_count;
+  struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
+  struct dsm_finding findings[1024];
+  struct dsm_plan plans[256]; /* objects whose numbers are equal modulo 256 evict each other */
+};
+
+/* An object was granted to a waiting thread.  True if the thread must wait for DSM_DO_RESUME. */
+bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter);
+/* Do what is due, unless Python has yet to read a report.  Returns when to call this again; 0: after any event. */
+uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now);
+/* Resume all threads now. */
+void dsm_plans_resume(struct dsm_plans *plans);
+/* Record a finding of the current step. */
+void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, uint64_t page, uint64_t count,
+                     bool write);
+
+/* ---- the hooks for the manager's wait (shortio.c) ---- */
+
+/* Obsolete frames.  Unless the node is gated, each region has only one entry, in which `page` means nothing. */
+struct dsm_discards {
+  uint64_t reclaim_bytes; /* Python must see an entry of this size */
+  uint32_t count;
+  uint64_t entries[64][3]; /* region, page, count */
+};
+
+struct dsm_short_io; /* starts with a struct dsm_path */
+
+/* NULL if there is no memory. */
+struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discards *discards);
+void dsm_short_io_free(struct dsm_short_io *io);
+/* Call this before taking the pages back.  Returns the number of long payloads that C was receiving. */
+uint32_t dsm_short_io_stop(struct dsm_short_io *io);
+
+#endif

@@ -1,0 +1,182 @@
+"""The planner: learns which pages this node needs after the grants of one barrier, lock or other object.
+
+Grants are numbered, and a *step* is the time until the node's next grant.  Pages that had to be fetched in two
+steps, up to `MAX_PERIOD` grants apart, are planned for every further step at that distance.  Each run of pages
+has its own period.  ``dsm/_native/plans.c`` carries out the plan, and reports the steps that did not fit it.
+
+A plan that works hides the faults that taught it.  So C probes some steps, and the planner drops the pages that
+went unused.  docs/internals/plans.md explains the design.
+"""
+
+from __future__ import annotations
+
+import operator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from dsm.coherence.hold import key_of, page_of
+
+MAX_PERIOD = 8
+#: Maximum number of runs in a plan.
+_MAX_RUNS = 4096
+#: After a change, C probes this many grants, which covers every phase.
+_PROBED_GRANTS = MAX_PERIOD + 1
+#: After this many reports without a calm period, the planner pauses.  Each pause is twice as long as the last.
+_PATIENCE = 4 * MAX_PERIOD
+_MAX_PAUSE = 4096
+#: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
+_CONTESTED_PAGES = 4
+#: Pages that went unused get another chance after this many grants.
+_REJECTION_GRANTS = 1024
+#: Added to the key of a page for a read.  Writes come first, because a page that is writable is also readable.
+_READ = 1 << 96
+
+
+class Access(NamedTuple):
+    """A run of pages that is read or written."""
+
+    region: int
+    page: int
+    pages: int
+    write: bool
+
+
+class AccessSet:
+    """An immutable set of accesses to pages, stored as the ascending edges of its runs."""
+
+    __slots__ = ("_edges",)
+
+    def __init__(self, edges: Iterable[int] = ()) -> None:
+        self._edges = list(edges)
+
+    @classmethod
+    def of(cls, accesses: Iterable[Access]) -> AccessSet:
+        """Return the set of these runs, which may overlap."""
+        edges: list[int] = []
+        for start, pages in sorted((key_of(r, page) + _READ * (not write), n) for r, page, n, write in accesses):
+            if edges and start <= edges[-1]:
+                edges[-1] = max(edges[-1], start + pages)
+            else:
+                edges += start, start + pages
+        return cls(edges)
+
+    def __iter__(self) -> Iterator[Access]:
+        for start, end in zip(self._edges[::2], self._edges[1::2], strict=True):
+            yield Access(*page_of(start % _READ), end - start, start < _READ)
+
+    def __len__(self) -> int:
+        """Return the number of pages."""
+        return sum(self._edges[1::2]) - sum(self._edges[::2])
+
+    def __and__(self, other: AccessSet) -> AccessSet:
+        return self._combine(other, operator.and_) if self._edges and other._edges else _NOTHING
+
+    def __or__(self, other: AccessSet) -> AccessSet:
+        return self._combine(other, operator.or_) if other._edges else self
+
+    def __sub__(self, other: AccessSet) -> AccessSet:
+        return self._combine(other, operator.gt) if self._edges and other._edges else self
+
+    def with_reads(self) -> AccessSet:
+        """Add a read for each write."""
+        return self | AccessSet(edge + _READ for edge in self._edges if edge < _READ)
+
+    def without_implied_reads(self) -> AccessSet:
+        """Remove the reads of pages that are also written."""
+        return self - AccessSet(edge + _READ for edge in self._edges if edge < _READ)
+
+    def _combine(self, other: AccessSet, keeps: Callable[[int, int], int]) -> AccessSet:
+        ours, theirs = self._edges, other._edges
+        edges: list[int] = []
+        for edge in sorted({*ours, *theirs}):
+            if keeps(bisect_right(ours, edge) % 2, bisect_right(theirs, edge) % 2) != len(edges) % 2:
+                edges.append(edge)
+        return AccessSet(edges)
+
+
+_NOTHING = AccessSet()
+
+
+class Planner:
+    """The plan of one synchronization object on one node."""
+
+    def __init__(self) -> None:
+        #: (period, phase) -> the accesses to prepare at each grant whose number modulo the period is the phase.
+        self.plan: dict[tuple[int, int], AccessSet] = {}
+        #: Before these grants, C reports only unused pages, and probes every step.
+        self.quiet_until = self.probe_until = 0
+        #: The accesses that must not be planned with a period and phase again.
+        self._rejected: dict[tuple[int, int], AccessSet] = {}
+        self._rejected_at = 0
+        #: Grant -> the accesses that its step lacked.
+        self._history: dict[int, AccessSet] = {}
+        self._reports = 0
+        self._pause = _PATIENCE
+
+    def learn(self, grant: int, arrived: AccessSet, needed: AccessSet, unused: AccessSet) -> list[Access]:
+        """Adjust the plan to what happened in one step.
+
+        Parameters
+        ----------
+        grant
+            The number of the grant with which the step began.
+        arrived, needed
+            Pages that may have been fetched for the plan, and pages that certainly were not.
+        unused
+            Pages that were fetched for the plan in vain.
+
+        Returns
+        -------
+        list of Access
+            Contested pages: another node takes them away within the step, so no plan can avoid their faults.
+        """
+        due = [(period, phase) for period, phase in self.plan if grant % period == phase]
+        planned = _NOTHING
+        for timing in due:
+            planned |= self.plan[timing]
+        planned = planned.with_reads()
+        lost = needed & planned
+        if grant >= self._rejected_at + _REJECTION_GRANTS:
+            self._rejected.clear()
+        for timing in due:
+            self._reject(grant, timing, self.plan[timing] & (unused | lost))
+        self._pace(grant)
+        lacked = ((arrived | needed) - planned).without_implied_reads()
+        self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
+        self._history[grant] = lacked
+        self._add_repeats(grant, lacked)
+        return [access for access in lost if access.pages <= _CONTESTED_PAGES]
+
+    def runs(self) -> list[tuple[int, ...]]:
+        """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
+        rows = [(*access, *timing) for timing, accesses in self.plan.items() for access in accesses]
+        return sorted(rows, key=lambda row: not row[3])[:_MAX_RUNS]
+
+    def _reject(self, grant: int, timing: tuple[int, int], accesses: AccessSet) -> None:
+        if accesses:
+            self.plan[timing] -= accesses
+            self._rejected[timing] = self._rejected.get(timing, _NOTHING) | accesses
+            self._rejected_at = grant
+            self.probe_until = grant + _PROBED_GRANTS
+
+    def _add_repeats(self, grant: int, lacked: AccessSet) -> None:
+        total = len(lacked)
+        for period in range(1, MAX_PERIOD + 1):
+            timing = period, grant % period
+            again = (lacked & self._history.get(grant - period, _NOTHING)) - self._rejected.get(timing, _NOTHING)
+            if 2 * len(again) < total:  # a small overlap may be chance, so it must happen twice
+                again &= self._history.get(grant - 2 * period, _NOTHING)
+            if again:
+                self.plan[timing] = self.plan.get(timing, _NOTHING) | again
+                self.probe_until = grant + _PROBED_GRANTS
+                lacked -= again
+
+    def _pace(self, grant: int) -> None:
+        """Pause if the reports keep coming, because the program's accesses do not repeat."""
+        if grant > max([self.quiet_until, *self._history]) + 2 * MAX_PERIOD:
+            self._reports, self._pause = 0, _PATIENCE
+        self._reports += 1
+        if self._reports >= _PATIENCE:
+            self.quiet_until = grant + self._pause
+            self._reports, self._pause = _PATIENCE // 2 - 1, min(2 * self._pause, _MAX_PAUSE)
