@@ -5,7 +5,7 @@
  *
  *   bits 0-1 state    2 DSM_CELL_SLEEPERS    4-11 worker    12-43 token    44-63 number of the lock / DSM_CELLS
  *
- * Workers change FREE to HELD and back (lock.c).  The manager makes all other changes (lockpath.c).
+ * Workers change FREE to HELD and back (lock.c).  The manager makes all other changes (syncpath.c).
  */
 #ifndef DSM_CELL_H
 #define DSM_CELL_H

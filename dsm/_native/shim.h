@@ -456,8 +456,11 @@ int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t
 int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result);
 /* Free the slot, after dsm_call_wait returned 1. */
 void dsm_call_end(uint32_t call);
+/* Begin a call and wait briefly.  If it succeeds, end it and return its signed result plus 2**63, which is then at
+ * least 2**32.  Otherwise, return a call that the thread must finish, or 0 if it must begin that call itself. */
+uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c);
 
-/* ---- locks (lock.c, lockpath.c) ---------------------------------------------------------------------- */
+/* ---- locks, semaphores and atomics (lock.c, syncpath.c) ---------------------------------------------- */
 
 /* Wait up to `patience_ns` at the lock's cell, then equally long for the manager.  Returns 0 if the thread holds the
  * lock, a call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call
@@ -472,34 +475,46 @@ enum dsm_cell_state {
   DSM_CELL_FREE,
   DSM_CELL_HELD
 };
-enum { DSM_LOCK_WAITERS = 64 };
+enum dsm_record_kind { DSM_RECORD_LOCK = 1, DSM_RECORD_SEMAPHORE, DSM_RECORD_ATOMIC };
+enum { DSM_CALLERS = 64 };
 
-struct dsm_lock_caller {
+/* A call with its operands.  For locks and semaphores, `a` is the thread's token. */
+struct dsm_caller {
   uint32_t node, ticket, worker;
-  uint32_t slot; /* only for threads of this node */
-  uint64_t token, since;
+  uint64_t a, b, since;
+  uint32_t op, slot, is_relaxed; /* kept only for threads of this node */
 };
 
-struct dsm_lock_record {
-  uint32_t number, home;
-  uint32_t is_open; /* a worker of this node has opened the lock */
+struct dsm_callers {
   uint32_t count;
-  struct dsm_lock_caller waiting[DSM_LOCK_WAITERS];
-  /* Only at the home (PlainLock in dsm/sync/lock.py): */
+  struct dsm_caller items[DSM_CALLERS];
+};
+
+struct dsm_record {
+  uint32_t number, home;
+  enum dsm_record_kind kind;
+  uint32_t is_open; /* a worker of this node has opened the object */
+  /* At the home of a lock (PlainLock in dsm/sync/lock.py): */
   uint32_t is_held;
   int32_t last_node;
-  uint64_t handovers;
-  struct dsm_lock_caller owner;
+  uint64_t streak, loan_streak, handovers;
+  struct dsm_caller owner;
+  /* At the home of an atomic or a semaphore (PlainSemaphore in dsm/sync/semaphore.py): */
+  uint64_t value; /* the atomic's word, or the free units */
+  uint64_t max_units;
+  uint32_t is_bounded;
+  struct dsm_callers waiting; /* at the home, the queue; elsewhere, the calls that have no reply yet */
+  struct dsm_callers shares;  /* the workers that hold units of a bounded semaphore */
 };
 
 /* The manager's side, which is a short path.  NULL with errno on failure. */
-struct dsm_locks *dsm_locks_new(int node_fd, uint32_t node);
-void dsm_locks_free(struct dsm_locks *locks);
-uint32_t dsm_locks_capacity(void);
+struct dsm_records *dsm_records_new(int node_fd, uint32_t node);
+void dsm_records_free(struct dsm_records *records);
+uint32_t dsm_records_capacity(void);
 /* Let the short path use a record, until this is called with NULL. */
-void dsm_locks_set_record(struct dsm_locks *locks, uint32_t number, struct dsm_lock_record *record);
+void dsm_records_set(struct dsm_records *records, uint32_t number, struct dsm_record *record);
 /* Replace a cell's state and owner.  Returns the old state, and stores the old owner. */
-uint32_t dsm_locks_swap_cell(struct dsm_locks *locks, uint32_t number, uint32_t state, struct dsm_lock_caller *owner);
+uint32_t dsm_records_swap_cell(struct dsm_records *records, uint32_t number, uint32_t state, struct dsm_caller *owner);
 
 /* ---- minimum costs for `dsm bench` (probe.c) -------------------------------------------------------- */
 

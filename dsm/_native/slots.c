@@ -258,6 +258,20 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
+uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
+  /* Python limits the number of waiting threads. */
+  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return 0;
+  int call = dsm_call_begin(op, object, (uint64_t)a, (uint64_t)b, c);
+  if (call < 0) return 0;
+  uint32_t status;
+  uint64_t result;
+  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status) return (uint64_t)call;
+  result += UINT64_C(1) << 63;
+  if (result <= UINT32_MAX) return (uint64_t)call;
+  dsm_call_end((uint32_t)call);
+  return result;
+}
+
 void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, uint32_t kind) {
   *party = (struct dsm_party){token, object, kind, load_ordered(&dsm_worker.generation), -1};
 }

@@ -6,7 +6,7 @@
 * Other nodes: `link`, `acceptor`, `joining`, `membership`, `heartbeats`, `rpc`, `validation`.
 * Decisions of the coordinator: `coordinator`, `ranks`, `roster`, `leases`, `leaseservers`, `metadata`.
 * Becoming the coordinator: `office`, `succession`, `answers`.
-* Synchronization: `sync`, `calls`, `lending`, `delegation`, `barriers`, `meetings`, `ordering`.
+* Synchronization: `sync`, `calls`, `lending`, `delegation`, `records`, `barriers`, `meetings`, `ordering`.
 * Heaps and leases: `heaps`, `heappool`, `heapextents`, `heapcache`, `heapdebug`, `heapbacking`,
   `heaprouting`, `leaserequests`.
 * Versioned pages and data objects: `depot`, `objectstreams`.

@@ -1,11 +1,13 @@
-"""Delegates locks to C code in the workers or the manager, and reclaims them.
+"""Delegates locks, semaphores and atomics to C code in the workers or the manager, and reclaims them.
 
 * A lent lock goes into a *cell* of the node board, where workers acquire and release it (``cell.h``).
-* Any other lock goes into a *record* of the short path, which passes it between nodes (``lockpath.c``).
+* Any other object goes into a *record* of the short path (``syncpath.c``).  At the object's home, the record
+  has its state (`dsm.manager.records`).  On other nodes, it has the calls that are waiting for a reply.
 
-While a lock is delegated, its Python state is stale.  So the manager reclaims a lock before it reads or
-changes that state (ordering rule 55).  Before the manager waits again, it delegates the reclaimed locks that
-are in a simple state.  Deaths, cancellations, conditions, loans and memory ordering thus stay in Python.
+While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
+changes that state (ordering rule 55).  Before the manager waits again, it delegates the reclaimed objects
+that are in a simple state.  Deaths, cancellations, timeouts, errors, conditions, loans and memory ordering
+thus stay in Python.
 """
 
 from __future__ import annotations
@@ -15,24 +17,22 @@ from collections.abc import Mapping
 from typing import Any
 
 from dsm._native import check, ffi, lib
-from dsm.manager.calls import NO_TICKET, PendingCalls, SlotCall, Stage
+from dsm.manager import records
+from dsm.manager.calls import PendingCalls, SlotCall, Stage
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS
 from dsm.sync.home import SyncHome
 from dsm.sync.lent import LentLocks
-from dsm.sync.lock import PlainLock
-from dsm.sync.queue import NO_NODE, Waiter
 from dsm.types import SyncObject
-from dsm.wire.calls import Op
+from dsm.wire.calls import WAITING
 
-_ACQUIRE = int(Op.LOCK_ACQUIRE)
-#: Locks whose numbers are equal modulo this compete for one table entry.
-PLACES: int = lib.dsm_locks_capacity()
+#: Objects whose numbers are equal modulo this compete for one table entry.
+PLACES: int = lib.dsm_records_capacity()
 _MAX_CELL_TOKEN = 0xFFFF_FFFF
 
 
 class Delegation:
-    """The delegated locks of one node.  It delegates nothing until `start` is called.
+    """The delegated objects of one node.  It delegates nothing until `start` is called.
 
     Parameters
     ----------
@@ -41,7 +41,7 @@ class Delegation:
     objects
         The objects that workers of this node have opened.
     home, lent, calls
-        The Python state of locks: those with their home here, those lent to this node, and pending calls.
+        The Python state: objects with their home here, locks that are lent to this node, and pending calls.
     ordering
         Memory ordering of this node.
     """
@@ -63,13 +63,13 @@ class Delegation:
         self._ordering = ordering
         self.is_running = False
         self._path: Any = None
-        self._owner = ffi.new("struct dsm_lock_caller *")
-        #: Locks that may be delegated: those without conditions.
-        self._eligible: set[int] = set()
+        self._owner = ffi.new("struct dsm_caller *")
+        #: Objects that may be delegated.  Locks with conditions are not among them.
+        self._eligible: dict[int, SyncObject] = {}
         self._with_conditions: set[int] = set()
-        #: Eligible locks that Python has used since the last `delegate`.
+        #: Eligible objects that Python has used since the last `delegate`.
         self._used: set[int] = set()
-        #: The lock that was last delegated to each table entry.
+        #: The object that was last delegated to each table entry.
         self._places: dict[int, int] = {}
         #: Locks that have a cell: True if it is open, False if it is busy.
         self._cells: dict[int, bool] = {}
@@ -77,15 +77,15 @@ class Delegation:
 
     def start(self, node_fd: int) -> Any:
         """Map the node board and begin to delegate; return the short path's C state."""
-        path = lib.dsm_locks_new(node_fd, self._node)
+        path = lib.dsm_records_new(node_fd, self._node)
         if not path:
             check(-ffi.errno or -errno.EINVAL, "map the node board")
-        self._path = ffi.gc(path, lib.dsm_locks_free)
+        self._path = ffi.gc(path, lib.dsm_records_free)
         self.is_running = True
         return self._path
 
     def stop(self) -> None:
-        """Reclaim all locks permanently."""
+        """Reclaim all objects permanently."""
         self.reclaim_all()
         self.is_running = False
         self._eligible.clear()
@@ -96,10 +96,10 @@ class Delegation:
         if info.kind == "condition":
             self._evict(info.value)
             self._with_conditions.add(info.value)
-            self._eligible.discard(info.value)
+            self._eligible.pop(info.value, None)
             self._used.discard(info.value)
-        elif info.kind == "lock" and self.is_running and info.object not in self._with_conditions:
-            self._eligible.add(info.object)
+        elif info.kind in records.KINDS and self.is_running and info.object not in self._with_conditions:
+            self._eligible[info.object] = info
 
     # -- reclaiming ----------------------------------------------------------------------------------------
 
@@ -115,9 +115,17 @@ class Delegation:
             self._cells[number] = False
 
     def reclaim_all(self) -> None:
-        """Reclaim every lock.  Each is delegated again after its next use."""
+        """Reclaim every object.  Each is delegated again after its next use."""
         for number in [*self._cells, *self._records]:
             self._evict(number)
+
+    def reclaim_timed_calls(self) -> None:
+        """Reclaim the objects with calls that can expire.  Call this before `PendingCalls.age` advances."""
+        for number, record in list(self._records.items()):
+            if record.home != self._node and any(
+                it.op not in WAITING for it in records.items(record.waiting)
+            ):
+                self.reclaim(number)
 
     def _evict(self, number: int) -> None:
         if number in self._records:
@@ -127,28 +135,26 @@ class Delegation:
 
     def _close_cell(self, number: int, state: int) -> None:
         owner = self._owner
-        is_held = lib.dsm_locks_swap_cell(self._path, number, state, owner) == lib.DSM_CELL_HELD
+        is_held = lib.dsm_records_swap_cell(self._path, number, state, owner) == lib.DSM_CELL_HELD
         if self._cells.pop(number):
-            self._lent.resume(number, (owner.worker, owner.token) if is_held else None, owner.since)
+            self._lent.resume(number, (owner.worker, owner.a) if is_held else None, owner.since)
 
     def _read_record(self, number: int) -> None:
-        lib.dsm_locks_set_record(self._path, number, ffi.NULL)
+        lib.dsm_records_set(self._path, number, ffi.NULL)
         record = self._records.pop(number)
-        waiting = record.waiting[0 : record.count]
-        for it in waiting:
+        for it in records.items(record.waiting):
             if it.node == self._node:
-                slot = it.worker << SLOT_BITS | it.slot
+                slot, age = it.worker << SLOT_BITS | it.slot, self._calls.age
                 self._calls.waiting[it.ticket] = SlotCall(
-                    slot, number, it.worker, _ACQUIRE, it.token, 0, self._calls.age, stage=Stage.SENT
+                    slot, number, it.worker, it.op, it.a, it.b, age, bool(it.is_relaxed), Stage.SENT
                 )
-        if lock := self._home.lock(number):
-            owner = _waiter(record.owner) if record.is_held else None
-            lock.resume(PlainLock(owner, record.last_node, record.handovers, list(map(_waiter, waiting))))
+        if state := self._home.state(number):
+            records.read(record, state)
 
     # -- delegating ----------------------------------------------------------------------------------------
 
     def delegate(self) -> None:
-        """Delegate the locks that Python has just used.  Call this before every wait."""
+        """Delegate the objects that Python has just used.  Call this before every wait."""
         if self._records and not self._ordering.is_unused:  # ordering rule 57
             for number in list(self._records):
                 self._read_record(number)
@@ -183,52 +189,31 @@ class Delegation:
         else:
             state = lib.DSM_CELL_HELD
         self._take_place(number)
-        self._owner[0] = (self._node, 0, owner[0], 0, owner[1], since) if owner else ()
-        lib.dsm_locks_swap_cell(self._path, number, state, self._owner)
+        self._owner[0] = (self._node, 0, owner[0], owner[1], 0, since) if owner else ()
+        lib.dsm_records_swap_cell(self._path, number, state, self._owner)
         self._cells[number] = not waiting
 
     def _write_record(self, number: int) -> None:
-        calls = self._calls.for_object(number)
-        if any(it.op != _ACQUIRE or it.stage is not Stage.SENT or it.cancelled for it in calls.values()):
+        info, calls = self._eligible[number], self._calls.for_object(number)
+        if len(calls) > lib.DSM_CALLERS or not all(map(self._may_hand_over, calls.values())):
             return
-        if lock := self._home.lock(number):
-            home, plain = self._node, lock.plain()
-        else:
-            waiting = [Waiter(self._node, ticket, (it.worker, it.a), 0) for ticket, it in calls.items()]
-            home, plain = self._objects[number].home, PlainLock(None, NO_NODE, 0, waiting)
-            if home == self._node:  # the coordinator has yet to announce the lock
+        record = ffi.new("struct dsm_record *", (number, info.home, records.KINDS[info.kind]))
+        record.is_open = number in self._objects
+        if info.home == self._node:
+            state = self._home.state(number)  # None until the coordinator has announced the object
+            if state is None or self._ordering.times.of(number) or not records.write(record, state):
                 return
-        if plain is None or len(plain.waiting) > lib.DSM_LOCK_WAITERS:
-            return
-        if any(it.ticket == NO_TICKET for it in plain.waiting):  # C would reply to it
-            return
-        slots = {(self._node, ticket): it.waiter % (1 << SLOT_BITS) for ticket, it in calls.items()}
-        callers = [_caller(it, slots.get((it.node, it.ticket), 0)) for it in plain.waiting]
+        else:
+            records.fill(record.waiting, [(self._node, ticket) for ticket in calls])
+        for it in records.items(record.waiting):
+            if it.node == self._node and (call := self._calls.waiting.pop(it.ticket, None)):
+                it.worker, it.slot = call.worker, call.waiter % (1 << SLOT_BITS)
+                it.op, it.a, it.b, it.is_relaxed = call.op, call.a, call.b, call.relaxed
         self._take_place(number)
-        self._records[number] = record = ffi.new(
-            "struct dsm_lock_record *",
-            {
-                "number": number,
-                "home": home,
-                "is_open": number in self._objects,
-                "is_held": plain.owner is not None,
-                "owner": _caller(plain.owner, 0) if plain.owner else (),
-                "last_node": plain.last_node,
-                "handovers": plain.handovers,
-                "count": len(callers),
-                "waiting": callers,
-            },
-        )
-        for ticket in calls:
-            del self._calls.waiting[ticket]
-        lib.dsm_locks_set_record(self._path, number, record)
+        self._records[number] = record
+        lib.dsm_records_set(self._path, number, record)
 
-
-def _caller(waiter: Waiter, slot: int) -> tuple[int, ...]:
-    """Return the fields of a ``struct dsm_lock_caller``."""
-    worker, token = waiter.owner
-    return waiter.node, waiter.ticket, worker, slot, token, waiter.since
-
-
-def _waiter(caller: Any) -> Waiter:
-    return Waiter(caller.node, caller.ticket, (caller.worker, caller.token), caller.since)
+    def _may_hand_over(self, call: SlotCall) -> bool:
+        """Whether C can finish a call.  Records keep no ages, so a call stays once its timeout is running."""
+        is_aging = call.op not in WAITING and call.began != self._calls.age
+        return call.stage is Stage.SENT and not call.cancelled and not is_aging

@@ -239,7 +239,13 @@ class Manager:
         self.paths.add(meetings.path)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(
-            self.sessions, self.board, self.members, self.pages, self.residency.evictor, self.allowance.status
+            self.sessions,
+            self.board,
+            self.members,
+            self.pages,
+            self.residency.evictor,
+            self.sync,
+            self.allowance.status,
         )
         regions = RegionRequests(self.sessions, self._client, self.pages)
         PageTableRequests(self.sessions, self.members, call_later, self.pages)

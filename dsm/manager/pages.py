@@ -131,6 +131,8 @@ class PageDriver:
         self.engine.leader = replicator.leader
         self.engine.is_lost = replicator.is_lost
         self.replicator = replicator
+        #: Number of worker events and coherence messages that no short path has handled.
+        self.python_events = 0
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}
         self.savepoints = SavepointService(self.engine, replicator, self.run)
@@ -277,6 +279,7 @@ class PageDriver:
 
     def posted(self, words: list[int]) -> None:
         """Handle the faults and calls that threads of this node's workers have posted on the board."""
+        self.python_events += len(words) // EVENT_WORDS
         for at in range(0, len(words), EVENT_WORDS):
             worker, slot, op, number, a, b, c, ip = words[at : at + EVENT_WORDS]
             if op in (OP_FAULT_READ, OP_FAULT_WRITE):
@@ -339,6 +342,7 @@ class PageDriver:
 
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
+        self.python_events += 1
         if self._unreported and self.savepoints.is_stale(link.node, fields[8]):
             return
         message = self._checked(link, fields)
@@ -381,6 +385,7 @@ class PageDriver:
 
     def received(self, link: Link, fields: Fields) -> None:
         """Handle a long page message whose payload is complete."""
+        self.python_events += 1
         message, diff = self._payloads.finish(link, fields[7])
         frames = self.frames.get(message.region)
         if frames is None:

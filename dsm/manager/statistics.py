@@ -10,6 +10,7 @@ from dsm.manager.evictor import Evictor
 from dsm.manager.membership import Membership
 from dsm.manager.pages import PageDriver
 from dsm.manager.session import Sessions, WorkerSession
+from dsm.manager.sync import Sync
 from dsm.wire import control
 from dsm.wire.status import MemoryStatus
 
@@ -28,6 +29,8 @@ class StatisticsRequests:
         Counts messages.
     pages, evictor
         Count pages.
+    sync
+        Counts synchronization messages.
     memory
         Returns this node's memory use and limit.
     """
@@ -39,6 +42,7 @@ class StatisticsRequests:
         members: Membership,
         pages: PageDriver,
         evictor: Evictor,
+        sync: Sync,
         memory: Callable[[], MemoryStatus],
     ) -> None:
         self._sessions = sessions
@@ -46,6 +50,7 @@ class StatisticsRequests:
         self._members = members
         self._pages = pages
         self._evictor = evictor
+        self._sync = sync
         self._memory = memory
         #: Sum of the counters of workers that have exited.
         self._past: Counters = ({}, [])
@@ -79,6 +84,7 @@ class StatisticsRequests:
             "short_faults": short.faults,
             "short_requests": short.requests_served,
             "pages_planned": short.pages_planned,
+            "python_events": pages.python_events + self._sync.python_events,
             "bytes_evicted": self._evictor.evicted_bytes,
             "bytes_moved": self._evictor.moved_bytes,
             "bytes_spilled": self._evictor.spilled_bytes,

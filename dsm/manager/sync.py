@@ -7,7 +7,8 @@ one message and one reply.  Other modules do the rest:
 * `dsm.manager.calls` tracks the calls that are waiting for a reply;
 * `dsm.manager.ordering` performs the memory release before a call, and the memory acquire after its reply;
 * `dsm.manager.lending` serves calls for locks that are lent to this node;
-* `dsm.manager.delegation` lets workers and C code handle the simple calls for locks;
+* `dsm.manager.delegation` lets workers and C code handle the simple calls for locks, semaphores and
+  atomics;
 * `dsm.manager.barriers` lends barriers, and completes their rounds;
 * `dsm.manager.syncreplicas` carries all calls and replies once the cluster has replicas.
 """
@@ -99,10 +100,12 @@ class Sync:
         self.node = node
         self.patience = patience
         self.epoch = 0
+        #: Number of messages that no short path has handled.
+        self.python_events = 0
         self.ordering = ordering
         self.calls = PendingCalls()
         self.lending = Lending(node, self.calls, ordering, self._request, self._finish)
-        self.home = SyncHome(self._may_lend)
+        self.home = SyncHome(self._may_lend, lambda: self.delegation.is_running and ordering.is_unused)
         #: Returns the link for sending to a node; see `Membership.reach`.
         self.reach: Callable[[int], Link | None] = links.get
         self._wake = wake
@@ -263,7 +266,7 @@ class Sync:
 
         The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
         arrives in time, the call is withdrawn: the thread continues without a reply.  `number` is the call's
-        object, which is needed to find a call for a delegated lock or a lent barrier.
+        object, which is needed to find a call for a delegated object or a lent barrier.
         """
         self.delegation.reclaim(number)
         self.barriers.close(number)
@@ -293,6 +296,7 @@ class Sync:
 
     def expire_calls(self) -> None:
         """End calls that have waited too long for a reply.  The manager invokes this at regular intervals."""
+        self.delegation.reclaim_timed_calls()
         for call, result in self.calls.expire(self.patience):
             self._wake(call.waiter, Status.PAGE_TIMEOUT, result)
 
@@ -463,6 +467,7 @@ class Sync:
 
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a synchronization message; raise `WireError` if it is invalid."""
+        self.python_events += 1
         handler = self._handlers.get(fields[3])
         if handler is None:
             raise WireError(f"unknown kind of synchronization message: {fields[3]}")

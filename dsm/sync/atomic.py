@@ -16,7 +16,7 @@ from dsm.wire.calls import WORD_MASK, Op, to_signed
 class AtomicState(SyncState):
     """One atomic integer; `SyncObject.value` is its initial value."""
 
-    SAVED: ClassVar = {"_word": int}
+    SAVED: ClassVar = {"word": int}
 
     def __init__(self, info: SyncObject) -> None:
         super().__init__(
@@ -30,29 +30,29 @@ class AtomicState(SyncState):
             },
         )
         #: The value in two's complement, from 0 to 2**64 - 1.
-        self._word = info.value & WORD_MASK
+        self.word = info.value & WORD_MASK
 
     def _load(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        return [self.reply(caller, 0, self._word)]
+        return [self.reply(caller, 0, self.word)]
 
     def _store(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        self._word = a & WORD_MASK
+        self.word = a & WORD_MASK
         return [self.reply(caller)]
 
     def _add(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        old, self._word = self._word, (self._word + a) & WORD_MASK
+        old, self.word = self.word, (self.word + a) & WORD_MASK
         return [self.reply(caller, 0, old)]
 
     def _exchange(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        old, self._word = self._word, a & WORD_MASK
+        old, self.word = self.word, a & WORD_MASK
         return [self.reply(caller, 0, old)]
 
     def _compare_exchange(self, caller: Waiter, a: int, b: int) -> list[Reply]:
-        old = self._word
+        old = self.word
         if old == a & WORD_MASK:
-            self._word = b & WORD_MASK
+            self.word = b & WORD_MASK
         return [self.reply(caller, 0, old)]
 
     def describe(self) -> Description:
         """Describe the atomic with its current value."""
-        return self._describe(value=to_signed(self._word))
+        return self._describe(value=to_signed(self.word))

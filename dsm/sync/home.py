@@ -45,9 +45,15 @@ class SyncHome:
     ----------
     may_lend
         Returns whether locks may be lent to a node.  By default, no locks are lent.
+    has_short_path
+        Returns whether the short path serves the locks that are not lent.
     """
 
-    def __init__(self, may_lend: Callable[[int], bool] = lambda node: False) -> None:
+    def __init__(
+        self,
+        may_lend: Callable[[int], bool] = lambda node: False,
+        has_short_path: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._states: dict[int, SyncState] = {}
         #: The highest number of an object created here.  An object with a lower number and no state was
         #: dropped.
@@ -58,7 +64,9 @@ class SyncHome:
         self._lost: tuple[int, ...] | None = None
         self.barriers: dict[int, BarrierState] = {}
         self._kinds: dict[str, Callable[[SyncObject], SyncState]] = {
-            "lock": lambda info: LockState(info, lambda node: self._lost is None and may_lend(node)),
+            "lock": lambda info: LockState(
+                info, lambda node: self._lost is None and may_lend(node), has_short_path
+            ),
             "condition": self._new_condition,
             "rwlock": RWLockState,
             "semaphore": SemaphoreState,
@@ -100,6 +108,10 @@ class SyncHome:
                 f"cannot create condition {info.name!r}: this node is not the home of its lock {info.value}"
             )
         return ConditionState(info, lock)
+
+    def state(self, number: int) -> SyncState | None:
+        """Return an object; None if this node is not its home."""
+        return self._states.get(number)
 
     def lock(self, number: int) -> LockState | None:
         """Return a lock; None if this node is not its home."""

@@ -17,7 +17,8 @@ waiting when the notification was sent*; if there is no such thread, it is dropp
 *Lending.* A lock without conditions is lent to a node that gets it twice in a row while no other node is
 waiting.  That node then decides which thread holds it (`dsm.sync.lent`), until a thread on another node wants
 the lock and the home recalls it.  If the node dies while it has the lock, that counts as the death of the
-owner, because writes made under the lock may be lost.
+owner, because writes made under the lock may be lost.  Where the short path serves locks, a loan saves much
+less.  There, a lock that has moved between nodes is lent only after `LOAN_STREAK` grants in a row.
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ _NOT_OWNER = int(Status.NOT_OWNER)
 _CANCELLED = int(Status.CANCELLED)
 _USAGE = int(Status.USAGE)
 
+#: A loan and its recall in Python take about as long as this many acquires on the short path.
+LOAN_STREAK = 32
+
 
 class _ConditionWaiter(Waiter, frozen=True, gc=False):
     """A thread that is waiting for a notification, or was notified and is waiting for the lock."""
@@ -48,10 +52,11 @@ class _ConditionWaiter(Waiter, frozen=True, gc=False):
 
 
 class PlainLock(NamedTuple):
-    """The whole state of a lock that is not lent, has no conditions and has no death to report."""
+    """The whole state of a lock that has been used, is not lent, and has no conditions or death to report."""
 
     owner: Waiter | None
     last_node: int
+    streak: int
     #: The queue, as `WaitQueue.save` returns it.
     handovers: int
     waiting: list[Waiter]
@@ -66,6 +71,8 @@ class LockState(SyncState):
         The lock.
     may_lend
         Whether the lock may be lent to a node.
+    has_short_path
+        Whether the short path serves the lock while it is not lent.
     """
 
     SAVED: ClassVar = {
@@ -77,10 +84,13 @@ class LockState(SyncState):
         "_lent_to": int,
         "_last_node": int,
         "_is_recalled": bool,
+        "_streak": int,
     }
     WAITER = Waiter | _ConditionWaiter
 
-    def __init__(self, info: SyncObject, may_lend: Callable[[int], bool]) -> None:
+    def __init__(
+        self, info: SyncObject, may_lend: Callable[[int], bool], has_short_path: Callable[[], bool]
+    ) -> None:
         #: Empty while the lock is free.
         self._waiting: WaitQueue[Waiter] = WaitQueue(fair=True)
         super().__init__(
@@ -97,6 +107,7 @@ class LockState(SyncState):
         #: The lock's conditions, by number.
         self.conditions: dict[int, ConditionState] = {}
         self._may_lend = may_lend
+        self._has_short_path = has_short_path
         #: The thread that holds the lock; None when the lock is free or lent.
         self._node: int | None = None
         self._owner: Owner | None = None
@@ -108,6 +119,8 @@ class LockState(SyncState):
         #: The node that the lock is lent to, the last node that got it, and whether it has been recalled.
         self._lent_to = self._last_node = NO_NODE
         self._is_recalled = False
+        #: Number of grants in a row to `_last_node`.  The lock's first node starts with a full streak.
+        self._streak = 0
 
     # -- operations --------------------------------------------------------------------------------------
 
@@ -160,12 +173,20 @@ class LockState(SyncState):
     def _grant(self, waiter: Waiter, now: int) -> Reply:
         """Grant the lock to a thread, and lend it to the thread's node if that saves messages."""
         node = waiter.node
-        again, self._last_node = node == self._last_node, node
+        again = node == self._last_node
+        self._streak = self._streak + 1 if again else LOAN_STREAK if self._last_node == NO_NODE else 1
+        self._last_node = node
         if self._died:
             self._died = False
             self._set_owner(node, waiter.owner, now)
             return self.reply(waiter, _OWNER_DIED, self._cause)
-        if not again or self.conditions or self._waiting.has_other_nodes(node) or not self._may_lend(node):
+        is_earned = again and (self._streak >= LOAN_STREAK or not self._has_short_path())
+        if (
+            not is_earned
+            or self.conditions
+            or self._waiting.has_other_nodes(node)
+            or not self._may_lend(node)
+        ):
             self._set_owner(node, waiter.owner, now)
             return self.reply(waiter)
         self._node = self._owner = None
@@ -259,19 +280,19 @@ class LockState(SyncState):
 
     def plain(self) -> PlainLock | None:
         """Return the state for the short path; None if the lock is not plain."""
-        if self._died or self.conditions or self._lent_to != NO_NODE:
+        if self._died or self.conditions or self._lent_to != NO_NODE or self._last_node == NO_NODE:
             return None
         owner = None
         if self._owner is not None and self._node is not None:
             owner = Waiter(self._node, 0, self._owner, self._since)
-        return PlainLock(owner, self._last_node, *self._waiting.save())
+        return PlainLock(owner, self._last_node, self._streak, *self._waiting.save())
 
     def resume(self, plain: PlainLock) -> None:
         """Continue from the state that the short path has reached."""
         self._node = self._owner = None
         if plain.owner is not None:
             self._set_owner(plain.owner.node, plain.owner.owner, plain.owner.since)
-        self._last_node = plain.last_node
+        self._last_node, self._streak = plain.last_node, plain.streak
         self._waiting.clear()
         self._waiting.restore(plain.handovers, plain.waiting)
 

@@ -12,7 +12,7 @@ worker can return it.  The units of a worker that dies or leaves become free.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
@@ -26,27 +26,35 @@ _NOT_OWNER = int(Status.NOT_OWNER)
 _USAGE = int(Status.USAGE)
 
 
-class _UnitsWaiter(Waiter, frozen=True, gc=False):
+class UnitsWaiter(Waiter, frozen=True, gc=False):
     """A thread that is waiting for units."""
 
     units: int
 
 
-class _Share(msgspec.Struct, gc=False):
+class Share(msgspec.Struct, gc=False):
     """The units of a bounded semaphore that one worker holds."""
 
     units: int
     since: int
 
 
+class PlainSemaphore(NamedTuple):
+    """The whole state of a semaphore."""
+
+    free: int
+    shares: dict[tuple[int, int], Share]
+    waiting: list[UnitsWaiter]
+
+
 class SemaphoreState(SyncState):
     """One semaphore; `SyncObject.value` is its initial number of units."""
 
-    SAVED: ClassVar = {"_free": int, "_shares": dict[tuple[int, int], _Share]}
-    WAITER = _UnitsWaiter
+    SAVED: ClassVar = {"_free": int, "_shares": dict[tuple[int, int], Share]}
+    WAITER = UnitsWaiter
 
     def __init__(self, info: SyncObject) -> None:
-        self._waiting: WaitQueue[_UnitsWaiter] = WaitQueue()
+        self._waiting: WaitQueue[UnitsWaiter] = WaitQueue()
         super().__init__(
             info,
             {Op.SEMAPHORE_ACQUIRE: self._acquire, Op.SEMAPHORE_RELEASE: self._release},
@@ -55,14 +63,15 @@ class SemaphoreState(SyncState):
         #: Number of free units.  The first waiter, if there is one, needs more than this.
         self._free = info.value
         self._bounded = info.bounded
+        self.max_units = info.value if info.bounded else MAX_UNITS
         #: Units of a bounded semaphore by (node, worker); these and the free units add up to the total.
-        self._shares: dict[tuple[int, int], _Share] = {}
+        self._shares: dict[tuple[int, int], Share] = {}
 
     def _acquire(self, caller: Waiter, a: int, b: int) -> list[Reply]:
         """Take `b` units, or reply USAGE if there can never be that many."""
-        if not 1 <= b <= (self.info.value if self._bounded else MAX_UNITS):
+        if not 1 <= b <= self.max_units:
             return [self.reply(caller, _USAGE)]
-        self._waiting.add(_UnitsWaiter(caller.node, caller.ticket, caller.owner, caller.since, b))
+        self._waiting.add(UnitsWaiter(caller.node, caller.ticket, caller.owner, caller.since, b))
         return self._serve(caller.since)
 
     def _release(self, caller: Waiter, a: int, b: int) -> list[Reply]:
@@ -91,6 +100,16 @@ class SemaphoreState(SyncState):
             self._free += self._shares.pop(key).units
         return self._serve(departure.now)
 
+    def plain(self) -> PlainSemaphore:
+        """Return the state for the short path."""
+        return PlainSemaphore(self._free, self._shares, list(self._waiting))
+
+    def resume(self, plain: PlainSemaphore) -> None:
+        """Continue from the state that the short path has reached."""
+        self._free, self._shares = plain.free, plain.shares
+        self._waiting.clear()
+        self._waiting.restore(0, plain.waiting)
+
     def describe(self) -> Description:
         """Describe the semaphore; its value is the number of free units."""
         holders = tuple(Party(*key, 0, share.since) for key, share in self._shares.items())
@@ -104,6 +123,6 @@ class SemaphoreState(SyncState):
             self._free -= waiter.units
             if self._bounded:
                 key = waiter.node, waiter.owner[0]
-                self._shares.setdefault(key, _Share(0, now)).units += waiter.units
+                self._shares.setdefault(key, Share(0, now)).units += waiter.units
             replies.append(self.reply(waiter))
         return replies

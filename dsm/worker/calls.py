@@ -164,9 +164,15 @@ def ask(
     raise failure(status, what) if reason is None else error_for(status, f"{what}: {reason}")
 
 
-def abandon(request: Request, begun: list[int], what: str, undo: Callable[[int], Request | None]) -> None:
+def abandon(
+    request: Request,
+    begun: list[int],
+    what: str,
+    undo: Callable[[int], Request | None] | None,
+    brief: bool = False,
+) -> None:
     """Withdraw a call that C code has posted, and undo it if it was granted.  See `ask` for the arguments."""
-    call = _Call(request, what, False)
+    call = _Call(request, what, brief)
     call.adopt(begun)
     _in_thread(lambda: _undo(call, undo))
 

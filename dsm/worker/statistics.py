@@ -52,6 +52,9 @@ class Statistics:
         Memory that eviction has freed, and the part of it whose pages moved to other nodes.
     bytes_spilled
         Memory that was freed by paging out to the spill files.
+    python_events
+        Worker events (faults, calls and acknowledgements) and coherence and synchronization messages that the
+        manager handled in Python.  Each takes several times as long as one on the short path.
     """
 
     faults_read: int = 0
@@ -80,6 +83,7 @@ class Statistics:
     bytes_moved: int = 0
     bytes_spilled: int = 0
     pages_planned: int = 0
+    python_events: int = 0
 
     @property
     def faults(self) -> int:

@@ -10,6 +10,7 @@ import pytest
 
 import dsm
 from dsm.config import fast_path
+from dsm.sync.lock import LOAN_STREAK
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
@@ -26,7 +27,7 @@ def count(node, name, times):
 
 def keep(node, name):
     """Have the lock lent to this node, and return once the manager has opened its cell."""
-    count(node, name, 3)
+    count(node, name, LOAN_STREAK + 1)
     node.statistics()
     node.statistics()
 
@@ -83,7 +84,7 @@ def interrupt_everywhere(node, name):
 def test_an_interruption_at_any_point_leaves_the_lock_usable(four):
     four.workers[0].call(keep, "interrupted")
     assert four.workers[0].call(interrupt_everywhere, "interrupted") > 5
-    assert four.workers[2].call(count, "interrupted", 1) == 4
+    assert four.workers[2].call(count, "interrupted", 1) == LOAN_STREAK + 2
 
 
 def change_forever(node):

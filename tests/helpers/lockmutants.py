@@ -1,4 +1,4 @@
-"""Deliberate bugs in delegated locks, which ``tests/sync/test_delegation.py`` must find."""
+"""Deliberate bugs in delegated objects, which ``tests/sync/test_delegation.py`` must find."""
 
 from typing import NamedTuple
 
@@ -15,6 +15,8 @@ class Edit(NamedTuple):
     wrong: str
     kind: type | None = None
     method: str = ""
+    #: The kind of object whose schedules find the bug.
+    uses: str = "lock"
 
 
 _ONE, _ALL = "self.delegation.reclaim(number)", "self.delegation.reclaim_all()"
@@ -32,4 +34,21 @@ locks = {
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
     "endless-turn": Edit((), "lock->handovers + 1", "0"),
     "loan-taken-for-grant": Edit((), " || header->page", ""),
+    "streak-not-counted": Edit((), "? lock->streak + 1 : 1", "? lock->streak : 1"),
+    "stale-atomic": Edit((55,), _ONE, "", Sync, "_serve", "atomic"),
+    "timeout-misses-call": Edit(
+        (55,), "self.delegation.reclaim_timed_calls()", "", Sync, "expire_calls", "atomic"
+    ),
+    "timeout-restarts": Edit((55,), " and not is_aging", "", Delegation, "_may_hand_over", "atomic"),
+    "atomic-without-time": Edit(
+        (57,), "not self._ordering.is_unused", "False", Delegation, "delegate", "atomic"
+    ),
+    "result-dropped": Edit((), "&caller, header->value)", "&caller, 0)", uses="atomic"),
+    "exchange-without-compare": Edit((), " && old == caller->a", "", uses="atomic"),
+    "dead-worker-gets-units": Edit((55,), _ALL, "", Sync, "_receive_remove_worker", "semaphore"),
+    "one-grant-for-a-release": Edit(
+        (), "while (semaphore->waiting", "if (semaphore->waiting", uses="semaphore"
+    ),
+    "foreign-units-released": Edit((), " || shares->items[at].b < caller->b", "", uses="semaphore"),
+    "units-overflow": Edit((), "max_units - semaphore->value", "max_units", uses="semaphore"),
 }

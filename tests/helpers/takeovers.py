@@ -351,7 +351,7 @@ def _contents(machine):
         (number, name): value.save() if isinstance(value, WaitQueue) else value
         for number, state in machine.home._states.items()
         for name, value in vars(state).items()
-        if name not in ("operations", "_queues", "_may_lend", "conditions")
+        if name not in ("operations", "_queues", "_may_lend", "_has_short_path", "conditions")
         and not isinstance(value, SyncState)
     }
     return attributes, machine.times.save(), sorted(map(repr, machine.unacknowledged()))

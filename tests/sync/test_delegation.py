@@ -1,4 +1,4 @@
-"""Delegated locks behave exactly like locks that stay in Python.
+"""Delegated locks, semaphores and atomics behave exactly like those that stay in Python.
 
 Two simulated clusters follow one random schedule.  One uses the real cells and the real hooks in C, the other
 only Python.  After every step, both must have sent the same messages and woken the same threads.  A worker
@@ -26,8 +26,9 @@ from dsm.manager.delegation import PLACES
 from dsm.manager.ordering import Ordering
 from dsm.manager.pages import SLOT_BITS
 from dsm.manager.sync import Sync
-from dsm.types import SyncObject
-from dsm.wire.calls import Op
+from dsm.sync import lock as lock_module
+from dsm.types import MAX_UNITS, SyncObject
+from dsm.wire.calls import WORD_MASK, Op
 from dsm.wire.header import HEADER_BYTES, Family, pack, unpack
 from helpers import lockmutants
 from helpers.matrix import repeats
@@ -37,14 +38,30 @@ NODES, WORKERS, STEPS, SLOT = 3, 3, 500, 5
 #: Both locks have their home on node 0, and compete for one place.
 LOCKS = (7, 7 + PLACES)
 ACQUIRE, RELEASE = Op.LOCK_ACQUIRE, Op.LOCK_RELEASE | OP_NO_REPLY
+ATOMIC, SEMAPHORE, BOUNDED = 20, 21, 22
+OBJECTS = [
+    *(SyncObject(lock, "lock", str(lock), 0) for lock in LOCKS),
+    SyncObject(ATOMIC, "atomic", "atomic", 0, -1),
+    SyncObject(SEMAPHORE, "semaphore", "semaphore", 0, 2),
+    SyncObject(BOUNDED, "semaphore", "bounded", 0, 4, True),
+]
+ATOMIC_OPS = [op for op in Op if op.name.startswith("ATOMIC")]
+#: Calls expire after this many ticks.
+PATIENCE = 2
 
 
 def compile_hooks(folder, right="", wrong=""):
-    for name in ("lockpath.c", "cell.h"):
+    for name in ("syncpath.c", "cell.h"):
         (folder / name).write_text((NATIVE / name).read_text().replace(right, wrong))
-    source, built = Path(__file__).with_name("lock_hooks.c"), folder / "hooks.so"
+    source, built = Path(__file__).with_name("sync_hooks.c"), folder / "hooks.so"
     subprocess.run(["gcc", "-shared", "-fPIC", f"-I{folder}", f"-I{NATIVE}", source, "-o", built], check=True)
     return ctypes.CDLL(str(built))
+
+
+@pytest.fixture(autouse=True)
+def restore_streak(monkeypatch):
+    """Each schedule sets its own streak."""
+    monkeypatch.setattr(lock_module, "LOAN_STREAK", lock_module.LOAN_STREAK)
 
 
 @pytest.fixture(scope="module")
@@ -66,22 +83,23 @@ class Node:
         self.fence = Engine(number).fence
         ordering = Ordering(self.fence, driver=None)
         ordering.release_now = self.releases.append
-        self.sync = Sync(number, self.links, self.wake, lambda _, do: self.timers.append(do), ordering)
+        self.sync = Sync(
+            number, self.links, self.wake, lambda _, do: self.timers.append(do), ordering, PATIENCE
+        )
         if hooks:
             with open(os.memfd_create("board"), "wb") as board:
                 board.truncate(_native.node_board_bytes())
                 path = self.sync.delegation.start(board.fileno())
             self.path = ctypes.c_void_p(int(ffi.cast("uintptr_t", path)))
             self.callbacks = (
-                ctypes.CFUNCTYPE(None, ctypes.c_uint32, ctypes.c_uint32)(
-                    lambda worker, slot: self.wake(worker << SLOT_BITS | slot)
+                ctypes.CFUNCTYPE(None, *[ctypes.c_uint32] * 3, ctypes.c_uint64)(
+                    lambda worker, slot, *answer: self.wake(worker << SLOT_BITS | slot, *answer)
                 ),
                 ctypes.CFUNCTYPE(None, ctypes.c_uint32, ctypes.c_void_p)(
                     lambda node, header: self.send(node, ctypes.string_at(header, HEADER_BYTES))
                 ),
             )
-        for lock in LOCKS:
-            info = SyncObject(lock, "lock", str(lock), 0)
+        for info in OBJECTS:
             self.sync.add_object(info)
             if number == 0:
                 self.sync.create(info)
@@ -101,9 +119,9 @@ class Node:
         self.hooks.surround(*self.callbacks, sum(1 << node for node in self.links))
         return hook(self.path, *item)
 
-    def call(self, op, lock, worker, token, b):
-        serve = self.sync.call if op == ACQUIRE else self.sync.post
-        serve(op, lock, token, b, 0, worker << SLOT_BITS | SLOT, worker)
+    def call(self, op, number, worker, a, b, c=0):
+        serve = self.sync.post if op & OP_NO_REPLY else self.sync.call
+        serve(op, number, a, b, c, worker << SLOT_BITS | SLOT, worker)
 
     def receive(self, sender, header):
         self.sync.message(SimpleNamespace(node=sender), unpack(header), memoryview(b""))
@@ -113,7 +131,18 @@ class Node:
             return party and (party.node, party.worker, party.token)
 
         described = [*self.sync.describe(), *self.sync.describe_lent()]
-        return [(it.object, who(it.holder), [*map(who, it.waiting)], it.damaged, it.lent) for it in described]
+        return [
+            (
+                it.object,
+                who(it.holder),
+                [*map(who, it.waiting)],
+                [*map(who, it.holders)],
+                it.value,
+                it.damaged,
+                it.lent,
+            )
+            for it in described
+        ]
 
 
 class Schedule:
@@ -121,6 +150,7 @@ class Schedule:
 
     def __init__(self, seed, hooks):
         self.random, self.hooks = random.Random(seed), hooks
+        lock_module.LOAN_STREAK = (2, 2, 3, 5)[seed % 4]
         self.pairs = {number: (Node(number, hooks), Node(number, None)) for number in range(NODES)}
         #: Calls that the managers have yet to read from the slots.
         self.posted = {number: deque() for number in range(NODES)}
@@ -131,7 +161,7 @@ class Schedule:
     def run(self):
         common = {self.work: 30, self.read_slot: 25, self.deliver: 40, self.finish_release: 4, self.rest: 20}
         rare = {self.cancel: 2, self.time_out: 2, self.kill_worker: 1, self.compare_status: 1}
-        rare |= {self.kill_node: 0.1, self.start_ordering: 0.1}
+        rare |= {self.tick: 1, self.kill_node: 0.1, self.start_ordering: 0.1}
         self.trouble = self.random.choice((0, 1, 1))
         steps = common | {step: weight * self.trouble for step, weight in rare.items()}
         for step in self.random.choices([*steps], [*steps.values()], k=STEPS * (3 - 2 * self.trouble)):
@@ -147,7 +177,7 @@ class Schedule:
             assert (sorted(fast.woken), fast.sent) == (sorted(plain.woken), plain.sent)
             for worker, status, _ in fast.woken:
                 lock = self.waiting.pop((number, worker))
-                if status in (Status.OK, Status.OWNER_DIED):
+                if lock in LOCKS and status in (Status.OK, Status.OWNER_DIED):
                     assert lock not in self.holding.values()
                     self.holding[number, worker] = lock
             fast.woken, fast.sent, plain.woken, plain.sent = [], [], [], []
@@ -164,7 +194,7 @@ class Schedule:
             op, lock, b = ACQUIRE, self.waiting.setdefault(thread, self.random.choice(self.locks)), 0
         else:
             return
-        call = (op, lock, worker, self.tokens[thread] + 1, b)
+        call = (op, lock, worker, self.tokens[thread] + 1, b, 0)
         if b or not self.hooks.try_cell(fast.path, op == ACQUIRE, *call[1:4]):
             self.posted[number].append(call)
             return
@@ -182,9 +212,9 @@ class Schedule:
     def read_slot(self, number, _):
         if self.posted[number]:
             fast, plain = self.pairs[number]
-            op, lock, worker, token, b = call = self.posted[number].popleft()
+            op, target, worker, a, b, c = call = self.posted[number].popleft()
             plain.call(*call)
-            event = struct.pack("8Q", worker, SLOT, op, lock, token, b, 0, 0)
+            event = struct.pack("8Q", worker, SLOT, op, target, a, b, c, 0)
             if not self.handled_in_c(fast, self.hooks.offer_event, event):
                 fast.call(*call)
 
@@ -214,6 +244,10 @@ class Schedule:
         for node in self.pairs[number]:
             if node.timers:
                 node.timers.popleft()()
+
+    def tick(self, number, _):
+        for node in self.pairs[number]:
+            node.sync.expire_calls()
 
     def cancel(self, number, worker):
         self.read_slots(number)
@@ -248,13 +282,51 @@ class Schedule:
                 node.fence.time = (1,)
 
 
-def run_seeds(hooks, count):
-    return sum((Schedule(seed, hooks).run() for seed in range(count)), Counter())
+class AtomicSchedule(Schedule):
+    """The threads use an atomic instead of locks."""
+
+    def work(self, number, worker):
+        if (number, worker) not in self.waiting:
+            op, target, *operands = self.choose(number, worker)
+            self.waiting[number, worker] = target
+            self.posted[number].append((op, target, worker, *operands))
+
+    def choose(self, number, worker):
+        a, b = self.random.choices((0, 1, 2, 2**63, WORD_MASK), k=2)
+        return self.random.choice(ATOMIC_OPS), ATOMIC, a, b, self.random.randrange(2)
+
+    def cancel(self, number, worker):
+        """Workers cancel only the calls that wait for other threads."""
+
+
+class SemaphoreSchedule(AtomicSchedule):
+    """The threads use semaphores, sometimes with invalid numbers of units."""
+
+    def choose(self, number, worker):
+        op = self.random.choices((Op.SEMAPHORE_ACQUIRE, Op.SEMAPHORE_RELEASE), (2, 3))[0]
+        units = self.random.choices((1, 2, 0, 5, MAX_UNITS), (40, 20, 1, 1, self.trouble))[0]
+        target = (SEMAPHORE, BOUNDED)[len(self.locks) - 1]
+        return op, target, self.tokens[number, worker] + 1, units, 0
+
+    cancel = Schedule.cancel
+
+
+SCHEDULES = {"lock": Schedule, "atomic": AtomicSchedule, "semaphore": SemaphoreSchedule}
+
+
+def run_seeds(hooks, count, kind="lock"):
+    return sum((SCHEDULES[kind](seed, hooks).run() for seed in range(count)), Counter())
 
 
 def test_delegated_locks_behave_like_the_others(hooks):
     counts = run_seeds(hooks, repeats(400))
     assert len(counts) == 5 and min(counts.values()) > 100, "cells and both hooks, at the home and elsewhere"
+
+
+@pytest.mark.parametrize("kind", ["atomic", "semaphore"])
+def test_delegated_atomics_and_semaphores_behave_like_the_others(hooks, kind):
+    counts = run_seeds(hooks, repeats(150), kind)
+    assert len(counts) == 4 and min(counts.values()) > 100, "both hooks, at the home and elsewhere"
 
 
 @pytest.mark.parametrize("bug", lockmutants.locks.values(), ids=lockmutants.locks)
@@ -267,16 +339,40 @@ def test_a_deliberate_bug_is_found(hooks, monkeypatch, tmp_path, bug):
     else:
         hooks = compile_hooks(tmp_path, bug.right, bug.wrong)
     with pytest.raises((AssertionError, KeyError)):
-        run_seeds(hooks, 400)
+        run_seeds(hooks, 400, bug.uses)
 
 
 @pytest.mark.parametrize(
-    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}]
+    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}, {"value": 1}]
 )
 def test_c_leaves_unusual_calls_to_python(hooks, field):
     home = Node(0, hooks)
     home.call(ACQUIRE, LOCKS[0], 0, 1, 0)
     usual = {"flags": 0, "node": 1, "epoch": 0, "length": 0, "region": LOCKS[0], "count": 0, "request": 1}
+    usual |= {"page": 1, "value": 0}
     for fields, handled in ((usual | field, False), (usual, True)):
-        header = pack(Family.SYNC, ACQUIRE, **fields, page=1, value=0)
+        header = pack(Family.SYNC, ACQUIRE, **fields)
         assert home.offer(hooks.offer_message, 1, header) == handled
+
+
+@pytest.mark.parametrize("target", [ATOMIC, SEMAPHORE])
+def test_c_leaves_the_operations_of_other_kinds_to_python(hooks, target):
+    home = Node(0, hooks)
+    home.call(Op.ATOMIC_LOAD, target, 0, 0, 0)
+    valid = ATOMIC_OPS if target == ATOMIC else [Op.SEMAPHORE_ACQUIRE, Op.SEMAPHORE_RELEASE]
+    for op in range(256):
+        header = pack(Family.SYNC, op, 0, 1, 0, 0, target, 0, 1, 1, 1)
+        assert home.offer(hooks.offer_message, 1, header) == (op in valid)
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["home", "elsewhere"])
+def test_python_takes_the_calls_that_do_not_fit_into_a_record(hooks, number):
+    node = Node(number, hooks)
+    node.call(Op.SEMAPHORE_ACQUIRE, SEMAPHORE, 0, 1, 3)
+    for worker in range(1, 100):
+        event = struct.pack("8Q", worker, SLOT, Op.SEMAPHORE_ACQUIRE, SEMAPHORE, 1, 1, 0, 0)
+        handled = node.offer(hooks.offer_event, event)
+        assert handled == (worker < _native.lib.DSM_CALLERS)
+        if not handled:
+            node.call(Op.SEMAPHORE_ACQUIRE, SEMAPHORE, worker, 1, 1)
+    assert [call.worker for call in node.sync.calls.waiting.values()] == list(range(100))

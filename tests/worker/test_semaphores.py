@@ -118,6 +118,7 @@ def test_an_interruption_after_the_grant_releases_the_units(node, monkeypatch, w
 
     if where == "wait":
         monkeypatch.setattr(calls._Call, "wait", interrupted)
+        monkeypatch.setattr(calls, "may_acquire", lambda: False)  # so that Python makes the call
     else:
         interrupt_next_call(monkeypatch)
     with pytest.raises(KeyboardInterrupt):

@@ -7,6 +7,7 @@ import errno
 import functools
 import threading
 from collections.abc import Callable
+from itertools import starmap
 from types import TracebackType
 from typing import Any, SupportsIndex
 
@@ -20,9 +21,37 @@ from dsm.worker.relatives import multiprocessing_parent
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
 
-_party_meet = _native.lib.dsm_party_meet
-#: A timeout starts after `_party_meet` has waited for up to 10 ms, so timeouts below this skip that call.
+# Looked up once, because these lookups take about as long as the calls.
+_party_meet, _call_try = _native.lib.dsm_party_meet, _native.lib.dsm_call_try
+_ADD, _ACQUIRE_UNITS, _RELEASE_UNITS = Op.ATOMIC_ADD, Op.SEMAPHORE_ACQUIRE, Op.SEMAPHORE_RELEASE
+#: A timeout starts after these C calls have waited for up to 10 ms, so timeouts below this skip them.
 _LONG_TIMEOUT_S = 1.0
+#: `_call_try` returns an unfinished call up to `_LAST_CALL`, or a signed result plus `_RESULT_ZERO`.
+_LAST_CALL, _RESULT_ZERO = 2**32 - 1, 2**63
+
+
+def _call_briefly(handle: Semaphore | Atomic, op: Op, a: int, b: int, c: int) -> int:
+    """Make a call that waits for no other thread, entirely in C if possible; return its signed result."""
+    outcome: list[int] = []
+    try:
+        if not calls.pins.held:
+            outcome += starmap(_call_try, ((op, handle._number, a, b, c),))  # cannot be interrupted halfway
+            if outcome[0] > _LAST_CALL:
+                return outcome[0] - _RESULT_ZERO
+        result = calls.ask(
+            op, handle._number, a & WORD_MASK, b & WORD_MASK, c, what=handle._doing(op, b), brief=True,
+            meaning=handle._explain, begun=_unfinished(outcome),
+        )  # fmt: skip
+        return to_signed(result)
+    except BaseException:
+        if _unfinished(outcome):
+            calls.abandon((op, handle._number, a, b, c), outcome, handle._doing(op, b), None, brief=True)
+        raise
+
+
+def _unfinished(outcome: list[int]) -> list[int] | None:
+    """Return the list with the outcome of `_call_try` if it contains a call that Python has to finish."""
+    return outcome if outcome and 0 < outcome[0] <= _LAST_CALL else None
 
 
 class Semaphore(SyncHandle):
@@ -88,8 +117,8 @@ class Semaphore(SyncHandle):
         return await coroutines.wait_in_line(self._number, Op.SEMAPHORE_ACQUIRE, seconds, attempt, undo)
 
     def _wanted(self, n: SupportsIndex) -> int:
-        units = self._units(n)
-        if self.bounded and units > self._info.value:
+        units = arguments.check_count(n, "n", 1, MAX_UNITS)
+        if self._info.bounded and units > self._info.value:
             raise UsageError(
                 f"cannot acquire {units} units of {self._what}: it has only {self._info.value}. Ask for fewer"
             )
@@ -98,6 +127,31 @@ class Semaphore(SyncHandle):
     def _request(
         self, units: int, token: int, seconds: float | None, stop: calls.Cancellation | None = None
     ) -> bool:
+        """Try to get the units in one call into C; leave long waits and errors to `_ask`."""
+        if (seconds is not None and seconds < _LONG_TIMEOUT_S) or stop is not None or not calls.may_acquire():
+            return self._ask(units, token, seconds, stop, None)
+        request = _ACQUIRE_UNITS, self._number, token, units, 0
+        outcome: list[int] = []
+        try:
+            outcome += starmap(_call_try, (request,))  # cannot be interrupted halfway
+            return outcome[0] == _RESULT_ZERO or self._ask(units, token, seconds, None, _unfinished(outcome))
+        except BaseException:
+            if outcome == [_RESULT_ZERO]:
+                self.release(units)
+            elif _unfinished(outcome):
+                undo = _RELEASE_UNITS, self._number, token, units, 0
+                calls.abandon(request, outcome, f"acquiring {self._what}", lambda _: undo)
+            raise
+
+    def _ask(
+        self,
+        units: int,
+        token: int,
+        seconds: float | None,
+        stop: calls.Cancellation | None,
+        begun: list[int] | None,
+    ) -> bool:
+        """Ask the manager for the units, or finish the call in `begun`; return False on timeout."""
         acquired: list[int] = []
 
         def undo(status: int) -> calls.Request:
@@ -108,6 +162,7 @@ class Semaphore(SyncHandle):
             calls.ask(
                 Op.SEMAPHORE_ACQUIRE, self._number, token, units, what=f"acquiring {self._what}",
                 timeout=seconds, granted=acquired.append, undo=undo, meaning=self._explain, stop=stop,
+                begun=begun,
             )  # fmt: skip
         except WaitTimeoutError:
             return False
@@ -127,11 +182,7 @@ class Semaphore(SyncHandle):
         UsageError
             If `n` is not a positive integer, or an unbounded semaphore would have more than 2**63 - 1 units.
         """
-        units = self._units(n)
-        calls.ask(
-            Op.SEMAPHORE_RELEASE, self._number, thread_token(), units,
-            what=f"releasing {units} of {self._what}", brief=True, meaning=self._explain,
-        )  # fmt: skip
+        _call_briefly(self, _RELEASE_UNITS, thread_token(), arguments.check_count(n, "n", 1, MAX_UNITS), 0)
 
     async def release_async(self, n: SupportsIndex = 1) -> None:
         """Like `release`, for coroutines.  The units are released even if the task is cancelled meanwhile."""
@@ -139,8 +190,8 @@ class Semaphore(SyncHandle):
 
         await coroutines.complete(lambda: self.release(n))
 
-    def _units(self, n: SupportsIndex) -> int:
-        return arguments.check_count(n, "n", 1, MAX_UNITS)
+    def _doing(self, op: Op, units: int) -> str:
+        return f"releasing {units} of {self._what}"
 
     def __enter__(self) -> Semaphore:
         return self._entered(self.acquire(1, self._timeout))
@@ -252,7 +303,7 @@ class Atomic(SyncHandle):
 
     def __init__(self, cluster: str, info: SyncObject, relaxed: bool = False) -> None:
         super().__init__(cluster, info)
-        self._relaxed = relaxed
+        self._relaxed = bool(relaxed)
 
     @property
     def relaxed(self) -> bool:
@@ -261,19 +312,21 @@ class Atomic(SyncHandle):
 
     def load(self) -> int:
         """Return the value."""
-        return self._call(Op.ATOMIC_LOAD)
+        return _call_briefly(self, Op.ATOMIC_LOAD, 0, 0, self._relaxed)
 
     def store(self, value: SupportsIndex) -> None:
         """Set the value."""
-        self._call(Op.ATOMIC_STORE, arguments.check_int64(value, "value"))
+        _call_briefly(self, Op.ATOMIC_STORE, arguments.check_int64(value, "value"), 0, self._relaxed)
 
     def fetch_add(self, value: SupportsIndex = 1) -> int:
         """Add `value` and return the old value; the sum wraps around at 64 bits."""
-        return self._call(Op.ATOMIC_ADD, arguments.check_int64(value, "value"))
+        return _call_briefly(self, _ADD, arguments.check_int64(value, "value"), 0, self._relaxed)
 
     def exchange(self, value: SupportsIndex) -> int:
         """Set the value and return the old one."""
-        return self._call(Op.ATOMIC_EXCHANGE, arguments.check_int64(value, "value"))
+        return _call_briefly(
+            self, Op.ATOMIC_EXCHANGE, arguments.check_int64(value, "value"), 0, self._relaxed
+        )
 
     def compare_exchange(self, expected: SupportsIndex, desired: SupportsIndex) -> bool:
         """Set the value to `desired` if it is `expected`.
@@ -285,15 +338,10 @@ class Atomic(SyncHandle):
             (like C++'s ``compare_exchange_strong``).
         """
         a, b = arguments.check_int64(expected, "expected"), arguments.check_int64(desired, "desired")
-        return self._call(Op.ATOMIC_COMPARE_EXCHANGE, a, b) == a
+        return _call_briefly(self, Op.ATOMIC_COMPARE_EXCHANGE, a, b, self._relaxed) == a
 
-    def _call(self, op: Op, a: int = 0, b: int = 0) -> int:
-        what = f"{op.name.lower().replace('_', ' ')} of {self.name!r}"
-        result = calls.ask(
-            op, self._number, a & WORD_MASK, b & WORD_MASK, int(self._relaxed),
-            what=what, brief=True, meaning=self._explain,
-        )  # fmt: skip
-        return to_signed(result)
+    def _doing(self, op: Op, b: int) -> str:
+        return f"{op.name.lower().replace('_', ' ')} of {self.name!r}"
 
     def __repr__(self) -> str:
         return f"<dsm.Atomic {self.name!r}{', relaxed' * self._relaxed}>"

@@ -1,19 +1,19 @@
-/* lockpath.c and cell.h for test_delegation.py, with callbacks in place of slots and links. */
-#include "lockpath.c"
+/* syncpath.c and cell.h for test_delegation.py, with callbacks in place of slots and links. */
+#include "syncpath.c"
 
-static void (*on_wake)(uint32_t worker, uint32_t slot);
+static void (*on_wake)(uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
 static void (*on_send)(uint32_t node, const struct dsm_header *header);
 static uint32_t reachable; /* a bit for each node */
 
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
-  on_wake(worker, slot);
+  on_wake(worker, slot, status, result);
 }
 
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) { return reachable >> node & 1; }
 
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later) {
-  on_send(node, header);
+  if (dsm_path_reaches(path, node)) on_send(node, header);
 }
 
 uint64_t dsm_now(void) { return 0; }
@@ -32,8 +32,8 @@ int offer_message(struct dsm_path *path, uint32_t sender, const struct dsm_heade
   return on_message(path, sender, header, NULL);
 }
 
-int try_cell(struct dsm_locks *locks, int acquires, uint32_t number, uint32_t worker, uint32_t token) {
-  struct dsm_cell *cell = &locks->board->cells[number % DSM_CELLS];
+int try_cell(struct dsm_records *records, int acquires, uint32_t number, uint32_t worker, uint32_t token) {
+  struct dsm_cell *cell = &records->board->cells[number % DSM_CELLS];
   uint64_t held = dsm_cell_word(number, DSM_CELL_HELD, (uint8_t)worker, token);
   return acquires ? dsm_cell_acquire(cell, number, held) : dsm_cell_release(cell, number, held) != 0;
 }
