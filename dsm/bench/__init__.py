@@ -13,7 +13,7 @@ the same run.
 `locks`       a lock handed between nodes; a lock within a node, against multiprocessing
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
-`jacobi`      a program with a halo exchange, against MPI (`halo`)
+`kernels`     eight patterns of sharing as whole programs, against MPI
 `columns`     workers that write their own columns of one matrix, two nodes against one
 `replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
@@ -48,6 +48,7 @@ from pathlib import Path
 
 __all__ = ["add_arguments", "run"]
 
+_KERNELS = ["stencil", "cg", "pagerank", "gradient", "pipeline", "transpose", "buckets", "tasks"]
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {
     **dict.fromkeys(("hit", "scan", "contended", "barrier", "atomic", "metadata"), "basic"),
@@ -59,7 +60,7 @@ ROWS = {
     **dict.fromkeys(("strides", "random"), "access"),
     **dict.fromkeys(("save", "syscalls"), "files"),
     **dict.fromkeys(("npy-save", "npy-load"), "npyfiles"),
-    "jacobi": "jacobi",
+    **dict.fromkeys(_KERNELS, "kernels.rows"),
     "columns": "columns",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "replicas": "replicas",
@@ -79,12 +80,15 @@ ROWS = {
 #: Names for several rows.
 GROUPS = {
     "basic": ["hit", "fault", "fault --write", "scan", "lock", "barrier", "atomic", "metadata"],
-    "goals": ["fault", "busy", "lock", "barrier", "jacobi", "columns", "start"],
-    "release": ["jacobi", "columns", "sharing", "dirty", "fill"],
+    "goals": ["fault", "busy", "lock", "barrier", "stencil", "columns", "start"],
+    "kernels": _KERNELS,
+    "release": ["stencil", "columns", "sharing", "dirty", "fill"],
     "memory": ["blocks", "leases", "clients", "npy-save", "npy-load", "limit", "spill"],
     "programs": ["kmeans", "tsp", "matmul", "sort"],
     "all": [row for row in ROWS if row != "start-hosts" or os.geteuid() == 0],  # namespaces need root
 }
+#: Other names for rows.
+_ALIASES = {"jacobi": "stencil"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -114,7 +118,7 @@ def _expand(name: str, write: bool) -> list[str]:
 
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
-    asked = options.rows or ["basic"]
+    asked = [_ALIASES.get(name, name) for name in options.rows or ["basic"]]
     unknown = [name for name in asked if name not in GROUPS and name not in ROWS]
     if unknown:
         print(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from dsm.bench import halo
+from dsm.bench.kernels.programs import grid_rows, inner_rows, sweep
 from dsm.bench.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import UsageError
 from dsm.interpreter import module_command, search_path
@@ -90,12 +90,12 @@ def _processor_ns(pids: list[int]) -> int:
 def _sweeps(node: Any, count: int) -> float:
     """Run in the workers; return the mean time of a sweep in milliseconds."""
     old, new = (node.array(name, (_SIZE, _SIZE), "f8", consistency="release") for name in ("old", "new"))
-    first, last = halo.block(_SIZE, node.rank, node.size)
-    halo.start(old[first:last], first, _SIZE)
+    first, last = inner_rows(_SIZE, node.rank, node.size)
+    old[first:last] = grid_rows(first, last, _SIZE)
     node.barrier()
     began = time.perf_counter()
     for _ in range(count):
-        halo.sweep(old, new, first, last)
+        sweep(old, new, first, last)
         node.barrier()
         old, new = new, old
     return 1000 * (time.perf_counter() - began) / count

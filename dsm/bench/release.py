@@ -1,6 +1,6 @@
 """Benchmarks of release consistency: false sharing, releases of many pages, and filling a remote array.
 
-`dsm.bench.jacobi` also measures release consistency, using a program with a halo exchange.
+`dsm.bench.kernels` also measures release consistency, using whole programs.
 """
 
 from __future__ import annotations

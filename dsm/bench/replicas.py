@@ -7,12 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from dsm.bench.jacobi import run_shared
+from dsm.bench.kernels.running import run_shared
 from dsm.bench.rows import BenchRow, Progress, combine, rounds
-from dsm.errors import DSMError
 from dsm.testing import Cluster
 
 _RELEASES = 40
+#: The size and the steps of the kernel `stencil`.
+_GRID = (2048, 100)
+_TIMEOUT_S = 120.0
 #: Label -> number of pages, and bytes changed in each.
 _CHANGES = {"one word": (1, 8), "one word in each of 256 pages": (256, 8), "1 MiB": (256, 4096)}
 
@@ -26,14 +28,14 @@ def _replicas(progress: Progress) -> Iterator[BenchRow]:
                 for cluster, values in times.items():
                     values.append(cluster.all(_release_seconds, *change, _RELEASES)[1] * 1e6)
             yield combine(f"one backup: release of {label}", "us", times[backed], times[plain], target=1.6)
-        times, totals = {backed: [], plain: []}, set()
+        times = {backed: [], plain: []}
         for number in rounds("replicas: jacobi", progress):
             for cluster, values in times.items():
-                result = run_shared(cluster, f"grid {number}", "release")
-                values.append(result.seconds * 1000)
-                totals.add(result.total)
-    if len(totals) != 1:
-        raise DSMError(f"the runs of jacobi found different sums over the grid: {sorted(totals)}")
+                run = cluster.all(
+                    run_shared, "stencil", "release", *_GRID, None, str(number), timeout=_TIMEOUT_S
+                )[0]
+                run.check()
+                values.append(run.seconds * 1000)
     yield combine("one backup: jacobi", "ms", times[backed], times[plain], target=1.25)
 
 

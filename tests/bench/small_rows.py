@@ -7,6 +7,7 @@ children import this file again, so the slow imports are inside the functions.
 import importlib
 import sys
 import traceback
+from pathlib import Path
 
 
 def shrink():
@@ -20,7 +21,6 @@ def shrink():
         faults,
         files,
         hosts,
-        jacobi,
         limited,
         locks,
         memory,
@@ -36,6 +36,8 @@ def shrink():
         topology,
         watched,
     )
+    from dsm.bench.kernels.programs import KERNELS
+    from helpers.kernels import SMALL
 
     rows.ROUNDS, replicas._RELEASES = 1, 2
     faults._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
@@ -43,7 +45,9 @@ def shrink():
     locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
     basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
     files._SAVE_BYTES, files._CALLS = 1 << 20, 10
-    jacobi._SIZE, jacobi._SWEEPS = 64, 3
+    replicas._GRID = 64, 3
+    for name, (size, count) in SMALL.items():
+        KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     columns._SHAPE, columns._PASSES = (40, 40), 2
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
     pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
@@ -87,4 +91,5 @@ def main(quick):
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1]))  # for `helpers`
     main(sys.argv[1] == "quick")

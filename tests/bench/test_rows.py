@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dsm import bench
-from dsm.bench import GROUPS, ROWS, hosts, jacobi, noise, programs
+from dsm.bench import GROUPS, ROWS, hosts, noise, programs
 from dsm.bench.rows import BenchRow, combine, format_table
 from dsm.bench.steps import Activity, Moment, divide
 from dsm.errors import UsageError
@@ -101,13 +101,9 @@ def test_an_unknown_row_is_refused():
     assert done.stderr.startswith("dsm bench: unknown row 'flight'. The groups are basic, ")
 
 
-def test_a_missing_peer_is_noted_with_the_command_that_installs_it(monkeypatch):
-    monkeypatch.setattr(jacobi.importlib.util, "find_spec", lambda name: None)
-    mpirun, missing = jacobi.find_mpi()
-    assert mpirun is None
-    assert "mpi4py is not installed; pip install 'dsm[bench]'" in missing
-    row = combine("jacobi", "ms", [2.0, 1.0, 3.0], [], target=1.15, missing=missing)
-    assert (row.value, row.ratio, row.reached, row.note) == (2.0, None, None, missing)
+def test_a_row_without_its_peer_has_a_note_and_no_target():
+    row = combine("stencil", "ms", [2.0, 1.0, 3.0], [], target=1.15, missing="no floor")
+    assert (row.value, row.ratio, row.reached, row.note) == (2.0, None, None, "no floor")
 
 
 @pytest.mark.parametrize("name", sorted(programs.PLACED))

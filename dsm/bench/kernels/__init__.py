@@ -1,0 +1,9 @@
+"""The group `kernels`: eight common patterns of sharing, each written with dsm and with mpi4py.
+
+===========  ==========================================================================================
+`trial`      one run of a program in one process: its size, its steps and its clock
+`programs`   the dsm version, the MPI version and the expected result of each pattern
+`running`    runs either version in one rank
+`rows`       starts the runs, checks their results and compares their times
+===========  ==========================================================================================
+"""

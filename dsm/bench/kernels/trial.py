@@ -1,0 +1,84 @@
+"""What a kernel needs to know about the run that it is part of."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+
+class Trial:
+    """One run of a kernel, as one of its ranks sees it.
+
+    Parameters
+    ----------
+    size, steps
+        The kernel's size and its number of steps.
+    rank, ranks
+        This rank, and their number.
+    barrier
+        Waits for all ranks.
+    on_step
+        Called with the number of each step before this rank begins it.
+    """
+
+    def __init__(
+        self,
+        size: int,
+        steps: int,
+        rank: int,
+        ranks: int,
+        barrier: Callable[[], object] = lambda: None,
+        on_step: Callable[[int], object] | None = None,
+    ) -> None:
+        self.size, self.steps = size, steps
+        self.rank, self.ranks = rank, ranks
+        self.barrier = barrier
+        self.on_step = on_step
+        #: The duration of the `timed` block.
+        self.seconds = 0.0
+
+    def part(self, count: int) -> slice:
+        """Return this rank's block of `count` items."""
+        return slice(count * self.rank // self.ranks, count * (self.rank + 1) // self.ranks)
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Measure the time from a barrier before the block to a barrier after it."""
+        self.barrier()
+        started = time.perf_counter()
+        yield
+        self.barrier()
+        self.seconds = time.perf_counter() - started
+
+    def each_step(self) -> Iterator[int]:
+        """Yield the number of each step."""
+        for step in range(self.steps):
+            if self.on_step is not None:
+                self.on_step(step)
+            yield step
+
+
+class Shared:
+    """Creates the shared objects of one run, under names that start with `prefix`."""
+
+    def __init__(self, node: Any, prefix: str, consistency: str) -> None:
+        self._node = node
+        self._prefix = prefix
+        self._consistency = consistency
+        self._arrays: list[str] = []
+
+    def array(self, name: str, shape: int | tuple[int, ...], dtype: str = "f8") -> Any:
+        """Return a shared array."""
+        self._arrays.append(self._prefix + name)
+        return self._node.array(self._prefix + name, shape, dtype, consistency=self._consistency)
+
+    def open(self, kind: str, name: str, *arguments: int) -> Any:
+        """Return a lock, a semaphore or an atomic."""
+        return getattr(self._node, kind)(self._prefix + name, *arguments)
+
+    def destroy_arrays(self) -> None:
+        """Destroy the arrays, which no rank may use any more."""
+        for name in self._arrays:
+            self._node.destroy(name)

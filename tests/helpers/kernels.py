@@ -1,0 +1,13 @@
+"""Small runs of the programs in `dsm.bench.kernels`."""
+
+#: Size and number of steps.
+SMALL = {
+    "stencil": (100, 5),
+    "cg": (4000, 5),
+    "pagerank": (4000, 5),
+    "gradient": (20, 5),
+    "pipeline": (2000, 10),
+    "transpose": (100, 3),
+    "buckets": (5000, 2),
+    "tasks": (100, 50),
+}
