@@ -110,6 +110,19 @@ SIGNAL_SAFE static void abandon_copy(void) {
 
 enum outcome { MAPPED, NOT_WANTED, CLOSED, NO_MAPS };
 
+/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps its
+ * probe until it is written. */
+SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level,
+                                     uint32_t need) {
+  if (need == DSM_READ && level == DSM_WRITE) {
+    dsm_report_use(region, page, end, false);
+    return DSM_READ;
+  }
+  dsm_report_use(region, page, end, level == DSM_WRITE);
+  for (; page < end; page++) atomic_fetch_and(&region->wanted[page], (uint8_t)~DSM_PROBE);
+  return level;
+}
+
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */
 SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t page, uint32_t need, bool *marked) {
   dsm_page_lock(region, page);
@@ -120,7 +133,10 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
     return NOT_WANTED;
   }
   uint64_t first = page, end = page + 1;
-  if (level != DSM_NONE) level = dsm_lock_neighbours(region, &first, &end, level, need, now);
+  uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_HINTS);
+  if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, now);
+  if (level != DSM_NONE && notes & DSM_PROBE) level = use_piece(region, first, end, level, need);
+  if (level != DSM_NONE && notes & DSM_HINTS) dsm_remember_passing(region, first, end);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
@@ -195,6 +211,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
     store_relaxed(&dsm_worker.board->slots[slot].mapped_at, end);
     dsm_slot_free((uint32_t)slot);
     count_fault(fault->need, end - start);
+    dsm_report_use(fault->region, fault->page, fault->page + 1, fault->need == DSM_WRITE);
   }
   if (marked) dsm_report_touched(fault->region->number, fault->page);
   if (status) {

@@ -32,6 +32,7 @@
 struct member {
   struct dsm_worker_board *board; /* NULL: there is no such worker */
   uint64_t done_seen;             /* commands_done when it was last reported */
+  uint64_t uses_seen;
   int nudge_fd;                   /* wakes the worker's service thread */
 };
 
@@ -110,6 +111,7 @@ int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int n
   member->board->magic = DSM_MAGIC;
   store_ordered(&member->board->identity, worker + 1);
   member->nudge_fd = nudge_fd;
+  member->uses_seen = 0;
   member->done_seen = load_ordered(&member->board->commands_done);
   board->numbers[board->count++] = worker;
   board->unfinished = true;
@@ -319,6 +321,7 @@ int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd,
   }
   int result = use_epoll(board, epoll_fd);
   if (result < 0) return result;
+  if (board->links.fds && !load_relaxed(&board->node->has_peers)) store_relaxed(&board->node->has_peers, 1);
   board->spin_ns = (uint64_t)spin_ns;
   board->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
   return dsm_board_continue(board, wait);
@@ -371,6 +374,19 @@ uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot) 
   if (dsm_unapplied(board, worker, slot)) return 0;
   uint64_t now = dsm_now(), time = found ? load_relaxed(&found->mapped_at) : now;
   return time && time < now ? time : now;
+}
+
+void dsm_take_uses(struct dsm_board *board, void (*found)(void *, uint32_t, uint64_t, uint32_t, bool), void *context) {
+  for (uint32_t i = 0; i < board->count; i++) {
+    struct member *member = &board->members[board->numbers[i]];
+    uint64_t posted = load_acquire(&member->board->uses_posted);
+    if (posted - member->uses_seen > DSM_USES) member->uses_seen = posted - DSM_USES;
+    for (; member->uses_seen != posted; member->uses_seen++) {
+      struct dsm_use *use = &member->board->uses[member->uses_seen % DSM_USES];
+      uint32_t count = load_acquire(&use->count);
+      found(context, load_relaxed(&use->region), load_relaxed(&use->page), count >> 1, count & 1);
+    }
+  }
 }
 
 /* ---- status ---- */
@@ -483,8 +499,8 @@ void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
 }
 
 void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order) {
-  for (uint64_t p = page; p < page + count; p++) {
-    atomic_fetch_or(&tables->wanted[p], (uint8_t)((order + 1) << DSM_PROBE_SHIFT));
+  for (_Atomic uint8_t *wanted = tables->wanted + page; count--; wanted++) {
+    store_relaxed(wanted, (uint8_t)((load_relaxed(wanted) & ~DSM_PROBE) | (order + 1) << DSM_PROBE_SHIFT));
   }
 }
 
@@ -546,9 +562,7 @@ static uint64_t post_command(struct member *member, uint32_t region, uint64_t pa
   }
   store_ordered(&board->commands_posted, posted + 1);
   fence_ordered();
-  if (load_ordered(&board->service_sleeping) && atomic_exchange(&board->service_sleeping, 0)) {
-    dsm_notify(member->nudge_fd);
-  }
+  if (!load_ordered(&board->pollers)) dsm_nudge(board, member->nudge_fd);
   return posted + 1;
 }
 

@@ -72,28 +72,40 @@ SIGNAL_SAFE static bool try_join(struct dsm_region *region, uint64_t page, uint8
   return false;
 }
 
-/* How many pages before `page` a fault may map: none, unless it continues a backward scan. */
-SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t level, uint64_t most) {
-  if (page + 1 == region->pages || (load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) < level) return 0;
+/* Lock the next page in the direction `step`, which comes at most `room` pages after `last`.  Random reads leave single
+ * mapped pages among those that arrive later, so a page may be skipped.  Returns how many pages were locked. */
+SIGNAL_SAFE static uint64_t join_next(struct dsm_region *region, uint64_t last, uint64_t step, uint64_t room,
+                                      uint8_t wanted, uint64_t now) {
+  if (room && try_join(region, last + step, wanted, now)) return 1;
+  if (room < 2 || (wanted & DSM_LEVEL) != DSM_READ || !try_join(region, last + 2 * step, wanted, now)) return 0;
+  uint8_t applied = DSM_READ;
+  if (atomic_compare_exchange_strong(&region->applied[last + step], &applied, DSM_READ | DSM_LOCKED)) {
+    if (dsm_wanted_level(region, last + step, now) == DSM_READ) return 2;
+    dsm_page_unlock(region, last + step, DSM_READ);
+  }
+  dsm_page_unlock(region, last + 2 * step, load_relaxed(&region->applied[last + 2 * step]));
+  return 0;
+}
+
+/* How many pages before `page` a fault may map: none, unless they were planned or it continues a backward scan. */
+SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t most) {
+  bool is_scan = page + 1 < region->pages && (load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) >= (wanted & DSM_LEVEL);
+  if (!is_scan && !(wanted & DSM_HINTS)) return 0;
   if (region->on_disk) return (page << region->page_shift) % SLAB_BYTES >> region->page_shift;
   return page < most ? page : most - 1;
 }
 
-SIGNAL_SAFE uint8_t dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t level,
-                                        uint32_t need, uint64_t now) {
+SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
+                                     uint64_t now) {
   uint64_t page = *first, most = NEIGHBOUR_BYTES >> region->page_shift;
   if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
-  uint8_t probe = load_relaxed(&region->wanted[page]) & DSM_PROBE;
-  if (probe) most = UINT64_C(1) << ((probe >> DSM_PROBE_SHIFT) - 1);
-  uint64_t low = page - (probe ? page % most : reach_back(region, page, level, most));
+  uint8_t probe = wanted >> DSM_PROBE_SHIFT;
+  if (probe) most = UINT64_C(1) << (probe - 1);
+  uint64_t low = page - (probe ? page % most : reach_back(region, page, wanted, most));
   uint64_t high = (probe ? low : page) + most;
-  while (*end < high && *end < region->pages && try_join(region, *end, level | probe, now)) ++*end;
-  while (*first > low && try_join(region, *first - 1, level | probe, now)) --*first;
-  if (!probe) return level;
-  /* Pages that were fetched for writing count as used only when they are written. */
-  if (level == DSM_WRITE && need == DSM_READ && !(load_relaxed(&region->applied[page]) & DSM_LEVEL)) return DSM_READ;
-  for (uint64_t p = *first; p < *end; p++) atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_PROBE);
-  return level;
+  if (high > region->pages) high = region->pages;
+  for (uint64_t count; (count = join_next(region, *end - 1, 1, high - *end, wanted, now));) *end += count;
+  for (uint64_t count; (count = join_next(region, *first, UINT64_MAX, *first - low, wanted, now));) *first -= count;
 }
 
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,

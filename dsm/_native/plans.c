@@ -15,7 +15,6 @@
 #define WINDOW 32           /* requests in flight */
 #define PROBED_GRANTS 8     /* this many grants in a row are probed, which covers every phase ... */
 #define PROBE_INTERVAL 64   /* ... out of this many */
-#define PIECES 16           /* a probe divides a run into at least this many pieces */
 #define MOST_PIECE_ORDER 6
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
@@ -31,12 +30,28 @@ static region_t *due_region(const struct dsm_plans *plans, const struct dsm_plan
 
 /* ---- findings ---- */
 
+static bool is_learning(const struct dsm_plans *plans, const region_t *region) {
+  return plans->current && plans->current->grant >= plans->current->quiet_until && allows_bulk(plans->path, region);
+}
+
+/* The order of the largest pieces of which these pages have at least `pieces`. */
+static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
+  uint32_t order = 0;
+  while (order < MOST_PIECE_ORDER && pages >> (order + 1) >= pieces) order++;
+  return order;
+}
+
+void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t *pages) {
+  if (pages->count == 1 && !(pages->flags & SPECULATIVE)) return; /* most likely for a fault, which reports itself */
+  if (is_learning(plans, region)) perform(plans->path, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
+}
+
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,
                      bool write) {
   const region_t *region = find_region(plans->path, number);
-  if (!plans->current || !region) return;
-  if (kind != DSM_FOUND_UNUSED) {
-    if (plans->current->grant < plans->current->quiet_until || !allows_bulk(plans->path, region)) return;
+  if (!region || page >= region->pages || !count || count > region->pages - page) return;
+  if (kind == DSM_FOUND_USED) {
+    if (!is_learning(plans, region) || region->notes[page] & DSM_NOTE_PLANNED) return;
     if (count == 1 && is_contested(region, page, write)) return;
   }
   struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
@@ -49,15 +64,17 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
 
 static void end_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
+  perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
   for (uint32_t i = 0; plans->is_probing && i < plan->run_count; i++) {
-    const struct dsm_planned_run *run = &plan->runs[i];
+    struct dsm_planned_run *run = &plan->runs[i];
     region_t *region = due_region(plans, run);
     const message_t pages = {.page = run->page, .count = (uint32_t)run->count, .flags = run->write ? WRITE : 0};
-    if (region) perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
+    if (!region) continue;
+    perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
+    run->probes = 0;
   }
   plans->current = NULL;
-  /* An object that is used only once never needs a plan. */
-  if (plans->finding_count && plan->grant > 1) {
+  if (plans->finding_count) {
     plans->report = plan;
     perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   }
@@ -72,18 +89,26 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
     plans->begun_count++;
   }
   struct dsm_plan *plan = plans->current = place_of(plans, object);
-  if (plan->object != object) *plan = (struct dsm_plan){.object = object};
+  /* A program with more objects than places must not pay for a report at each grant. */
+  if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
-  plans->is_probing = plan->grant < plan->probe_until || plan->grant % PROBE_INTERVAL < PROBED_GRANTS;
+  plans->is_probing = false;
   plans->next_run = plans->finding_count = 0;
   plans->next_page = 0;
   plans->deadline = now + plans->patience_ns;
 }
 
-static uint32_t piece_order(uint64_t pages) {
-  uint32_t order = 0;
-  while (order < MOST_PIECE_ORDER && pages >> (order + 1) >= PIECES) order++;
-  return order;
+static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run, const message_t *asked) {
+  if (!run->probes && plans->current->grant % PROBE_INTERVAL >= PROBED_GRANTS) return;
+  plans->is_probing = true;
+  perform(plans->path, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);
+  /* The planner has seen the ends only as precisely as dsm_plans_watch divides a window of read-ahead. */
+  uint64_t width = run->probes & ~(uint64_t)DSM_PROBE_PIECES ? UINT64_C(1) << piece_order(run->count, 2) : 0;
+  for (uint64_t page = asked->page; width && page < asked->page + asked->count; page++) {
+    bool is_head = run->probes & DSM_PROBE_HEAD && page - run->page < width;
+    bool is_tail = run->probes & DSM_PROBE_TAIL && run->page + run->count - page <= width;
+    if (is_head || is_tail) perform(plans->path, DSM_DO_PROBE, 0, region, &(message_t){.page = page, .count = 1});
+  }
 }
 
 static uint32_t in_flight(const struct dsm_short *path) {
@@ -107,7 +132,7 @@ static bool request_runs(struct dsm_plans *plans) {
     uint32_t flags = run->write ? PLANNED | WRITE : PLANNED;
     message_t asked = dsm_ask_ahead(path, region, run->page + plans->next_page, run->page + run->count, flags, NO_MARK);
     plans->next_page = asked.page + asked.count - run->page;
-    if (asked.count && plans->is_probing) perform(path, DSM_DO_PROBE, piece_order(run->count), region, &asked);
+    if (asked.count) probe(plans, region, run, &asked);
     dsm_drain(path);
   }
   return !in_flight(path);
@@ -135,6 +160,7 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
     if (plans->current) {
       end_step(plans);
     } else {
+      perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* they belong to no step */
       begin_step(plans, now);
       request_runs(plans);
     }

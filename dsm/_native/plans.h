@@ -9,23 +9,25 @@
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {
   uint64_t region, page, count, write, period, phase;
+  uint64_t probes; /* for the next time that it fetches pages; C then clears this */
 };
+
+/* Bits of `probes`: find out which pieces are used, and exactly where the use begins and ends. */
+enum { DSM_PROBE_PIECES = 1, DSM_PROBE_HEAD = 2, DSM_PROBE_TAIL = 4 };
 
 /* The plan of one synchronization object. */
 struct dsm_plan {
   uint32_t object;
   uint64_t grant; /* the number of the latest one */
   /* Set by the planner: */
-  uint64_t quiet_until; /* it wants to see no arrivals before this grant */
-  uint64_t probe_until; /* probe every run before this grant */
+  uint64_t quiet_until; /* it wants to see no uses before this grant */
   uint32_t run_count;
   struct dsm_planned_run *runs;
 };
 
 enum {
-  DSM_FOUND_ARRIVED, /* the engine installed the pages, perhaps for a plan's request that it had adopted */
-  DSM_FOUND_NEEDED,  /* C fetched them, but not for a plan */
-  DSM_FOUND_UNUSED   /* a plan fetched them in vain */
+  DSM_FOUND_USED,  /* a worker used pages that were fetched, but not by a plan */
+  DSM_FOUND_UNUSED /* a plan fetched pages in vain */
 };
 
 struct dsm_finding {
@@ -60,6 +62,8 @@ bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter);
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now);
 /* Resume all threads now. */
 void dsm_plans_resume(struct dsm_plans *plans);
+/* Pages have arrived that no plan requested.  Find out when they are used, if a plan could learn from that. */
+void dsm_plans_watch(struct dsm_plans *plans, struct dsm_short_region *region, const struct dsm_short_message *pages);
 /* Record a finding of the current step. */
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, uint64_t page, uint64_t count,
                      bool write);

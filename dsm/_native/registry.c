@@ -124,6 +124,7 @@ static void index_newest(struct dsm_region *region) {
   struct dsm_region **head = &buckets[region->number % BUCKETS];
   region->next = *head;
   *head = region;
+  store_release(&dsm_worker.recent_regions[region->number % DSM_RECENT_REGIONS], region);
 }
 
 /* Insert what remains of a closed region after all records of its number, which a newer region may have. */

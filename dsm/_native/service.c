@@ -3,7 +3,7 @@
  * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
  * while every Python thread waits in a fault or computes.  It does four things:
  *
- *   - When the manager revokes access with a command on the board, it reduces the pages to their wanted level.
+ *   - When the manager revokes access with a command on the board, it runs the command (commands.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
  *     not fault would continue to write to them.
@@ -18,109 +18,6 @@
 
 #define STACK_BYTES (256 * 1024) /* it must also hold the thread-local data of all libraries */
 #define SECOND UINT64_C(1000000000)
-#define LEVEL_BITS UINT64_C(0x0303030303030303)  /* DSM_LEVEL of eight pages */
-#define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
-
-/* ---- reducing pages to their wanted level ---- */
-
-/* Called when no memory map is left to change a part of a region.  A revocation that failed must not be acknowledged,
- * so make the whole region inaccessible: that adds no border within it. */
-static void drop_all(struct dsm_region *region) {
-  for (uint64_t p = 0; p < region->pages; p++) dsm_page_lock(region, p);
-  if (dsm_change_access(region, 0, region->pages, DSM_NONE, -1) == 0) return;
-  dsm_die("dsm: cannot revoke access to a region: the kernel refused to make its memory inaccessible\n");
-}
-
-/* Find the next page that is locked or has more access than wanted.  The others need no lock here: a thread that locks
- * one later reads its wanted level after that. */
-static uint64_t next_to_lower(struct dsm_region *region, uint64_t page, uint64_t end, uint64_t now) {
-  while (page < end) {
-    if (page % 8 == 0 && end - page >= 8) {
-      uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(region->applied + page), __ATOMIC_SEQ_CST);
-      uint64_t wanted = __atomic_load_n((const uint64_t *)(const void *)(region->wanted + page), __ATOMIC_SEQ_CST);
-      /* Levels are nested sets of bits. */
-      if (region->expiries || load_ordered(&region->gate->order)) wanted = 0; /* it may be expired or closed */
-      if (!(word & MAPPED_BITS & ~(wanted & LEVEL_BITS))) {
-        page += 8;
-        continue;
-      }
-    }
-    uint8_t applied = load_ordered(&region->applied[page]);
-    if ((applied & DSM_LOCKED) || (applied & DSM_LEVEL) > dsm_wanted_level(region, page, now)) return page;
-    page++;
-  }
-  return end;
-}
-
-/* Reduce pages to their wanted level.  Pages that expire up to `now` lose all access. */
-static void lower(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now) {
-  if (page >= region->pages) return;
-  uint64_t end = count > region->pages - page ? region->pages : page + count;
-  uint32_t attempt = 0;
-  fence_ordered(); /* load `applied` only after learning of the revocation: see shared.h */
-  while ((page = next_to_lower(region, page, end, now)) < end) {
-    uint8_t applied = dsm_page_lock(region, page);
-    uint8_t level = dsm_wanted_level(region, page, now);
-    if ((applied & DSM_LEVEL) <= level) {
-      dsm_page_unlock(region, page++, applied);
-      continue;
-    }
-    uint64_t after = dsm_lock_run(region, page, end, level, true, now);
-    if (dsm_change_access(region, page, after, level, -1) == 0) {
-      page = after;
-    } else if (++attempt < DSM_MAP_ATTEMPTS) {
-      dsm_maps_free(attempt);
-    } else {
-      drop_all(region);
-      return;
-    }
-  }
-}
-
-/* ---- revocations ---- */
-
-/* Under dsm_lock, a region is either open or completely closed.  A closed one has no maps, so there is nothing to
- * revoke. */
-static void run_command(const struct dsm_command *command) {
-  pthread_mutex_lock(&dsm_worker.mutex); /* dsm_lock without its system calls: this thread always blocks all signals */
-  struct dsm_region *region = dsm_registry_number(command->region);
-  bool entered = region && dsm_region_enter(region, DSM_OPEN);
-  pthread_mutex_unlock(&dsm_worker.mutex);
-  if (!entered) return;
-  lower(region, command->page, command->count, dsm_now());
-  dsm_region_leave(region);
-}
-
-/* The ring of commands was full: reduce the pages of all regions to their wanted level. */
-static void sweep(void) {
-  for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
-    sigset_t old;
-    dsm_lock(&old);
-    bool entered = dsm_region_enter(region, DSM_OPEN);
-    dsm_unlock(&old);
-    if (!entered) continue;
-    lower(region, 0, region->pages, dsm_now());
-    dsm_region_leave(region);
-  }
-}
-
-/* Run all commands and then acknowledge them.  Returns whether there were any. */
-static bool run_commands(struct dsm_worker_board *board) {
-  uint64_t done = load_relaxed(&board->commands_done);
-  uint64_t posted = load_ordered(&board->commands_posted);
-  if (posted == done) return false;
-  if (atomic_exchange(&board->sweep, 0)) { /* after loading `posted`, so that the sweep covers all of them */
-    sweep();
-  } else {
-    for (uint64_t i = done; i != posted; i++) {
-      struct dsm_command command = board->commands[i % DSM_COMMANDS];
-      run_command(&command);
-    }
-  }
-  store_ordered(&board->commands_done, posted);
-  dsm_ring();
-  return true;
-}
 
 /* ---- expiries ---- */
 
@@ -150,8 +47,8 @@ static uint64_t expire(struct dsm_region *region, uint64_t time) {
       if (expiry < earliest) earliest = expiry;
       end++;
     }
-    lower(region, page, end - page,
-          time); /* a page whose expiry was extended stays mapped, and the loop finds it again */
+    /* A page whose expiry was extended stays mapped, and the loop finds it again. */
+    dsm_reduce_access(region, page, end - page, time);
     uint64_t now = dsm_now(), deadline = earliest + region->expiry_guard_ns;
     if (now > deadline) add_relaxed(&dsm_worker.board->expired_late_ns, now - deadline);
   }
@@ -173,7 +70,7 @@ static void close_if_lost(bool *closed) {
 static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool closed) {
   store_ordered(&board->service_sleeping, 1);
   fence_ordered();
-  bool work = load_ordered(&board->commands_posted) != load_relaxed(&board->commands_done);
+  bool work = dsm_has_commands();
   struct pollfd fds[2] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
                           {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN}};
   if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
@@ -198,7 +95,9 @@ static void *serve(void *unused) {
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);
     uint64_t next_expiry = dsm_expiry_check(expire);
-    if (run_commands(board)) {
+    if (dsm_has_commands()) {
+      dsm_run_commands();
+      dsm_ring();
       last_work = dsm_now();
       continue;
     }
@@ -227,6 +126,7 @@ int dsm_service_start(void) {
   int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
   pthread_attr_destroy(&attributes);
   dsm_worker.service_runs = result == 0;
+  store_ordered(&dsm_worker.commands_unlocked, result == 0);
   return -result;
 }
 
@@ -235,5 +135,6 @@ void dsm_service_stop(void) {
   store_ordered(&dsm_worker.service_stops, 1);
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
+  dsm_lock_commands(); /* until the next start, because the boards are about to be replaced */
   dsm_worker.service_runs = false;
 }

@@ -6,7 +6,7 @@
  *   node board       node               sleeping                        doorbell
  *   worker board     worker             commands, commands_posted,      commands_done, statistics;
  *                                       sweep; answers in slots         questions in slots
- *   wanted table     region and node    the access wanted for each      clears DSM_MARK and DSM_PROBE
+ *   wanted table     region and node    the access wanted for each      clears marks, probes and hints
  *                                       page; expiries; the gate
  *   applied table    region and worker                                  the access that its memory maps now give
  *   frames           region and node    pages that arrive               pages, through its maps
@@ -61,8 +61,11 @@
 #define DSM_WRITE 3u
 #define DSM_LEVEL 3u /* mask */
 
+#define DSM_PUBLISHED 0x04u /* wanted, a hint: after the worker's next release, another node will read the page ... */
+#define DSM_LEAVES 0x08u    /* ... or write it (hints.c) */
+#define DSM_HINTS 0x0Cu
 #define DSM_MARK 0x10u     /* wanted: report the first use of this page by a worker */
-#define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, and clears this for the piece */
+#define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, reports its use and clears this */
 #define DSM_PROBE_SHIFT 5  /* ... which has 1 << (DSM_PROBE's value - 1) pages */
 #define DSM_POISONED 0x20u /* applied: private memory covers a part of the page (poison.c) */
 #define DSM_PINNED 0x40u   /* applied: keep the page mapped when memory maps run out */
@@ -125,6 +128,17 @@ struct dsm_command {
   uint64_t page;
 };
 
+/* ---- uses: what plans are made from (hints.c) ---- */
+
+#define DSM_USES 512
+
+/* Workers overwrite entries without waiting for the manager, so it must expect any values. */
+struct dsm_use {
+  _Atomic uint64_t page;
+  _Atomic uint32_t region;
+  _Atomic uint32_t count; /* twice the number of pages, plus 1 for a write */
+};
+
 /* ---- meetings: arrivals at lent barriers (meeting.h) ---- */
 
 #define DSM_MEETINGS 256 /* a barrier uses the meeting with its number modulo this */
@@ -179,6 +193,7 @@ struct dsm_cell {
 struct dsm_node_board {
   uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
+  _Atomic uint32_t has_peers;             /* this node has had a link to another one */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];
@@ -195,6 +210,7 @@ struct dsm_worker_board {
   _Atomic uint32_t sweep; /* `commands` was full: compare all pages with the wanted tables instead */
   _Alignas(64) _Atomic uint64_t commands_done;
   _Atomic uint32_t service_sleeping; /* the service thread sleeps or is about to: also write to its eventfd */
+  _Atomic uint32_t pollers;          /* but not while these waiting threads look for commands (commands.c) */
   /* Statistics: relaxed. */
   _Alignas(64) _Atomic uint64_t faults_read;
   _Atomic uint64_t faults_write;
@@ -206,10 +222,17 @@ struct dsm_worker_board {
   _Atomic uint64_t latency[DSM_BUCKETS];
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];
+  _Alignas(64) _Atomic uint64_t uses_posted;
+  struct dsm_use uses[DSM_USES]; /* a ring */
   _Alignas(64) _Atomic uint64_t sample_until; /* set by the manager: sample the faults that begin before this time */
   _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
   uint64_t samples_seen;
   struct dsm_sample samples[DSM_SAMPLES];
 };
+
+/* Make the service thread look for commands. */
+SIGNAL_SAFE static inline void dsm_nudge(struct dsm_worker_board *board, int nudge_fd) {
+  if (load_ordered(&board->service_sleeping) && atomic_exchange(&board->service_sleeping, 0)) dsm_notify(nudge_fd);
+}
 
 #endif

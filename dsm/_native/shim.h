@@ -55,6 +55,9 @@ int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot);
 /* When it did so, or a later time; 0 until then. */
 uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot);
 
+/* Pass on what the workers have reported with dsm_report_use: found(context, region, page, count, write). */
+void dsm_take_uses(struct dsm_board *board, void (*found)(void *, uint32_t, uint64_t, uint32_t, _Bool), void *context);
+
 /* The counters of a worker, in the order of struct dsm_worker_board, then the latency histogram. */
 int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max);
 /* The threads that are waiting: slot, op, object, a, b, c, kernel thread id, and since when.  Returns their number.
@@ -137,7 +140,8 @@ void dsm_tables_free(struct dsm_tables *tables);
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd);
 int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker);
 
-/* Raise the wanted level of `count` pages to at least `level`.  Page `mark` gets DSM_MARK (UINT64_MAX: no page). */
+/* Raise the wanted level of `count` pages to at least `level`, which may include DSM_HINTS.  Page `mark` gets
+ * DSM_MARK (UINT64_MAX: no page). */
 void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark);
 /* Call this before dsm_raise: read access to these pages expires at `time` (CLOCK_MONOTONIC in ns). */
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time);

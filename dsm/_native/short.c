@@ -118,11 +118,14 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
 
   bool is_requested = !permits(state, write) && !is_missing(state, write);
   bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
-  enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(&path->trails[worker], key, write);
+  struct dsm_trail *trail = &path->trails[worker];
+  enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
+  if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
+  if (lead == WEAK_LEAD && region->notes[page] & DSM_NOTE_GROUPED) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || region->homes) {
-    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, is_requested});
+    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, trail->calls * 2u + is_requested});
     if (lead == STRONG_LEAD || (!write && ++path->unseen_faults == FAULT_BATCH)) {
       perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
     }

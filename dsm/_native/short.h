@@ -16,7 +16,9 @@ enum {
   DSM_NOTE_HELD = 4,
   DSM_NOTE_PLANNED = 8,          /* the latest request for the page came from a plan */
   DSM_NOTE_CONTESTED_READ = 16,  /* faults of this kind are expected, and no prediction could avoid them */
-  DSM_NOTE_CONTESTED_WRITE = 32
+  DSM_NOTE_CONTESTED_WRITE = 32,
+  DSM_NOTE_MIGRATORY = 64, /* nodes take turns writing to the page */
+  DSM_NOTE_GROUPED = 128   /* Python remembers a run that was used together with the page */
 };
 
 enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS, DSM_COUNTERS };
@@ -60,6 +62,7 @@ enum {
   DSM_DO_WAKE,         /* the waiter `argument` */
   DSM_DO_DISCARD,      /* the frames are obsolete */
   DSM_DO_PROBE,        /* find out which pieces of 1 << `argument` pages the workers use */
+  DSM_DO_TAKE_USES,    /* pass the pages that the workers have used to dsm_plans_found */
   DSM_DO_END_PROBE,    /* pass the pieces that they have not used to dsm_plans_found */
   DSM_DO_RESUME,       /* wake the waiter `argument`, whose grant was withheld */
   DSM_DO_ASK_ADVICE,   /* let Python read the log or a plan's findings; it need not take the pages back for that */
@@ -106,7 +109,7 @@ struct dsm_hold {
 /* ---- the log, which Python reads at its leisure ---- */
 
 enum {
-  DSM_DID_FAULT,   /* a: worker, b: write, c: the page was in flight */
+  DSM_DID_FAULT,   /* a: worker, b: write, c: twice the worker's `calls`, plus 1 if the page was in flight */
   DSM_DID_TOUCH,   /* a: worker */
   DSM_DID_MISS,    /* the directory declined a read-ahead */
   DSM_DID_COPY,    /* the page's home now lists this node */

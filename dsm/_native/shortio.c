@@ -61,15 +61,23 @@ static void send_message(struct dsm_short_io *io, uint32_t node, const region_t 
   dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
 }
 
-static void raise_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint64_t mark) {
-  dsm_raise(region->tables, pages->page, pages->count, pages->flags & WRITE ? DSM_WRITE : DSM_READ, mark);
-  if (pages->flags & (PLANNED | FRESH)) return;
-  dsm_plans_found(io->plans, DSM_FOUND_NEEDED, region->number, pages->page, pages->count, pages->flags & WRITE);
+static void raise_level(struct dsm_short_io *io, region_t *region, const message_t *pages, uint64_t mark) {
+  uint32_t level = pages->flags & WRITE ? DSM_WRITE : DSM_READ;
+  if (pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
+    level |= DSM_LEAVES;
+  } else if (pages->flags & PLANNED) {
+    level |= pages->flags & WRITE ? DSM_PUBLISHED : DSM_LEAVES;
+  }
+  if (!(pages->flags & (PLANNED | FRESH))) dsm_plans_watch(io->plans, region, pages);
+  dsm_raise(region->tables, pages->page, pages->count, level, mark);
 }
 
 static bool lower_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint32_t level) {
   uint64_t awaited[2 * DSM_WORKERS];
   int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
+  if (level && pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
+    dsm_raise(region->tables, pages->page, 1, DSM_LEAVES, NO_MARK);
+  }
   for (int i = 0; i < workers; i++) {
     io->commands[io->command_count++] = (struct command){io->path->last_token, awaited[2 * i], awaited[2 * i + 1]};
   }
@@ -97,9 +105,13 @@ static void end_probe(struct dsm_short_io *io, const region_t *region, const mes
   }
 }
 
+static void found_use(void *plans, uint32_t region, uint64_t page, uint32_t count, bool write) {
+  dsm_plans_found(plans, DSM_FOUND_USED, region, page, count, write);
+}
+
 static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect *effect) {
   struct dsm_short_io *io = path->driver;
-  const region_t *region = effect->region;
+  region_t *region = effect->region;
   const message_t *message = &effect->message;
   uint64_t argument = effect->argument;
   dsm_path_recorded(&io->hooks);
@@ -110,6 +122,7 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
   case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
   case DSM_DO_DISCARD: discard(io, region, message); break;
   case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
+  case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
   case DSM_DO_END_PROBE: end_probe(io, region, message); break;
   case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
   case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;

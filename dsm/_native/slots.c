@@ -12,6 +12,7 @@
 
 #include <poll.h>
 
+#define PEER_SPIN_FACTOR 20 /* an answer from another node takes longer, and a sleeping thread cannot run commands */
 #define SLICE_NS 100000000u /* a sleeping thread checks the state of the worker this often */
 
 /* ---- posting ---- */
@@ -175,6 +176,39 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
   return true;
 }
 
+SIGNAL_SAFE static void stand_in_for_service(void) {
+  if (!dsm_has_commands()) return;
+  if (dsm_try_commands()) {
+    dsm_ring();
+  } else {
+    dsm_nudge(dsm_worker.board, dsm_worker.options.nudge_fd);
+  }
+}
+
+/* Poll for the answer.  If the cluster has other nodes, also run the manager's commands (commands.c). */
+SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
+                                  uint32_t *status, uint64_t *result) {
+  _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
+  bool stands_in = load_relaxed(&dsm_worker.node->has_peers), has_ended = false;
+  sigset_t mask;
+  if (stands_in) {
+    dsm_block_signals(&mask);
+    atomic_fetch_add(pollers, 1);
+  }
+  for (uint64_t waited = 0; !has_ended && dsm_poll_again(waited, spin_ns); waited = dsm_now() - start) {
+    if (stands_in) stand_in_for_service();
+    has_ended = is_over(slot, generation, status, result);
+  }
+  if (stands_in) {
+    /* If the worker has attached again meanwhile, this is another board. */
+    uint32_t count = load_ordered(pollers);
+    while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
+    stand_in_for_service();
+    dsm_restore_signals(&mask);
+  }
+  return has_ended;
+}
+
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
  * stores `sleeping`, then loads `state`, which FUTEX_WAIT does.  So either the thread sees the answer or the manager
  * wakes it.  The thread sleeps in slices, to notice when the manager has died or the worker was stopped. */
@@ -185,11 +219,10 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
   if (is_over(slot, generation, status, result)) return 1;
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
+  if (load_relaxed(&dsm_worker.node->has_peers)) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
-  for (uint64_t waited = 0; dsm_poll_again(waited, spin_ns); waited = dsm_now() - start) {
-    if (is_over(slot, generation, status, result)) return 1;
-  }
+  if (poll_slot(slot, generation, start, spin_ns, status, result)) return 1;
   for (;;) {
     uint64_t waited = dsm_now() - start, slice = SLICE_NS;
     if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
@@ -221,9 +254,15 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
+/* RELEASING in dsm/wire/calls.py, without the rare ones: locks, barriers, atomics, semaphores, events and conditions. */
+static bool is_releasing(uint32_t op) {
+  return op == 33 || op == 34 || (op >= 36 && op <= 39) || op == 44 || op == 46 || op == 49 || op == 53;
+}
+
 int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
+  if (is_releasing(op & ~DSM_OP_NO_REPLY)) dsm_give_up_passing();
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;

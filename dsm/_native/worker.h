@@ -6,11 +6,13 @@
  *   registry.c   the regions of this process, by address and by number
  *   expiry.c     when the service thread must look for expired pages
  *   pages.c      page locks, and changing the access to locked pages
+ *   hints.c      the worker's part in prefetch plans
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
  *   poison.c     pages that could not be served, and the errors that Python raises for them
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
+ *   commands.c   revoking access at the manager's command
  *   meeting.c    arrivals at lent barriers
  *   slots.c      questions to the manager
  *   interrupt.c  Ctrl-C during a fault
@@ -50,6 +52,7 @@ enum dsm_region_state {
   DSM_REPLACED, /* another record has its addresses */
 };
 
+#define DSM_RECENT_REGIONS 1024
 #define DSM_MAPS_OF_A_REGION 4 /* the region, its shadow and two tables */
 
 /* A region of this process.  Records are never freed: a handler may use one for as long as it waits. */
@@ -82,6 +85,14 @@ struct dsm_region {
   struct dsm_region *next; /* in its bucket of the index by number */
 };
 
+#define DSM_PASSING_RUNS 32
+
+/* Pages with hints that were mapped since the last release. */
+struct dsm_passing {
+  struct dsm_region *region;
+  uint64_t page, end;
+};
+
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h
  * lists the tables that are kept outside, each private to its file. */
 struct dsm_worker {
@@ -105,6 +116,11 @@ struct dsm_worker {
   _Atomic uint64_t next_expiry;          /* the earliest expiry of a page that is mapped or about to be */
   _Atomic uint64_t service_sleeps_until; /* 0: the service thread is awake and reads next_expiry before it sleeps */
 
+  /* hints.c */
+  _Atomic int passing_locked; /* guards the rest; if it is taken, threads skip their turn */
+  _Atomic uint32_t passing_count;
+  struct dsm_passing passing[DSM_PASSING_RUNS];
+
   /* maps.c */
   _Atomic int64_t maps;            /* estimated number of memory maps that the regions use */
   _Atomic int merging;             /* a thread is freeing maps */
@@ -117,6 +133,10 @@ struct dsm_worker {
   _Atomic int bounces;      /* system calls on regions are intercepted */
   _Atomic uint32_t filters; /* how many this process has installed */
   _Atomic int filter_error; /* the negative errno with which the kernel refused one; 0: none */
+
+  /* commands.c */
+  _Atomic int commands_unlocked; /* the service thread exists, and no thread is running commands */
+  struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
 
   /* service.c */
   pthread_t service;
@@ -180,10 +200,10 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
  * that now have more access.  Returns the end of the locked run. */
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now);
-/* The same for a fault: extend the locked page [first, end) by pages that cost little to map with it.  Returns the level
- * to map them with. */
-SIGNAL_SAFE uint8_t dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t level,
-                                        uint32_t need, uint64_t now);
+/* The same for a fault: extend the locked page [first, end) by pages that cost little to map with it.  Their bytes in the
+ * wanted table must equal `wanted`. */
+SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
+                                     uint64_t now);
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);
@@ -196,6 +216,12 @@ SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region,
 /* Find the next page that is mapped or locked. */
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end);
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end);
+
+/* ---- hints.c ---- */
+
+SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
+SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
+void dsm_give_up_passing(void); /* before a call that releases memory */
 
 /* ---- maps.c ---- */
 
@@ -242,6 +268,16 @@ SIGNAL_SAFE void dsm_chain_call(int signal, siginfo_t *info, void *context);
 
 SIGNAL_SAFE void dsm_allow_our_signals(sigset_t *mask); /* remove SIGSEGV and SIGSYS from it */
 void dsm_unblock_threads(void);
+
+/* ---- commands.c: call these with all signals blocked ---- */
+
+/* Reduce pages of a region that was entered to their wanted level.  Pages that expire up to `now` lose all access. */
+SIGNAL_SAFE void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now);
+SIGNAL_SAFE bool dsm_has_commands(void);
+/* Run all commands and acknowledge them.  The caller then rings. */
+void dsm_run_commands(void);
+SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
+void dsm_lock_commands(void);            /* wait until no thread is running commands, and let none start */
 
 /* ---- interrupt.c ---- */
 

@@ -20,15 +20,15 @@ from dsm.coherence.hold import key_of, page_of
 MAX_PERIOD = 8
 #: Maximum number of runs in a plan.
 _MAX_RUNS = 4096
-#: After a change, C probes this many grants, which covers every phase.
-_PROBED_GRANTS = MAX_PERIOD + 1
 #: After this many reports without a calm period, the planner pauses.  Each pause is twice as long as the last.
 _PATIENCE = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
 _CONTESTED_PAGES = 4
 #: Pages that went unused get another chance after this many grants.
-_REJECTION_GRANTS = 1024
+_MEMORY_GRANTS = 1024
+#: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
+_GAP_PAGES = 4
 #: Added to the key of a page for a read.  Writes come first, because a page that is writable is also readable.
 _READ = 1 << 96
 
@@ -40,6 +40,10 @@ class Access(NamedTuple):
     page: int
     pages: int
     write: bool
+
+
+def _key(access: Access) -> int:
+    return key_of(access.region, access.page) + (0 if access.write else _READ)
 
 
 class AccessSet:
@@ -54,7 +58,7 @@ class AccessSet:
     def of(cls, accesses: Iterable[Access]) -> AccessSet:
         """Return the set of these runs, which may overlap."""
         edges: list[int] = []
-        for start, pages in sorted((key_of(r, page) + _READ * (not write), n) for r, page, n, write in accesses):
+        for start, pages in sorted((_key(access), access.pages) for access in accesses):
             if edges and start <= edges[-1]:
                 edges[-1] = max(edges[-1], start + pages)
             else:
@@ -64,6 +68,10 @@ class AccessSet:
     def __iter__(self) -> Iterator[Access]:
         for start, end in zip(self._edges[::2], self._edges[1::2], strict=True):
             yield Access(*page_of(start % _READ), end - start, start < _READ)
+
+    def __contains__(self, access: Access) -> bool:
+        """Return whether the set has the first page of a run."""
+        return bisect_right(self._edges, _key(access)) % 2 == 1
 
     def __len__(self) -> int:
         """Return the number of pages."""
@@ -77,6 +85,16 @@ class AccessSet:
 
     def __sub__(self, other: AccessSet) -> AccessSet:
         return self._combine(other, operator.gt) if self._edges and other._edges else self
+
+    def bridged(self) -> AccessSet:
+        """Add the short gaps between reads."""
+        edges: list[int] = []
+        for edge in self._edges:
+            if len(edges) % 2 == 0 and edges and edges[-1] >= _READ and edge - edges[-1] <= _GAP_PAGES:
+                edges.pop()
+            else:
+                edges.append(edge)
+        return AccessSet(edges)
 
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
@@ -104,27 +122,27 @@ class Planner:
     def __init__(self) -> None:
         #: (period, phase) -> the accesses to prepare at each grant whose number modulo the period is the phase.
         self.plan: dict[tuple[int, int], AccessSet] = {}
-        #: Before these grants, C reports only unused pages, and probes every step.
-        self.quiet_until = self.probe_until = 0
+        #: Before this grant, C reports only unused pages.
+        self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
         self._rejected: dict[tuple[int, int], AccessSet] = {}
-        self._rejected_at = 0
+        self._forget_at = 0
         #: Grant -> the accesses that its step lacked.
         self._history: dict[int, AccessSet] = {}
         self._reports = 0
         self._pause = _PATIENCE
 
-    def learn(self, grant: int, arrived: AccessSet, needed: AccessSet, unused: AccessSet) -> list[Access]:
+    def learn(self, grant: int, used: AccessSet, unused: AccessSet) -> list[Access]:
         """Adjust the plan to what happened in one step.
 
         Parameters
         ----------
         grant
             The number of the grant with which the step began.
-        arrived, needed
-            Pages that may have been fetched for the plan, and pages that certainly were not.
+        used
+            Pages that were fetched and used, but not because of the plan.
         unused
-            Pages that were fetched for the plan in vain.
+            Pages that the plan fetched in vain.
 
         Returns
         -------
@@ -136,40 +154,40 @@ class Planner:
         for timing in due:
             planned |= self.plan[timing]
         planned = planned.with_reads()
-        lost = needed & planned
-        if grant >= self._rejected_at + _REJECTION_GRANTS:
-            self._rejected.clear()
+        contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
+        if grant >= self._forget_at:
+            self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
         for timing in due:
-            self._reject(grant, timing, self.plan[timing] & (unused | lost))
+            self._reject(timing, unused | contested)
         self._pace(grant)
-        lacked = ((arrived | needed) - planned).without_implied_reads()
+        lacked = (used.bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
         self._add_repeats(grant, lacked)
-        return [access for access in lost if access.pages <= _CONTESTED_PAGES]
+        return list(contested)
 
     def runs(self) -> list[tuple[int, ...]]:
         """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
         rows = [(*access, *timing) for timing, accesses in self.plan.items() for access in accesses]
         return sorted(rows, key=lambda row: not row[3])[:_MAX_RUNS]
 
-    def _reject(self, grant: int, timing: tuple[int, int], accesses: AccessSet) -> None:
-        if accesses:
-            self.plan[timing] -= accesses
-            self._rejected[timing] = self._rejected.get(timing, _NOTHING) | accesses
-            self._rejected_at = grant
-            self.probe_until = grant + _PROBED_GRANTS
+    def _reject(self, timing: tuple[int, int], accesses: AccessSet) -> None:
+        before = self.plan[timing]
+        if before & accesses:
+            after = self.plan[timing] = before & (before - accesses).bridged()
+            self._rejected[timing] = self._rejected.get(timing, _NOTHING) | (before - after)
 
     def _add_repeats(self, grant: int, lacked: AccessSet) -> None:
         total = len(lacked)
         for period in range(1, MAX_PERIOD + 1):
             timing = period, grant % period
-            again = (lacked & self._history.get(grant - period, _NOTHING)) - self._rejected.get(timing, _NOTHING)
+            again = (lacked & self._history.get(grant - period, _NOTHING)) - self._rejected.get(
+                timing, _NOTHING
+            )
             if 2 * len(again) < total:  # a small overlap may be chance, so it must happen twice
                 again &= self._history.get(grant - 2 * period, _NOTHING)
             if again:
-                self.plan[timing] = self.plan.get(timing, _NOTHING) | again
-                self.probe_until = grant + _PROBED_GRANTS
+                self.plan[timing] = (self.plan.get(timing, _NOTHING) | again).bridged()
                 lacked -= again
 
     def _pace(self, grant: int) -> None:

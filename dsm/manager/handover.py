@@ -217,8 +217,12 @@ class Handover:
             region = self.engine.regions[number]
             if kind == _FAULT and not self._allows_bulk(number):
                 region.requester.note_fault(page, a, bool(b))
+            elif kind == _FAULT and not c % 2 and (group := self.plans.take_group(number, page, bool(b))):
+                self._propose(number, [(group.page, group.pages, -1)], group.write)
             elif kind == _FAULT:
-                self._propose(number, region.read_ahead.fault(page, a, bool(b), bool(c)), bool(b))
+                runs = region.read_ahead.fault(page, a, bool(b), bool(c % 2))
+                if not b or c // 2 == native.trails[a].calls:  # after a synchronization, others may need them
+                    self._propose(number, runs, bool(b))
             elif kind == _TOUCH:
                 self._propose(number, region.read_ahead.touched(page, a), False)
             elif kind == _MISS:
@@ -306,7 +310,9 @@ class Handover:
             transaction.upgrade = each.upgrade
             region = self.engine.regions[asked.region]
             assert isinstance(region, SequentialRegion)
-            region.directory.busy.update(dict.fromkeys(range(asked.page, asked.page + asked.count), transaction))
+            region.directory.busy.update(
+                dict.fromkeys(range(asked.page, asked.page + asked.count), transaction)
+            )
             self.engine.changed.add(asked.region)
 
     def adopt_revocations(self) -> None:

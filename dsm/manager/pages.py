@@ -35,7 +35,6 @@ from dsm.coherence.messages import (
     Effect,
     Fill,
     Kind,
-    Level,
     Lower,
     Message,
     Raise,
@@ -68,7 +67,6 @@ from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
 _DATA, _CONFIRM, _DIFF = int(Kind.DATA), int(Kind.CONFIRM), int(Kind.DIFF)
-_WRITE_LEVEL = int(Level.WRITE)
 
 #: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
 SLOT_BITS = 16
@@ -550,7 +548,6 @@ class PageDriver:
     def _raise(self, effect: Raise) -> None:
         if self.frames[effect.region].failed:
             return
-        self.short.plans.arrived(effect.region, effect.page, effect.count, effect.level == _WRITE_LEVEL)
         tables = self.access.tables[effect.region]
         if effect.mark < 0:
             tables.raise_(effect.page, effect.count, effect.level)

@@ -14,8 +14,11 @@ from dsm._native import ffi, lib
 from dsm.coherence.planner import Access, AccessSet, Planner
 from dsm.limits import PLAN_PATIENCE_NS
 
-#: A `struct dsm_finding`.
-_FINDING = struct.Struct("5Q")
+#: A `struct dsm_finding` and a `struct dsm_planned_run`.
+_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("7Q")
+_PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
+#: A *group* is a run of at least this many pages that one step used.  The latest groups are remembered.
+_LONG_RUN, _MAX_GROUPS = 8, 32
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
 
@@ -38,33 +41,60 @@ class PlanTable:
         self._findings = memoryview(ffi.buffer(self.native.findings))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
         self._entries: dict[int, tuple[int, Planner, Any]] = {}
+        self._groups: deque[Access] = deque()
         self._contested: deque[tuple[int, int, int, int]] = deque()
-
-    def arrived(self, region: int, page: int, count: int, write: bool) -> None:
-        """Record that the engine has installed pages."""
-        lib.dsm_plans_found(self.native, lib.DSM_FOUND_ARRIVED, region, page, count, write)
 
     def read_report(self) -> None:
         """Revise the plan whose step has just ended with findings, if there is one."""
         native, plan = self.native, self.native.report
         if not plan:
             return
-        found: tuple[list[Access], ...] = [], [], []
+        found: tuple[list[Access], ...] = [], []
         for kind, *access in _FINDING.iter_unpack(self._findings[: native.finding_count * _FINDING.size]):
             found[kind].append(Access(*access))
+        used, unused = map(AccessSet.of, found)
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
-        for access in planner.learn(plan.grant, *map(AccessSet.of, found)):
+        for access in planner.learn(plan.grant, used, unused):
             self._contest(access)
-        self.install(plan, planner)
+        groups = [access for access in used.bridged() if access.pages >= _LONG_RUN]
+        for access in groups[-_MAX_GROUPS:]:
+            self._remember(access)
+        self.install(plan, planner, has_changed=bool(groups or unused))
         native.report = ffi.NULL
 
-    def install(self, plan: Any, planner: Planner) -> None:
-        """Replace a `struct dsm_plan` whose step has ended."""
-        runs = ffi.new("struct dsm_planned_run[]", planner.runs())
-        plan.runs, plan.run_count = runs, len(runs)
-        plan.quiet_until, plan.probe_until = planner.quiet_until, planner.probe_until
+    def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
+        """Replace a `struct dsm_plan` whose step has ended.  If the program has changed, probe every run."""
+        before = list(_RUN.iter_unpack(ffi.buffer(plan.runs, plan.run_count * _RUN.size)))
+        pending = {row[:-1]: row[-1] for row in before}
+        known = AccessSet.of(Access(*row[:4]) for row in before if row[-1] <= _PIECES)
+        rows = []
+        for row in planner.runs():
+            region, page, pages, write = row[:4]
+            probes = pending.get(row)
+            if probes is None:
+                probes = _PIECES
+                probes |= _HEAD * (Access(region, page, 1, write) not in known)
+                probes |= _TAIL * (Access(region, page + pages - 1, 1, write) not in known)
+            rows.append((*row, probes | _PIECES * has_changed))
+        runs = ffi.new("struct dsm_planned_run[]", rows)
+        plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs
+
+    def take_group(self, region: int, page: int, write: bool) -> Access | None:
+        """Return and forget the latest long run that was used together with a page that has faulted again."""
+        for group in reversed(self._groups):
+            if group.region == region and 0 <= page - group.page < group.pages and group.write == write:
+                self._groups.remove(group)
+                self._note(*group[:3], lib.DSM_NOTE_GROUPED, False)
+                return group
+        return None
+
+    def _remember(self, group: Access) -> None:
+        if len(self._groups) == _MAX_GROUPS:
+            self._note(*self._groups.popleft()[:3], lib.DSM_NOTE_GROUPED, False)
+        self._groups.append(group)
+        self._note(*group[:3], lib.DSM_NOTE_GROUPED, True)
 
     def _contest(self, access: Access) -> None:
         if len(self._contested) == _MAX_CONTESTED:
