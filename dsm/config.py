@@ -275,6 +275,17 @@ def direct_copy(environ: Mapping[str, str]) -> bool:
     return _switch(environ, "DSM_DIRECT_COPY")
 
 
+def single_writer(environ: Mapping[str, str]) -> bool:
+    """Return whether new arrays with release consistency may start with the single-writer protocol.
+
+    Raises
+    ------
+    UsageError
+        DSM_SINGLE_WRITER is neither on nor off.
+    """
+    return _switch(environ, "DSM_SINGLE_WRITER")
+
+
 def syscalls(environ: Mapping[str, str]) -> bool:
     """Return whether system calls on shared memory should fetch absent pages.
 

@@ -86,6 +86,9 @@ class RegionOptions(msgspec.Struct, frozen=True):
     source: SourceFile | None = None
     #: The only rank that may write; None if all workers may.
     writer: int | None = None
+    #: True if a "release" region starts with the single-writer protocol.  The creator only allows this; the
+    #: coordinator decides.
+    starts_single: bool = False
 
     @property
     def starts_as_zeros(self) -> bool:

@@ -210,6 +210,11 @@ class Board:
         """The `struct dsm_links` that `wait` serves."""
         return lib.dsm_board_links(self._board)
 
+    @property
+    def interval(self) -> Any:
+        """A pointer to the number of synchronization calls that `wait` has collected, modulo 2**32."""
+        return lib.dsm_board_interval(self._board)
+
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""
         self._c_complete(self._board, worker, slot, status, result)

@@ -41,6 +41,7 @@ struct dsm_board {
   int bell_fd;  /* wakes the manager */
   int epoll_fd; /* where the bell is registered */
   uint32_t doorbell_seen;
+  uint32_t interval; /* counts the workers' synchronization calls */
   bool unfinished;   /* the last collection ran out of room */
   uint32_t unpolled; /* passes since the sockets were last polled */
   uint32_t first;    /* the worker with which the next collection begins */
@@ -131,6 +132,8 @@ int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
 
 struct dsm_links *dsm_board_links(struct dsm_board *board) { return &board->links; }
 
+uint32_t *dsm_board_interval(struct dsm_board *board) { return &board->interval; }
+
 int dsm_board_add_path(struct dsm_board *board, void *state) {
   if (board->paths.count == DSM_PATHS) return -ENOSPC;
   struct dsm_path *path = state;
@@ -186,6 +189,10 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
   for (uint32_t i = 0; i < board->count && found < room; i++) {
     uint32_t worker = board->numbers[(board->first + i) % board->count];
     found += collect_worker(&board->members[worker], worker, events + 8 * (size_t)found, room - found);
+  }
+  for (uint32_t i = 0; i < found; i++) {
+    uint64_t op = events[8 * (size_t)i + 2];
+    board->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
   }
   board->first++; /* so that no worker is always the last one */
   board->unfinished = found == room;

@@ -96,6 +96,7 @@ SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t 
 #define DSM_OP_GATHERED 4u          /* a meeting is full (meeting.h); the manager frees the slot without an answer */
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
+#define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
 #define DSM_OP_NO_REPLY 0x40000000u /* flag of a call: the manager frees the slot without an answer */
 
 #define DSM_SLOT_FREE 0u

@@ -45,6 +45,8 @@ int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait);
 int dsm_board_add_path(struct dsm_board *board, void *path);
 /* The links that the wait serves.  Close them before freeing the board. */
 struct dsm_links *dsm_board_links(struct dsm_board *board);
+/* A counter that increases whenever the wait collects a worker's synchronization call. */
+uint32_t *dsm_board_interval(struct dsm_board *board);
 /* Answer the question in a slot and wake its thread, unless a short path withholds the answer until dsm_resume. */
 void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
 void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot);

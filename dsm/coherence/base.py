@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import abc
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, MutableSequence
 from typing import TypeAlias
 
 import numpy as np
@@ -43,6 +43,9 @@ class EngineBase(abc.ABC):
         self.now = 0
         #: Number of calls to `Engine.age`.
         self.ages = 0
+        #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces the
+        #: list with its board's counter.
+        self.interval: MutableSequence[int] = [0]
         #: The members of the current epoch, including this node.
         self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.
@@ -107,6 +110,8 @@ class RegionBase(abc.ABC):
         The region's description from the metadata store.
     placement
         Determines the directory node, or home, of each page.
+    table
+        The page table of the region that this one replaces, if any.
     """
 
     __slots__ = (
@@ -130,8 +135,12 @@ class RegionBase(abc.ABC):
     placement: Placement
     #: True if even a pin for reading must request pages for writing.
     pins_for_writing = False
+    #: True if write access takes a page away from other nodes.
+    has_one_writer = True
 
-    def __init__(self, engine: EngineBase, info: RegionInfo, placement: Placement) -> None:
+    def __init__(
+        self, engine: EngineBase, info: RegionInfo, placement: Placement, table: PageTable | None = None
+    ) -> None:
         self.engine = engine
         self.effects = engine.effects
         self.inbox = engine.inbox
@@ -139,12 +148,12 @@ class RegionBase(abc.ABC):
         self.node = engine.node
         self.number = info.region
         self.placement = placement
-        self.table = self.make_table(info.pages)
+        self.table = table or self.make_table(info.pages)
         self.table.error = self.error
         #: Position of page 0 in the order of all pages (see `hold`).
         self.base = key_of(info.region, 0)
         size = info.options.page_size
-        self.read_ahead = ReadAhead(size, has_one_writer=info.options.consistency != "release")
+        self.read_ahead = ReadAhead(size, self.has_one_writer)
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
         #: Maximum number of pages that a prefetch or pin has in flight.

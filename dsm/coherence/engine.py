@@ -18,20 +18,22 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
-from dsm.coherence.messages import DiffPart, Effect, Kind, Message, Runs
+from dsm.coherence.messages import DiffPart, Effect, HomeReport, Kind, Message, Runs, Step, StepDone
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import Rows
 from dsm.coherence.sequential import SequentialRegion
-from dsm.errors import InternalError, Status
+from dsm.coherence.switch import RegionSwitch
+from dsm.errors import InternalError, Status, WireError
 from dsm.types import RegionInfo
 
 #: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
 _HISTORY_LENGTH = 64
 
-#: A region of any consistency model; `BoundedRegion` is a `SequentialRegion`.
+#: A region of any consistency model; `BoundedRegion` and `AdaptiveRegion` are `SequentialRegion`s.
 AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion
 
 
@@ -52,6 +54,8 @@ class Engine(EngineBase):
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
+        #: The unfinished switches from the single-writer protocol, by region.
+        self.switches: dict[int, RegionSwitch] = {}
         #: Set by `SavepointService`: creates a `sequential` or `bounded` region that has replicas.
         self.make_savepointed: Callable[[RegionInfo], SequentialRegion]
         #: Called with the number of each destroyed region.
@@ -63,7 +67,9 @@ class Engine(EngineBase):
     def add_region(self, info: RegionInfo) -> None:
         """Start managing the pages of a region."""
         number = info.region
-        if info.options.consistency == "release":
+        if info.options.starts_single:
+            self.regions[number] = AdaptiveRegion(self, info)
+        elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
             self.regions[number] = self.make_savepointed(info)
@@ -78,6 +84,8 @@ class Engine(EngineBase):
         self.held_back.discard(number)
         self.changed.discard(number)
         self.fence.drop_region(number)
+        if (switch := self.switches.pop(number, None)) and switch.finished < switch.step:
+            self.effects.append(StepDone(number, switch.step))
         if region is not None:
             region.requester.end_all(Status.CLOSED)
             self.on_dropped(number)
@@ -113,6 +121,34 @@ class Engine(EngineBase):
                 region.requester.expire_waits(self.ages - self.patience)
             self._drain()
 
+    def switch(self, number: int, step: Step, now: int) -> bool:
+        """Take a step towards the multiple-writer protocol, and any earlier ones.  Ends with `StepDone`.
+
+        Returns False if there is nothing to do, because the region was destroyed.
+        """
+        self.now = now
+        if isinstance(region := self.regions.get(number), AdaptiveRegion) and not region.is_frozen:
+            self.switches[number] = RegionSwitch(region, self.fence, self._replace)
+        if (switch := self.switches.get(number)) is None:
+            return False
+        switch.step = step
+        switch.advance()
+        self._drain()
+        if step is Step.RESUME:
+            del self.switches[number]
+        return True
+
+    def _replace(self, region: ReleaseRegion) -> None:
+        self.regions[region.number] = region
+
+    def homes_reported(self, sender: int, report: HomeReport, now: int) -> None:
+        """Handle the report of a `SendHomeReport`; raise `WireError` if it is invalid."""
+        self.now = now
+        if report.region in self.switches:
+            self.switches[report.region].receive(sender, report)
+        elif report.region in self.regions:
+            raise WireError(f"node {sender} reported homes of region {report.region}, which is not switching")
+
     # -- this node's workers -----------------------------------------------------------------------------
 
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
@@ -147,14 +183,18 @@ class Engine(EngineBase):
     def rehome(self, region: int, page: int, count: int, waiter: int, now: int, write: bool = True) -> bool:
         """Move the homes of pages to this node and, with `write`, make the pages writable.
 
-        Ends with `Wake`.  Returns False if the region does not use `release` consistency.
+        Ends with `Wake`.  Returns False if the region has no homes.  With `write`, a `release` region that
+        still uses the single-writer protocol switches first.
         """
         self.now = now
         found = self.regions[region]
-        if not isinstance(found, ReleaseRegion):
+        if isinstance(found, ReleaseRegion):
+            found.requester.rehomings.begin(page, count, waiter, write)
+        elif isinstance(found, AdaptiveRegion) and (write or found.is_frozen):
+            found.requester.bulks.rehome(page, count, waiter, write)
+        else:
             return False
         self.changed.add(region)
-        found.requester.rehomings.begin(page, count, waiter, write)
         self._drain()
         return True
 

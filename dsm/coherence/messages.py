@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, IntFlag
-from typing import Any, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from dsm.limits import MAX_NODES
 from dsm.vector_time import Time
 
 #: Runs of pages as an array of shape (n, 2).  Each row is (page, count).  The rows are in ascending order,
@@ -134,6 +135,35 @@ class TitleReport(msgspec.Struct, frozen=True):
     region: int = 0
     #: Title, company, page, count.
     rows: list[tuple[int, int, int, int]] = []
+
+
+class Step(IntEnum):
+    """The steps of a switch from the single-writer to the multiple-writer protocol; see `switch`."""
+
+    FREEZE = 1
+    HAND_OVER = 2
+    CONVERT = 3
+    RESUME = 4
+
+
+_Node = Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)]
+
+
+class HomeGroup(msgspec.Struct, frozen=True, array_like=True):
+    """Pages with the same future home and the same copyset."""
+
+    home: _Node
+    #: The nodes that have a copy, including the home.  Empty if the pages were lost with the home.
+    holders: list[_Node]
+    #: Page, count.
+    runs: list[tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=1)]]]
+
+
+class HomeReport(msgspec.Struct, frozen=True):
+    """A directory node's message to a holder during a switch.  Without groups, it is the acknowledgement."""
+
+    region: int
+    groups: list[HomeGroup]
 
 
 class Level(IntEnum):
@@ -338,6 +368,26 @@ class SendPageReport(msgspec.Struct, frozen=True, gc=False):
     payload: bytes
 
 
+class SwitchWanted(msgspec.Struct, frozen=True, gc=False):
+    """Ask the coordinator to switch a region to the multiple-writer protocol."""
+
+    region: int
+
+
+class SendHomeReport(msgspec.Struct, frozen=True):
+    """Pass `report` to `Engine.homes_reported` on `node`, in order with `Send`."""
+
+    node: int
+    report: HomeReport
+
+
+class StepDone(msgspec.Struct, frozen=True, gc=False):
+    """This node has finished a step of a switch, or the region was destroyed during that step."""
+
+    region: int
+    step: Step
+
+
 Effect = (
     Send
     | SendPages
@@ -361,4 +411,7 @@ Effect = (
     | Released
     | Acquired
     | WhenSafe
+    | SwitchWanted
+    | SendHomeReport
+    | StepDone
 )

@@ -203,11 +203,10 @@ class _HomeMove:
         self._failure = f"cannot move the homes of {_label(info)}"
         self._first = self._next = action.page
         self._end = info.pages if action.count is None else action.page + action.count
-        if not isinstance(region, ReleaseRegion):
+        if info.options.consistency != "release":
             raise UsageError(f'{self._failure}: homes move only with consistency="release"')
         if not self._first < self._end <= info.pages:
             raise UsageError(f"{self._failure}: invalid range. Choose pages from 0 to {info.pages - 1}")
-        self._homes = region.placement
         self._pages = pages
         self._call_later = call_later
         self._report = report
@@ -232,7 +231,9 @@ class _HomeMove:
             pages.perform()
 
     def _arrived(self, stop: int) -> None:
-        self._moved += int(self._homes.mine(np.arange(self._next, stop)).sum())
+        region = self._pages.engine.regions.get(self._info.region)
+        if isinstance(region, ReleaseRegion):
+            self._moved += int(region.placement.mine(np.arange(self._next, stop)).sum())
         self._next = stop
         self._call_later(_STEP_PAUSE_S, self.step)
 

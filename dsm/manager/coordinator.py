@@ -10,12 +10,17 @@ unfinished creations; the nodes then repeat their unanswered questions.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
 
 from msgspec.structs import replace
 
+from dsm.coherence.adaptive import can_start_single
+from dsm.coherence.messages import Step
+from dsm.coherence.switch import SwitchSequencer
+from dsm.config import spill_directory
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.limits import MAX_CONTROL_BYTES
 from dsm.manager import validation
@@ -24,6 +29,7 @@ from dsm.manager.answers import Answer, AnswerBook
 from dsm.manager.joining import Admission
 from dsm.manager.leases import MappedLeases, Regions, refuse_region
 from dsm.manager.leaseservers import WorkerId
+from dsm.manager.link import Link
 from dsm.manager.membership import Membership
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.ranks import JobRanks
@@ -97,12 +103,18 @@ class Coordinator:
         )
         self.companies = admission.companies
         self._replicas = replicas
+        self._call_later = call_later
+        self._switches = SwitchSequencer(self._announce_step)
+        admission.on_welcomed = self._send_steps
+        #: A switch would stop running work while etcd is unreachable, and wait for the disks of other nodes.
+        self._can_switch = not (members.etcd or spill_directory(os.environ))
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
             control.OpenRegion: self._open_region,
             control.RegionReady: self._region_ready,
             control.DestroyRegion: self._destroy_region,
+            meta.SwitchRegion: self._switch_region,
             control.OpenSync: self._open_sync,
             heaps.OpenHeap: self._open_heap,
             heaps.FindHeap: self._find_heap,
@@ -205,6 +217,11 @@ class Coordinator:
                 "heap.destroy()."
             )
         self._destroy(region.region, lambda: answer(meta.Finished()))
+
+    def _switch_region(self, _worker: WorkerId, body: meta.SwitchRegion, answer: Answer) -> None:
+        if self._store.find_region(body.region).options.starts_single:
+            self._switches.begin(body.region)
+        answer(meta.Finished())
 
     def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
         described = self._store.open_sync(body.kind, body.name, body.value, self._store.nodes(), body.bounded)
@@ -324,6 +341,8 @@ class Coordinator:
         if options.replicas is None:
             is_array = options.use == "array"
             options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
+        if options.starts_single and not (self._can_switch and can_start_single(options)):
+            options = replace(options, starts_single=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address)
         if not created:
             self._when_ready(region, answer)
@@ -383,9 +402,20 @@ class Coordinator:
     def _destroy(self, number: int, done: Callable[[], None]) -> None:
         region = self._store.destroy_region(number)
         self.leases.region_gone(region)
+        self._switches.forget(number)
         for answer in self._forget(number):
             answer(_destroyed(region))
         self._announcer.drop(MetaKind.REGION_DROP, number, done)
+
+    def _announce_step(self, region: int, step: Step, done: Callable[[], None]) -> None:
+        # An announcement stops waiting for a dead node just before the other nodes are told of the death.
+        later = partial(self._call_later, 0, done)
+        self._announcer.announce(MetaKind.SWITCH, later, meta.SwitchStep(region, step))
+
+    def _send_steps(self, link: Link) -> None:
+        """Tell a new node which regions have switched, or are switching."""
+        for region, step in self._switches.steps.items():
+            self._members.send(link, MetaKind.SWITCH, meta.SwitchStep(region, step))
 
     def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""

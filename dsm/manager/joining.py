@@ -241,6 +241,8 @@ class Admission:
         #: The node that is joining, and the requests from the nodes that are waiting to join.
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
+        #: Called with the link of a new node, to send what it must know in addition to its `Welcome`.
+        self.on_welcomed: Callable[[Link], None] = lambda link: None
         self.companies = RosterKeeper(store, self._announce)
         Bulletin(members, call_later, lambda: bool(self._queue))
         members.on_unreachable = self._lost
@@ -298,6 +300,7 @@ class Admission:
         members.send(link, MetaKind.WELCOME, welcome)
         if ranks.missing and (self._ranks or self._store.roster().replicas):
             members.send(link, MetaKind.RANKS, ranks)
+        self.on_welcomed(link)
         link.flush()
 
     def _ready(self, link: Link) -> None:

@@ -65,6 +65,7 @@ from dsm.manager.savepoints import connect_savepoints
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.manager.statistics import StatisticsRequests
 from dsm.manager.status import StatusRequests
+from dsm.manager.switching import SwitchDriver
 from dsm.manager.sync import Sync
 from dsm.manager.tracing import trace
 from dsm.manager_process import HostPlan, cluster_address
@@ -237,6 +238,8 @@ class Manager:
             self.loop.before_wait.append(self.sync.delegation.delegate)
         meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
         self.paths.add(meetings.path)
+        self.pages.engine.interval = self.board.interval
+        SwitchDriver(self.members, self._client, self.pages, call_later, self.sync.barriers.review)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(
             self.sessions,

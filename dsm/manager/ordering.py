@@ -5,7 +5,7 @@ known to have acquired, and the order of each worker's calls.  A call with relea
 node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
 call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
 any write notices that the receiver may lack.  As long as no region in the cluster uses
-``consistency="release"``, messages carry no times, and calls wait only for savepoints.
+the multiple-writer protocol, messages carry no times, and calls wait only for savepoints.
 
 A payload consists of a u16 count, that many u32 values (the time), and intervals (see
 `dsm.coherence.release.intervals`).
@@ -96,6 +96,7 @@ class Ordering:
 
     def release_now(self, then: Callable[[], None]) -> None:
         """Call `then()` after a memory release, independently of the workers' calls."""
+        self._fence.count_synchronization()  # the workers use a lent lock without calls
         if self.is_needed:
             self._driver.release(lambda _: then())
         else:

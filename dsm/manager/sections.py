@@ -7,6 +7,7 @@ import time
 
 import numpy as np
 
+from dsm.coherence.engine import AnyRegion
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import runs_of
 from dsm.coherence.states import PENDING, State
@@ -30,7 +31,6 @@ class RegionSections:
         self.number = number
         self.frames = frames = driver.frames[number]
         self.tables = driver.access.tables[number]
-        self.region = driver.engine.regions[number]
         #: Number of pages in a section.
         self.pages = max(1, max(SECTION_BYTES, SLAB_BYTES * frames.on_disk) // frames.page_size)
         options = frames.region.options
@@ -41,6 +41,11 @@ class RegionSections:
         #: Number of pages at the start that an eager heap keeps in memory.
         self.locked = 0
         self._can_shed = frames.source is not None and not frames.on_disk
+
+    @property
+    def region(self) -> AnyRegion:
+        """The engine's region, which a switch to multiple writers replaces."""
+        return self._driver.engine.regions[self.number]
 
     def keys(self, page: int, count: int) -> list[SectionKey]:
         """Return the sections that contain these pages."""

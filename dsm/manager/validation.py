@@ -49,7 +49,7 @@ _ABOUT_MOVES = (int(Kind.REHOMED),), (int(Kind.TITLE), int(Kind.TAKEN))
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
     """Return the reason why a coherence message from `sender` is invalid, or None if it is valid."""
     if isinstance(region, ReleaseRegion):
-        return _release(region, message, sender)
+        return None if region.is_late_answer(message) else _release(region, message, sender)
     return _sequential(region, message, sender)
 
 

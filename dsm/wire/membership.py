@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from dsm.coherence.messages import TitleReport
+from dsm.coherence.messages import HomeReport, Step, TitleReport
 from dsm.compatibility import RELEASE
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
 from dsm.types import RegionInfo, SyncObject
@@ -99,6 +99,10 @@ class MetaKind(IntEnum):
     ASK_HEAP = 31
     #: The answer: `PoolReply`.
     HEAP = 32
+    #: Coordinator to members: `SwitchStep`, acknowledged when the step is finished.
+    SWITCH = 33
+    #: Directory node to a holder, and back: `HomeReport`.
+    HOMES = 34
     #: Node to node: a `FileQuestion` about saving or loading, answered by FILE.
     ASK_FILE = 40
     #: The answer: `FileAnswer`.
@@ -180,6 +184,19 @@ class BackupsFilled(msgspec.Struct, frozen=True, tag=True):
 
     company: int
     term: int
+
+
+class SwitchRegion(msgspec.Struct, frozen=True, tag=True):
+    """Switch a region to the multiple-writer protocol.  Answer: `Finished`, once the switch has begun."""
+
+    region: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+
+
+class SwitchStep(msgspec.Struct, frozen=True):
+    """The next step in the switch of a region."""
+
+    region: int
+    step: Step
 
 
 class TakeRank(msgspec.Struct, frozen=True, tag=True):
@@ -292,7 +309,7 @@ Question = (
     CreateRegion | OpenRegion | RegionReady | DestroyRegion | OpenSync | TakeRank | WorkerGone | ListNamed
     | CountWorkers | LocateNode | mappedleases.CoordinatorRequest | OpenHeap | FindHeap | DestroyHeap
     | ReleaseRank | RankDied | BackupsFilled | CoordinatorAction | CancelDrain | ListInventory
-    | ReserveRank | HostReport
+    | ReserveRank | HostReport | SwitchRegion
 )  # fmt: skip
 Reply = (
     KnownRegion | FoundSync | FoundRegions | FoundHeap | RankTaken | WorkerCount | NodeAddress
@@ -349,6 +366,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
+    MetaKind.SWITCH: SwitchStep,
+    MetaKind.HOMES: HomeReport,
     MetaKind.ASK_FILE: FileQuestion,
     MetaKind.FILE: FileAnswer,
     MetaKind.CHANGES: MemberChanges,

@@ -20,8 +20,10 @@ from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from dsm import _native, dtypes, proc, types
+from dsm.config import single_writer
 from dsm.errors import (
     AddressRangeError,
     ClosedError,
@@ -302,6 +304,8 @@ class RegionTable:
             True if the region was created, False if it already existed.
         """
         self._check_writer(requested.writer)
+        if requested.consistency == "release":
+            requested = replace(requested, starts_single=single_writer(os.environ))
         try:
             undo = None if ready else self._undo_create
             opened = self._ask(

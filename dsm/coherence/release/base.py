@@ -16,6 +16,7 @@ class ReleaseBase(RegionBase):
 
     __slots__ = ("replica",)
 
+    has_one_writer = False
     placement: Homes
     #: None if the region has no replicas.
     replica: RegionReplica | None

@@ -23,6 +23,7 @@ from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.intervals import Interval, Log
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import union
+from dsm.coherence.table import PageTable
 from dsm.types import RegionInfo
 from dsm.vector_time import Time, at, join
 
@@ -78,9 +79,10 @@ class Fence:
             region.continue_round()
         self.advance()
 
-    def add_region(self, info: RegionInfo) -> ReleaseRegion:
-        """Create a region.  It takes part in a census that is in progress."""
-        region = self.regions[info.region] = ReleaseRegion(self._engine, info, self.advance, self.evictions)
+    def add_region(self, info: RegionInfo, table: PageTable | None = None) -> ReleaseRegion:
+        """Create a region, with `table` in a switch.  It takes part in a census that is in progress."""
+        region = ReleaseRegion(self._engine, info, self.advance, self.evictions, table)
+        self.regions[info.region] = region
         if self._batch_bytes is not None:
             region.limit_diffs(self._batch_bytes)
         if region.replica:
@@ -108,6 +110,11 @@ class Fence:
                 region.acquirer.distrusted = np.flatnonzero(region.table.states)
         self._queue.append(Ticket(_INTERNAL, ()))
         self._run()
+
+    def count_synchronization(self) -> None:
+        """Begin a new `EngineBase.interval`, because workers have synchronized without a call."""
+        interval = self._engine.interval
+        interval[0] = (interval[0] + 1) & 0xFFFFFFFF
 
     @property
     def is_idle(self) -> bool:

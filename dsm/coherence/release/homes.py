@@ -26,7 +26,7 @@ from dsm.types import RegionInfo
 
 
 class Phase(IntEnum):
-    """The phases of a census (see `census`).  A region without replicas is always running."""
+    """The phases of a census (see `census`).  Without replicas, a region pauses only in a switch."""
 
     RUNNING = 0
     COLLECTING = 1

@@ -29,11 +29,14 @@ from dsm.coherence.release.runs import runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.states import READABLE, State
+from dsm.coherence.table import PageTable
 from dsm.types import RegionInfo
 
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
 #: Kinds of messages that may cover any number of pages.
 _UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
+#: Answers of the single-writer protocol that can arrive after the switch, because their request was void.
+_LATE = frozenset(map(int, (Kind.DATA, Kind.DECLINE, Kind.VOID)))
 
 
 class ReleaseRegion(ReleaseBase):
@@ -49,6 +52,8 @@ class ReleaseRegion(ReleaseBase):
         `Fence.advance`, which is called whenever the release or acquire in progress may be complete.
     evictions
         The evictions of the node, which `advance_fence` also continues.
+    table
+        The page table of the single-writer region that this one replaces, if any.
     """
 
     __slots__ = (
@@ -59,6 +64,7 @@ class ReleaseRegion(ReleaseBase):
         "acquirer",
         "home",
         "is_paused",
+        "is_switched",
         "requester",
         "writer",
     )
@@ -69,8 +75,9 @@ class ReleaseRegion(ReleaseBase):
         info: RegionInfo,
         advance_fence: Callable[[], None],
         evictions: ReleaseEvictions,
+        table: PageTable | None = None,
     ) -> None:
-        super().__init__(engine, info, Homes(engine.node, info))
+        super().__init__(engine, info, Homes(engine.node, info), table)
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
         patterns = AccessPatterns(self, info.options.page_size)
@@ -83,6 +90,8 @@ class ReleaseRegion(ReleaseBase):
         self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
+        #: True if the region has used the single-writer protocol.
+        self.is_switched = table is not None
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
         self.handlers[Kind.REFUSED] = self.writer.flushes.refused
@@ -91,6 +100,8 @@ class ReleaseRegion(ReleaseBase):
             self.placement.on_claimed = self.replica.claim
             handlers = self.handlers | self.replica.handlers()
             self.handlers = {kind: partial(self._unless_stale, each) for kind, each in handlers.items()}
+        elif self.is_switched:
+            self.handlers |= dict.fromkeys((Kind.DECLINE, Kind.VOID), lambda message: None)
         elif info.members == (engine.node,) and info.options.starts_as_zeros:
             self.table.states[:] = State.EXCLUSIVE  # private from the start
             self.raise_all()
@@ -181,13 +192,17 @@ class ReleaseRegion(ReleaseBase):
         """Return the ranges (page, count) of the requests that are queued at the home."""
         return {(part.page, part.count) for parts in self.home.queue.values() for part in parts}
 
+    def is_late_answer(self, message: Message) -> bool:
+        """Return whether a message may answer a request that ended before the switch, and has no effect."""
+        return self.is_switched and message.kind in _LATE and message.request not in self.requester.requests
+
     def check(self, message: Message) -> str | None:
         """Return why a message from another node is invalid; None if it is valid."""
         if message.count < 1 or message.page + message.count > self.table.pages:
             return f"invalid range of pages {message.page}+{message.count} of {self.table.pages}"
         if message.kind not in _UNLIMITED and message.count > self.placement.chunk_pages:
             return f"{message.count} pages in one message, but the limit is {self.placement.chunk_pages}"
-        if message.flags & ~_KNOWN_FLAGS:
+        if message.flags & ~_KNOWN_FLAGS and not self.is_late_answer(message):
             return f"unknown flags {message.flags:#x}"
         return None
 

@@ -119,8 +119,10 @@ class ReleaseRequester(Requester):
         region = self.region
         table = region.table
         end = page + count
+        if region.placement.phase:
+            return
         if region.replica:
-            if region.placement.phase or self._work >= region.bulk_pages:
+            if self._work >= region.bulk_pages:
                 return
             self._work += count
             if self._work >= region.bulk_pages:  # a large prefetch of local pages must not block the manager
@@ -158,9 +160,9 @@ class ReleaseRequester(Requester):
     def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
         """Fetch pages that no thread needs yet, or make them writable."""
         region = self.region
+        if region.placement.phase:
+            return
         if region.replica:
-            if region.placement.phase:
-                return
             self._restore(start, start + count)
         super().ask_ahead(start, count, write, mark)
 

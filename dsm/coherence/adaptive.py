@@ -1,0 +1,221 @@
+"""A `release` region while it uses the single-writer protocol.
+
+Sequential consistency is a valid implementation of release consistency, and it needs no twins, fences or
+vector times.  So most `release` arrays start with that protocol, and `switch` converts them to the
+multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel, 1997).
+
+`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and after `CONFLICTS_TO_SWITCH`
+write conflicts in one interval.  A *write conflict* is a request to write a page that this node has itself
+obtained for writing since its workers last synchronized.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+
+from dsm.coherence.base import EngineBase
+from dsm.coherence.bulk import BulkRequest, BulkRequests
+from dsm.coherence.messages import Flag, Kind, Message, SwitchWanted
+from dsm.coherence.requester import Requester
+from dsm.coherence.sequential import SequentialRegion
+from dsm.coherence.serving import Holder
+from dsm.coherence.transactions import Revocation
+from dsm.limits import CONFLICTS_TO_SWITCH
+from dsm.types import RegionInfo, RegionOptions
+
+_WRITE, _WRITE_FRESH = int(Flag.WRITE), int(Flag.WRITE | Flag.FRESH)
+_INVALIDATE = int(Kind.INVALIDATE)
+
+
+def can_start_single(options: RegionOptions) -> bool:
+    """Return whether a region with these options may start with the single-writer protocol."""
+    is_plain = options.use == "array" and options.home == "first-touch" and not options.replicas
+    return is_plain and options.consistency == "release"
+
+
+class AdaptiveBulks(BulkRequests):
+    """Fetches the pages of prefetches.  Pins and rehomings wait for the switch (ordering rule 75)."""
+
+    __slots__ = ("rehomings",)
+
+    region: AdaptiveRegion
+
+    def __init__(self, region: AdaptiveRegion, ask: Callable[[int, int, bool], None]) -> None:
+        super().__init__(region, ask)
+        #: The waiting pins that stand for a rehoming.
+        self.rehomings: set[BulkRequest] = set()
+
+    def rehome(self, page: int, count: int, waiter: int, write: bool) -> None:
+        """Let a rehoming wait for the switch.  It times out and can be cancelled like a pin."""
+        self.begin(page, count, write, waiter, True)
+        self.rehomings.add(self.active[-1])
+
+    def _request_window(self, bulk: BulkRequest) -> None:
+        if bulk.pin:
+            self.region.want_switch()
+        else:
+            super()._request_window(bulk)
+
+    def _advance(self, bulk: BulkRequest) -> None:
+        if not bulk.pin:
+            super()._advance(bulk)
+
+
+class AdaptiveRequester(Requester):
+    """Stamps the pages that arrive for writing, and sends no requests while the region is frozen."""
+
+    __slots__ = ()
+
+    region: AdaptiveRegion
+    bulks: AdaptiveBulks
+
+    def __init__(self, region: AdaptiveRegion) -> None:
+        super().__init__(region)
+        self.bulks = AdaptiveBulks(region, self.ask)
+
+    def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
+        """Request pages, unless the region is frozen (ordering rule 71).  Their threads keep waiting."""
+        if not self.region.is_frozen:
+            super().post(kind, event, page, count, flags)
+
+    def install(self, message: Message) -> None:
+        """Let workers use pages.  Untouched pages get no stamp, because readers also claim them."""
+        region = self.region
+        if message.flags & _WRITE_FRESH == _WRITE:
+            region.stamps[message.page : message.page + message.count] = region.current_stamp
+        super().install(message)
+        if region.is_frozen:
+            region.engine.resume_later(region)
+
+
+class AdaptiveHolder(Holder):
+    """Counts write conflicts."""
+
+    __slots__ = ()
+
+    region: AdaptiveRegion
+
+    def _must_wait(self, message: Message) -> bool:
+        # A page may be held for an instruction whose other page arrives only after the switch.
+        return not self.region.is_frozen and super()._must_wait(message)
+
+    def _start(self, revocation: Revocation) -> None:
+        message, region = revocation.message, self.region
+        takes_all = message.flags & _WRITE or message.kind == _INVALIDATE
+        if takes_all and region.stamps[message.page] == region.current_stamp:
+            region.count_conflict()
+        super()._start(revocation)
+
+
+class AdaptiveRegion(SequentialRegion):
+    """One `release` region under the single-writer protocol."""
+
+    __slots__ = (
+        "conflict_interval",
+        "conflict_limit",
+        "conflicts",
+        "info",
+        "is_frozen",
+        "is_handed_over",
+        "is_wanted",
+        "on_progress",
+        "postponed_evictions",
+        "stamps",
+    )
+
+    requester_class = AdaptiveRequester
+    holder_class = AdaptiveHolder
+    requester: AdaptiveRequester
+
+    def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
+        super().__init__(engine, info)
+        self.info = info
+        #: For each page, the `current_stamp` with which it last arrived for writing; 0 if it never has.
+        self.stamps = np.zeros(info.pages, np.uint8)
+        #: Number of write conflicts in the interval `conflict_interval`, and the number that is too many.
+        self.conflicts = self.conflict_interval = 0
+        self.conflict_limit = CONFLICTS_TO_SWITCH
+        #: True once this node has asked for the switch, or the switch has begun.
+        self.is_wanted = False
+        #: True once this node sends no more requests.
+        self.is_frozen = False
+        #: True once the directory has reported its entries, which must not change afterwards.
+        self.is_handed_over = False
+        #: Called after each event of a frozen region.
+        self.on_progress: Callable[[], None] = lambda: None
+        #: The arguments of the calls to `evict` while the region is frozen.
+        self.postponed_evictions: list[tuple[int, int, bool, int]] = []
+
+    # -- asking for the switch -----------------------------------------------------------------------------
+
+    @property
+    def current_stamp(self) -> int:
+        """The stamp of the current interval, from 1 to 255."""
+        return self.engine.interval[0] % 255 + 1
+
+    def count_conflict(self) -> None:
+        """Record a write conflict, and ask for the switch if the interval has had too many."""
+        interval = self.engine.interval[0]
+        if interval != self.conflict_interval:
+            self.conflict_interval, self.conflicts = interval, 0
+        self.conflicts += 1
+        if self.conflicts >= self.conflict_limit:
+            self.want_switch()
+
+    def want_switch(self) -> None:
+        """Ask the coordinator for the switch, once."""
+        if not self.is_wanted:
+            self.is_wanted = True
+            self.effects.append(SwitchWanted(self.number))
+
+    # -- during the switch ---------------------------------------------------------------------------------
+
+    def freeze(self, on_progress: Callable[[], None]) -> None:
+        """Stop sending requests, but keep answering those of other nodes."""
+        self.is_wanted = self.is_frozen = True
+        self.on_progress = on_progress
+        self.handlers = {kind: partial(self._handle, handler) for kind, handler in self.handlers.items()}
+        self.engine.resume_later(self)
+
+    def _handle(self, handler: Callable[[Message], None], message: Message) -> None:
+        handler(message)
+        self.engine.resume_later(self)
+
+    def lowered(self, token: int) -> None:
+        """Continue after every worker has acknowledged a `Lower` of this region."""
+        super().lowered(token)
+        if self.is_frozen:
+            self.engine.resume_later(self)
+
+    def resume(self) -> None:
+        """Retry the operations that were waiting for a hold time, and continue the switch."""
+        super().resume()
+        self.on_progress()
+
+    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+        """Drop the copies in a range that other nodes also have, now or after the switch."""
+        if self.is_frozen:
+            self.postponed_evictions.append((page, count, flush, ticket))
+        else:
+            super().evict(page, count, flush, ticket)
+
+    def node_lost(self, node: int) -> None:
+        """Recover from the death of a node.  Reported pages get no new owner (ordering rule 74)."""
+        if self.is_handed_over:
+            self.requester.directory_lost(node)
+            self.holder.directory_lost(node)
+        else:
+            super().node_lost(node)
+        if self.is_frozen:
+            self.engine.resume_later(self)
+
+    def blocked_by(self, page: int) -> int:
+        """Return the node whose answer `page` is waiting for; -1 if it may be waiting for any node."""
+        return -1 if self.is_wanted else super().blocked_by(page)
+
+    def describe(self, page: int) -> str:
+        """Describe a page in one line, for error messages and status reports."""
+        return super().describe(page) + ", switching to multiple writers" * self.is_wanted
