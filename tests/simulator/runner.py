@@ -22,6 +22,7 @@ from simulator.failures import AlwaysFaults, Faults, NoFaults
 from simulator.metadata.cluster import MetadataCluster
 from simulator.mutants import (
     Mutants,
+    adaptive,
     bounded,
     companies,
     eviction,  # noqa: F401 (adds mutants to several models)
@@ -35,6 +36,7 @@ from simulator.mutants import (
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
+from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.savepoints import (
@@ -68,6 +70,7 @@ MODELS = {
     "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, RELEASE_ONLY | BOUNDED_ONLY),
     "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
     "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
+    "adaptive": Model(AdaptiveCluster, ADAPTIVE_PARTS, adaptive.mutant, 3_000, BOUNDED_ONLY),
     "bounded": Model(
         BoundedCluster,
         BOUNDED_PARTS,
@@ -92,7 +95,7 @@ MODELS = {
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Models that also run with high node numbers, as ``wide_sequential`` and so on.
-WIDE = ("sequential", "release", "release_eviction", "bounded", "short", "short_release")
+WIDE = ("sequential", "release", "release_eviction", "adaptive", "bounded", "short", "short_release")
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE

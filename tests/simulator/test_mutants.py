@@ -75,6 +75,7 @@ EVENTS = {
     "sequential": dict(min_events=1500, max_events=60_000),
     "release": dict(min_events=1200, max_events=60_000),
     "release_eviction": dict(min_events=1200, max_events=100_000),
+    "adaptive": dict(min_events=2000, max_events=100_000),
     "savepoints": dict(min_events=1500, max_events=100_000),
     "bounded_savepoints": dict(min_events=1500, max_events=200_000),
     "bounded": dict(min_events=1500, max_events=200_000),

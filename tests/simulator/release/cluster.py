@@ -429,7 +429,7 @@ class ReleaseCluster(SimulatedCluster):
         self.losses.rests()
         if check_all and (len(self.sync_truth.dead), self.losses.gone) == deaths:
             for region in self.shape.regions:
-                check_region(self, region, clean=True)
+                self.check_clean(region)
 
     def _join(self, _: object) -> None:
         """Add a node without workers, which can become a backup and then a leader."""
@@ -479,6 +479,10 @@ class ReleaseCluster(SimulatedCluster):
             left = unfinished(region)
             if left:
                 yield number, left
+
+    def check_clean(self, region: RegionInfo) -> None:
+        """Check a region after a barrier of all threads."""
+        check_region(self, region, clean=True)
 
     def check_agreement(self, region: RegionInfo) -> None:
         """Check that homes, states, wanted tables, twins and frames agree."""

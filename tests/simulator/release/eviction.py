@@ -50,10 +50,14 @@ class CrampedNode(LendingNode):
             super().do_wake(effect)
             self._maybe_evict()
 
+    def evictable(self) -> list[Any]:
+        """Return the regions from which to evict pages."""
+        return list(self.engine.fence.regions.values())
+
     def _maybe_evict(self) -> None:
         random = self.world.random
         if random.random() < self._chance:
-            region = random.choice(list(self.engine.fence.regions.values()))
+            region = random.choice(self.evictable())
             page = random.choice((0, random.randrange(region.table.pages)))
             pages = region.number, page, random.randint(1, region.table.pages - page)
             delay = random.randrange(random.choice((1_000, 20_000, 300_000)))
@@ -84,7 +88,7 @@ class CrampedNode(LendingNode):
                 target.post((target._take_homes, (self, (pages[0], *run))))
 
     def _take_homes(self, offer: tuple[CrampedNode, PageRange]) -> None:
-        if self.engine.nodes or not self.engine.regions[offer[1][0]].replica:  # it has finished joining
+        if self.engine.nodes or not self.options[offer[1][0]].replicas:  # it has finished joining
             waiter = next(self._numbers)
             self._taking[waiter] = offer
             self.engine.take_over(*offer[1], waiter, self.world.now)
