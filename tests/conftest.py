@@ -91,6 +91,14 @@ def _clean_session(tmp_path_factory):
     _fail_if_processes_remain(processes.SESSION_MARK, mark, "after the last test")
 
 
+@pytest.fixture(scope="module")
+def multiple_writers():
+    """Start `release` arrays with twins and diffs.  Request it with `usefixtures`, before any cluster."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DSM_SINGLE_WRITER", "off")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _clean_test(_clean_session):
     mark = uuid.uuid4().hex

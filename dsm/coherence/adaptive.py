@@ -20,6 +20,7 @@ from dsm.coherence.base import EngineBase
 from dsm.coherence.bulk import BulkRequest, BulkRequests
 from dsm.coherence.messages import Flag, Kind, Message, SwitchWanted
 from dsm.coherence.requester import Requester
+from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.serving import Holder
 from dsm.coherence.transactions import Revocation
@@ -215,6 +216,12 @@ class AdaptiveRegion(SequentialRegion):
     def blocked_by(self, page: int) -> int:
         """Return the node whose answer `page` is waiting for; -1 if it may be waiting for any node."""
         return -1 if self.is_wanted else super().blocked_by(page)
+
+    def rows(self, page: int, count: int) -> Rows:
+        """Return what this node knows about these pages.  An untouched page has no home yet."""
+        rows = super().rows(page, count)
+        rows["home"][(rows["home"] == self.node) & (rows["owner"] == UNKNOWN)] = UNKNOWN
+        return rows
 
     def describe(self, page: int) -> str:
         """Describe a page in one line, for error messages and status reports."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from dsm.errors import UsageError
@@ -10,28 +12,34 @@ from helpers import release_programs as programs
 HOMES = ["first-touch", "block", "cyclic", 0]
 
 
-def test_no_increment_under_a_lock_is_lost(cluster):
-    assert set(cluster.all(programs.increments, 60)) == {60 * len(cluster.workers)}
+@pytest.fixture(params=["single", "multiple", "midway"])
+def run(request, cluster):
+    """``run(array, program, *arguments)`` runs a program in all workers, under each protocol."""
+    return partial(cluster.all, programs.under, request.param)
 
 
-def test_bytes_of_many_writers_in_one_page_are_merged(cluster):
-    cluster.all(programs.own_columns, 10)
+def test_no_increment_under_a_lock_is_lost(cluster, run):
+    assert set(run("cells", programs.increments, 60)) == {60 * len(cluster.workers)}
 
 
-def test_a_barrier_makes_writes_of_other_nodes_visible(cluster):
-    cluster.all(programs.rotating_blocks, 12, 40)
+def test_bytes_of_many_writers_in_one_page_are_merged(run):
+    run("columns", programs.own_columns, 10)
 
 
-def test_a_home_follows_its_only_writer_and_nothing_is_lost(cluster):
-    cluster.all(programs.sole_writer, 10)
+def test_a_barrier_makes_writes_of_other_nodes_visible(run):
+    run("rotating", programs.rotating_blocks, 12, 40)
 
 
-def test_a_record_under_a_lock_is_always_whole(cluster):
-    cluster.all(programs.handed_over, 40)
+def test_a_home_follows_its_only_writer_and_nothing_is_lost(run):
+    run("sole", programs.sole_writer, 10)
 
 
-def test_an_atomic_makes_the_writes_before_it_visible(cluster):
-    cluster.all(programs.published, 20)
+def test_a_record_under_a_lock_is_always_whole(run):
+    run("record", programs.handed_over, 40)
+
+
+def test_an_atomic_makes_the_writes_before_it_visible(run):
+    run("published", programs.published, 20)
 
 
 @pytest.mark.parametrize("page_size", [8192, 65536, 2 << 20])

@@ -2,14 +2,43 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import random
+import threading
 
 import numpy as np
 
-from dsm.errors import UsageError
+from dsm.errors import UnknownNameError, UsageError
 
 #: Items of 8 bytes in a page of 4 KiB.
 ITEMS = 512
+
+
+def under(node, protocol, name, program, *arguments):
+    """Run a program whose array `name` starts with a "single" or "multiple" writers, or switches "midway"."""
+
+    def switch():
+        while not finished.wait(0.002):
+            with contextlib.suppress(UnknownNameError), node.pin(node.open(name).reshape(-1)[:1], write=False):
+                return
+
+    finished, switcher = threading.Event(), threading.Thread(target=switch)
+    os.environ["DSM_SINGLE_WRITER"] = "off" if protocol == "multiple" else "on"
+    if protocol == "midway" and node.rank == node.size - 1:
+        switcher.start()
+    try:
+        result = program(node, *arguments)
+    finally:
+        del os.environ["DSM_SINGLE_WRITER"]
+        finished.set()
+        if switcher.ident:
+            switcher.join()
+    node.barrier()
+    if node.rank == 0:
+        node.destroy(name)
+        node.atomic("count").store(0)
+    return result
 
 
 def increments(node, rounds, home="first-touch"):
