@@ -15,6 +15,7 @@
 ``DSM_MESH_NODES``                   how many nodes connect to each other on joining; set on the first node
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
+``DSM_SINGLE_WRITER``                on or off: whether `release` arrays start with a single writer
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
 ``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
 ``DSM_DEADLOCK_TIMEOUT``             seconds until a deadlocked assignment of the step fails; 0: no limit

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -47,6 +48,7 @@ def _sharing(progress: Progress) -> Iterator[BenchRow]:
 
 
 def _messages(node: Any, name: str, model: str) -> int:
+    os.environ["DSM_SINGLE_WRITER"] = "off"  # measure twins and diffs, not the switch to them
     node.array(name, node.size, "i8", consistency=model)
     return int(node.statistics().messages_out)
 

@@ -21,7 +21,7 @@ from typing import TypeAlias
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
-from dsm.coherence.messages import DiffPart, Effect, HomeReport, Kind, Message, Runs, Step, StepDone
+from dsm.coherence.messages import DiffPart, Effect, HomeReport, Kind, Message, Runs, StepDone, SwitchStep
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import Rows
@@ -121,7 +121,7 @@ class Engine(EngineBase):
                 region.requester.expire_waits(self.ages - self.patience)
             self._drain()
 
-    def switch(self, number: int, step: Step, now: int) -> bool:
+    def switch(self, number: int, step: SwitchStep, now: int) -> bool:
         """Take a step towards the multiple-writer protocol, and any earlier ones.  Ends with `StepDone`.
 
         Returns False if there is nothing to do, because the region was destroyed.
@@ -134,7 +134,7 @@ class Engine(EngineBase):
         switch.step = step
         switch.advance()
         self._drain()
-        if step is Step.RESUME:
+        if step is SwitchStep.RESUME:
             del self.switches[number]
         return True
 

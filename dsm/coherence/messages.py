@@ -137,7 +137,7 @@ class TitleReport(msgspec.Struct, frozen=True):
     rows: list[tuple[int, int, int, int]] = []
 
 
-class Step(IntEnum):
+class SwitchStep(IntEnum):
     """The steps of a switch from the single-writer to the multiple-writer protocol; see `switch`."""
 
     FREEZE = 1
@@ -385,7 +385,7 @@ class StepDone(msgspec.Struct, frozen=True, gc=False):
     """This node has finished a step of a switch, or the region was destroyed during that step."""
 
     region: int
-    step: Step
+    step: SwitchStep
 
 
 Effect = (

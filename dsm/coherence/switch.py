@@ -23,7 +23,7 @@ from functools import partial
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase
 from dsm.coherence.copysets import Copysets, nodes_in
-from dsm.coherence.messages import HomeGroup, HomeReport, SendHomeReport, Step, StepDone
+from dsm.coherence.messages import HomeGroup, HomeReport, SendHomeReport, StepDone, SwitchStep
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.region import ReleaseRegion
@@ -49,27 +49,27 @@ class SwitchSequencer:
         finished the step, or when the others have been sent the announcement of its death.
     """
 
-    def __init__(self, announce: Callable[[int, Step, Callable[[], None]], None]) -> None:
+    def __init__(self, announce: Callable[[int, SwitchStep, Callable[[], None]], None]) -> None:
         self._announce = announce
         #: Region -> the latest step that was announced.  A node that joins starts with this step.
-        self.steps: dict[int, Step] = {}
+        self.steps: dict[int, SwitchStep] = {}
 
     def begin(self, region: int) -> None:
         """Switch a region, unless another node has already asked for that."""
         if region not in self.steps:
-            self._take(region, Step.FREEZE)
+            self._take(region, SwitchStep.FREEZE)
 
     def forget(self, region: int) -> None:
         """Stop switching a destroyed region."""
         self.steps.pop(region, None)
 
-    def _take(self, region: int, step: Step) -> None:
+    def _take(self, region: int, step: SwitchStep) -> None:
         self.steps[region] = step
         self._announce(region, step, partial(self._finished, region, step))
 
-    def _finished(self, region: int, step: Step) -> None:
-        if region in self.steps and step is not Step.RESUME:  # ordering rule 73
-            self._take(region, Step(step + 1))
+    def _finished(self, region: int, step: SwitchStep) -> None:
+        if region in self.steps and step is not SwitchStep.RESUME:  # ordering rule 73
+            self._take(region, SwitchStep(step + 1))
 
 
 class RegionSwitch:
@@ -85,14 +85,16 @@ class RegionSwitch:
         Called with the new region when it takes the place of `region`.
     """
 
-    def __init__(self, region: AdaptiveRegion, fence: Fence, replace: Callable[[ReleaseRegion], None]) -> None:
+    def __init__(
+        self, region: AdaptiveRegion, fence: Fence, replace: Callable[[ReleaseRegion], None]
+    ) -> None:
         self.old = region
         self.new: ReleaseRegion | None = None
         self._engine: EngineBase = region.engine
         self._fence = fence
         self._replace = replace
         #: The latest step that was announced, and the number of the latest one that this node has finished.
-        self.step = Step.FREEZE
+        self.step = SwitchStep.FREEZE
         self.finished = 0
         #: The homes that this node has learned, from its own directory and from others.
         self._groups: list[HomeGroup] = []
@@ -105,7 +107,7 @@ class RegionSwitch:
         steps = self._drain, self._hand_over, self._convert, self._resume
         while self.finished < self.step and steps[self.finished]():
             self.finished += 1
-            self._engine.effects.append(StepDone(self.old.number, Step(self.finished)))
+            self._engine.effects.append(StepDone(self.old.number, SwitchStep(self.finished)))
 
     # -- FREEZE ----------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from dsm.coherence.adaptive import can_start_single
-from dsm.coherence.messages import Step
+from dsm.coherence.messages import SwitchStep
 from dsm.coherence.switch import SwitchSequencer
 from dsm.config import spill_directory
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
@@ -407,15 +407,15 @@ class Coordinator:
             answer(_destroyed(region))
         self._announcer.drop(MetaKind.REGION_DROP, number, done)
 
-    def _announce_step(self, region: int, step: Step, done: Callable[[], None]) -> None:
+    def _announce_step(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
         # An announcement stops waiting for a dead node just before the other nodes are told of the death.
         later = partial(self._call_later, 0, done)
-        self._announcer.announce(MetaKind.SWITCH, later, meta.SwitchStep(region, step))
+        self._announcer.announce(MetaKind.SWITCH, later, meta.NextStep(region, step))
 
     def _send_steps(self, link: Link) -> None:
         """Tell a new node which regions have switched, or are switching."""
         for region, step in self._switches.steps.items():
-            self._members.send(link, MetaKind.SWITCH, meta.SwitchStep(region, step))
+            self._members.send(link, MetaKind.SWITCH, meta.NextStep(region, step))
 
     def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
         """Return the regions that cannot be opened yet, each with the worker that is filling it."""

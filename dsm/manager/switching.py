@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from dsm.coherence.messages import HomeReport, SendHomeReport, Step, StepDone, SwitchWanted
+from dsm.coherence.messages import HomeReport, SendHomeReport, StepDone, SwitchStep, SwitchWanted
 from dsm.log import logger
 from dsm.manager.link import Link
 from dsm.manager.membership import Membership
@@ -43,7 +43,7 @@ class SwitchDriver:
         self._call_later = call_later
         self._start_fencing = start_fencing
         #: (region, step) -> the function that acknowledges the announcement.
-        self._unfinished: dict[tuple[int, Step], Callable[[], None]] = {}
+        self._unfinished: dict[tuple[int, SwitchStep], Callable[[], None]] = {}
         pages.effects.update({SwitchWanted: self._ask, SendHomeReport: self._send, StepDone: self._done})
         members.on_announcement(MetaKind.SWITCH, self._announced)
         members.on(MetaKind.HOMES, self._received)
@@ -53,7 +53,7 @@ class SwitchDriver:
         # On the coordinator, the first step would otherwise begin between two effects.
         self._call_later(0, partial(self._coordinator.ask, -1, question, lambda reply: None))
 
-    def _announced(self, body: meta.SwitchStep, done: Callable[[], None]) -> None:
+    def _announced(self, body: meta.NextStep, done: Callable[[], None]) -> None:
         pages = self._pages
         if pages.engine.switch(body.region, body.step, time.monotonic_ns()):
             pages.short.drop_region(body.region)
@@ -64,9 +64,9 @@ class SwitchDriver:
 
     def _done(self, effect: StepDone) -> None:
         frames = self._pages.frames.get(effect.region)
-        if frames and effect.step is Step.CONVERT:  # ordering rule 73
+        if frames and effect.step is SwitchStep.CONVERT:  # ordering rule 73
             self._start_fencing()
-        elif frames and effect.step is Step.RESUME:
+        elif frames and effect.step is SwitchStep.RESUME:
             logger.info("region %d switched to multiple writers", effect.region)
             if not frames.sheddings:
                 self._pages.short.add_frames(frames)

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from dsm.coherence.messages import HomeReport, Step, TitleReport
+from dsm.coherence.messages import HomeReport, SwitchStep, TitleReport
 from dsm.compatibility import RELEASE
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
 from dsm.types import RegionInfo, SyncObject
@@ -99,7 +99,7 @@ class MetaKind(IntEnum):
     ASK_HEAP = 31
     #: The answer: `PoolReply`.
     HEAP = 32
-    #: Coordinator to members: `SwitchStep`, acknowledged when the step is finished.
+    #: Coordinator to members: `NextStep`, acknowledged when the step is finished.
     SWITCH = 33
     #: Directory node to a holder, and back: `HomeReport`.
     HOMES = 34
@@ -192,11 +192,11 @@ class SwitchRegion(msgspec.Struct, frozen=True, tag=True):
     region: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class SwitchStep(msgspec.Struct, frozen=True):
+class NextStep(msgspec.Struct, frozen=True):
     """The next step in the switch of a region."""
 
     region: int
-    step: Step
+    step: SwitchStep
 
 
 class TakeRank(msgspec.Struct, frozen=True, tag=True):
@@ -366,7 +366,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,
     MetaKind.HEAP: PoolReply,
-    MetaKind.SWITCH: SwitchStep,
+    MetaKind.SWITCH: NextStep,
     MetaKind.HOMES: HomeReport,
     MetaKind.ASK_FILE: FileQuestion,
     MetaKind.FILE: FileAnswer,

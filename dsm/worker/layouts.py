@@ -248,7 +248,9 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     If `contents` is False, the fill value is allowed to differ.  The region may have more replicas than
     requested.
     """
-    requested = msgspec.structs.replace(requested, source=existing.source, starts_single=existing.starts_single)
+    requested = msgspec.structs.replace(
+        requested, source=existing.source, starts_single=existing.starts_single
+    )
     if not contents:
         requested = msgspec.structs.replace(requested, fill=existing.fill)
     if (requested.replicas or 0) <= (existing.replicas or 0):

@@ -11,6 +11,8 @@ import pytest
 import dsm
 from dsm.worker import calls
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 #: More tasks than a process has slots.
 MANY = 300
 SCENARIOS = []

@@ -9,6 +9,8 @@ from dsm.manager.frames import RECLAIM_BYTES
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 ITEMS = 1 << 20
 
 

@@ -10,6 +10,8 @@ from dsm.wire.header import Family
 from dsm.wire.membership import MetaKind
 from helpers.raw_connections import TIMEOUT_S, OpenCluster
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 NODES = (0, MAX_NODES - 2, MAX_NODES - 1)
 
 

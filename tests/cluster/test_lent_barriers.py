@@ -18,6 +18,8 @@ from dsm.testing import Cluster
 from dsm.worker.synchronization import objects
 from helpers.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 
 def meet(node, name, parties, rounds=1, timeout=None):
     return [node.barrier(name, parties, timeout=timeout) for _ in range(rounds)]

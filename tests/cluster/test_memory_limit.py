@@ -19,6 +19,7 @@ ROW = MIB // 8
 MODELS = [
     pytest.param({"consistency": "sequential"}, id="sequential"),
     pytest.param({"consistency": "release"}, id="release"),
+    pytest.param({"consistency": "release", "single_writer": "off"}, id="twins"),
     pytest.param({"consistency": "bounded", "max_staleness": 0.05}, id="bounded"),
 ]
 
@@ -37,6 +38,7 @@ def uneven(_uneven):
 
 
 def _create(node, rows, options):
+    os.environ["DSM_SINGLE_WRITER"] = options.pop("single_writer", "on")
     node.a = node.array("a", (rows, ROW), "i8", **options)
 
 
@@ -91,7 +93,7 @@ def test_a_node_reads_and_updates_an_array_larger_than_its_limit(uneven, options
     assert small.call(_check, manager, 2) <= LIMIT
 
 
-@pytest.mark.parametrize("options", [*MODELS[:2], pytest.param({"page_size": 2 * MIB}, id="huge")])
+@pytest.mark.parametrize("options", [*MODELS[:3], pytest.param({"page_size": 2 * MIB}, id="huge")])
 def test_only_copies_move_to_a_node_with_room(uneven, options):
     large, small, manager = uneven
     for worker in (large, small):
@@ -111,7 +113,7 @@ def _update_randomly(node):
         return all(pool.map(update, range(20)))
 
 
-@pytest.mark.parametrize("options", MODELS[:2])
+@pytest.mark.parametrize("options", MODELS[:3])
 def test_more_threads_than_sections_update_random_items(uneven, options):
     assert _fill_remotely(uneven, **options)[1].call(_update_randomly)
 
@@ -182,7 +184,9 @@ def _sort_the_other_half(node):
     return node.statistics().bytes_moved
 
 
-def test_nearly_full_nodes_do_not_pass_pages_back_and_forth():
+@pytest.mark.parametrize("single_writer", ["on", "off"])
+def test_nearly_full_nodes_do_not_pass_pages_back_and_forth(single_writer, monkeypatch):
+    monkeypatch.setenv("DSM_SINGLE_WRITER", single_writer)
     with Cluster(nodes=2, workers=1, memory="28M") as cluster:
         assert sum(cluster.all(_sort_the_other_half)) <= 32 * MIB
 

@@ -15,6 +15,8 @@ from helpers import release_programs, sequential_programs
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 #: Pages that are too far apart and too irregular for read-ahead.
 PAGES = [16 * block for block in random.Random(1).sample(range(512), 40)]
 

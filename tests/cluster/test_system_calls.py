@@ -12,6 +12,8 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 
+pytestmark = pytest.mark.usefixtures("multiple_writers")
+
 WORDS = 300_000
 
 

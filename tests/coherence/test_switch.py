@@ -15,8 +15,8 @@ from dsm.coherence.messages import (
     Send,
     SendHomeReport,
     SendPages,
-    Step,
     StepDone,
+    SwitchStep,
     SwitchWanted,
     Wake,
 )
@@ -150,7 +150,7 @@ def test_taking_over_pages_needs_no_switch(nodes):
 def test_owners_become_homes_and_copies_stay(nodes):
     nodes.fetch(1, 0, True, 2)
     nodes.fetch(2, 1, False)
-    nodes.take(*Step)
+    nodes.take(*SwitchStep)
     home = nodes.region(1)
     assert [home.placement.is_mine(page) for page in range(3)] == [True, True, False]
     assert [home.table.copysets.of(page) for page in range(2)] == [0, 1 << 2]
@@ -174,16 +174,18 @@ class TestAWaitDuringTheSwitch:
     @pytest.fixture(autouse=True)
     def _begin(self, nodes, begin):
         nodes.fetch(1, 0, True, 4)
-        nodes.take(Step.FREEZE)
+        nodes.take(SwitchStep.FREEZE)
         begin(nodes.engines[2])
 
     def test_succeeds_after_the_last_step(self, nodes):
-        nodes.take(Step.HAND_OVER, Step.CONVERT)
+        nodes.take(SwitchStep.HAND_OVER, SwitchStep.CONVERT)
         assert not nodes.woken(2)
-        nodes.take(Step.RESUME)
+        nodes.take(SwitchStep.RESUME)
         assert [wake.status for wake in nodes.woken(2)] == [Status.OK]
 
-    @pytest.mark.parametrize("steps", [(), (Step.HAND_OVER, Step.CONVERT)], ids=["frozen", "converted"])
+    @pytest.mark.parametrize(
+        "steps", [(), (SwitchStep.HAND_OVER, SwitchStep.CONVERT)], ids=["frozen", "converted"]
+    )
     @pytest.mark.parametrize(
         ("end", "status"),
         [
@@ -203,11 +205,11 @@ class TestAWaitDuringTheSwitch:
 def test_an_eviction_waits_for_the_switch(nodes):
     nodes.fetch(1, 0, True)
     nodes.fetch(2, 0, False)
-    nodes.take(Step.FREEZE)
+    nodes.take(SwitchStep.FREEZE)
     nodes.engines[2].evict(1, 0, 1, True, 5, 0)
-    nodes.take(Step.HAND_OVER, Step.CONVERT)
+    nodes.take(SwitchStep.HAND_OVER, SwitchStep.CONVERT)
     assert Evicted(5) not in nodes.effects[2]
-    nodes.take(Step.RESUME)
+    nodes.take(SwitchStep.RESUME)
     assert Evicted(5) in nodes.effects[2] and nodes.region(2).table.state[0] == State.INVALID
 
 
@@ -217,7 +219,7 @@ def test_void_data_may_arrive_after_the_switch(nodes):
     nodes.region(2).requester.ask_ahead(0, 2, False)
     nodes.run()
     nodes.fetch(0, 0, True, 2)
-    nodes.take(*Step)
+    nodes.take(*SwitchStep)
     assert nodes.links[1, 2]
     nodes.stopped.clear()
     nodes.run()
@@ -227,13 +229,13 @@ def test_void_data_may_arrive_after_the_switch(nodes):
 def test_destroying_the_region_ends_an_unfinished_step(nodes):
     nodes.stopped = {(2, 0)}
     nodes.fetch(2, 0, True)
-    nodes.engines[2].switch(1, Step.FREEZE, 0)
+    nodes.engines[2].switch(1, SwitchStep.FREEZE, 0)
     nodes.run()
-    assert StepDone(1, Step.FREEZE) not in nodes.effects[2]
+    assert StepDone(1, SwitchStep.FREEZE) not in nodes.effects[2]
     nodes.engines[2].drop_region(1)
     nodes.run()
-    assert StepDone(1, Step.FREEZE) in nodes.effects[2]
-    assert not nodes.engines[2].switch(1, Step.HAND_OVER, 0)
+    assert StepDone(1, SwitchStep.FREEZE) in nodes.effects[2]
+    assert not nodes.engines[2].switch(1, SwitchStep.HAND_OVER, 0)
 
 
 @pytest.mark.parametrize(
@@ -248,6 +250,6 @@ def test_destroying_the_region_ends_an_unfinished_step(nodes):
 def test_invalid_reports_are_refused(nodes, sender, groups, reason):
     with pytest.raises(WireError, match="not switching"):
         nodes.engines[2].homes_reported(sender, HomeReport(1, groups), 0)
-    nodes.take(Step.FREEZE)
+    nodes.take(SwitchStep.FREEZE)
     with pytest.raises(WireError, match=reason):
         nodes.engines[2].homes_reported(sender, HomeReport(1, groups), 0)

@@ -20,7 +20,10 @@ def under(node, protocol, name, program, *arguments):
 
     def switch():
         while not finished.wait(0.002):
-            with contextlib.suppress(UnknownNameError), node.pin(node.open(name).reshape(-1)[:1], write=False):
+            with (
+                contextlib.suppress(UnknownNameError),
+                node.pin(node.open(name).reshape(-1)[:1], write=False),
+            ):
                 return
 
     finished, switcher = threading.Event(), threading.Thread(target=switch)

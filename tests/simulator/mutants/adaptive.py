@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dsm.coherence.adaptive import AdaptiveBulks, AdaptiveRegion, AdaptiveRequester
 from dsm.coherence.bulk import BulkRequests
-from dsm.coherence.messages import Step
+from dsm.coherence.messages import SwitchStep
 from dsm.coherence.requester import Requester
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.switch import RegionSwitch, SwitchSequencer
@@ -65,7 +65,7 @@ def readers_forgotten(set_homes, switch, new):
 @mutant(73, breaks=SwitchSequencer._take, **BUSY)
 def resumed_before_others_convert(take, sequencer, region, step):
     """Each node resumes as soon as it has converted."""
-    take(sequencer, region, Step.RESUME if step is Step.CONVERT else step)
+    take(sequencer, region, SwitchStep.RESUME if step is SwitchStep.CONVERT else step)
 
 
 # -- rule 74: reported entries are final --------------------------------------------------------------------

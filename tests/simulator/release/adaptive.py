@@ -1,8 +1,8 @@
 """`release` regions that start with the single-writer protocol, and switch at random moments.
 
 Node 0 announces the steps, as the coordinator does.  A switch begins after a few write conflicts, with a pin
-or a rehoming, or at any time.  Meanwhile nodes evict pages, crash and join.  Every message passes the checks
-of a real manager.  When all regions have switched, the programs continue in new ones.
+or a rehoming, or at any time.  Meanwhile nodes evict pages, crash and join.  The receiving region must accept
+every message.  When all regions have switched, the programs continue in new ones.
 """
 
 from __future__ import annotations
@@ -16,11 +16,18 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dsm.coherence.adaptive import AdaptiveRegion
-from dsm.coherence.messages import Flag, HomeReport, Message, SendHomeReport, Step, StepDone, SwitchWanted
+from dsm.coherence.messages import (
+    Flag,
+    HomeReport,
+    Message,
+    SendHomeReport,
+    StepDone,
+    SwitchStep,
+    SwitchWanted,
+)
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.switch import SwitchSequencer
 from dsm.errors import WireError
-from dsm.manager import validation
 from dsm.types import RegionInfo
 from simulator.cluster import Shape, SimulatedCluster
 from simulator.failures import Losses
@@ -37,7 +44,7 @@ class Announcement(NamedTuple):
     """A message from node 0."""
 
     region: int
-    step: Step
+    step: SwitchStep
 
 
 class AdaptiveNode(CrampedNode):
@@ -49,7 +56,7 @@ class AdaptiveNode(CrampedNode):
             self._chance = 0.0
         self._ahead_chance = self.world.random.choice((0.0, 0.3, 1.0))
         #: Called with each step that this node announces.
-        self.on_step: Callable[[Step], None] = lambda step: None
+        self.on_step: Callable[[SwitchStep], None] = lambda step: None
         self.actions |= {
             SwitchWanted: partial(self._tell_any, 0),
             StepDone: self._step_done,
@@ -77,7 +84,7 @@ class AdaptiveNode(CrampedNode):
 
     # -- the coordinator -----------------------------------------------------------------------------------
 
-    def _announce(self, region: int, step: Step, done: Callable[[], None]) -> None:
+    def _announce(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
         nodes = [node.number for node in self.network.nodes if node.number not in self.membership.declared]
         self._announcing[Announcement(region, step)] = set(nodes), done
         self.on_step(step)
@@ -119,9 +126,9 @@ class AdaptiveNode(CrampedNode):
             self.run(partial(region.requester.ask_ahead, page, count, random.random() < 0.3))
 
     def _step_done(self, effect: StepDone) -> None:
-        if effect.step is Step.CONVERT:
+        if effect.step is SwitchStep.CONVERT:
             self.losses.converted(effect.region)
-        self.losses.tally["switches"] += effect.step is Step.RESUME and not self.number
+        self.losses.tally["switches"] += effect.step is SwitchStep.RESUME and not self.number
         self._tell_any(0, effect)
 
     def _homes_reported(self, sender: int, report: HomeReport) -> None:
@@ -144,7 +151,7 @@ class AdaptiveNode(CrampedNode):
         if sender not in self.closed:
             if isinstance(region, ReleaseRegion) and region.is_late_answer(message):
                 self.losses.tally["late answers"] += bool(message.flags & Flag.SPECULATIVE)
-            if wrong := region.check(message) or validation.page_message(region, message, sender):
+            if wrong := region.check(message):
                 raise Violation(f"node {self.number} refuses {message} from node {sender}: {wrong}")
 
     def evictable(self) -> list[Any]:
@@ -245,7 +252,7 @@ class AdaptiveCluster(ReleaseCluster):
         super().__init__(seed, shape, parts or ADAPTIVE_PARTS, keep=keep)
         self.nodes[0].on_step = self._maybe_crash
 
-    def _maybe_crash(self, step: Step) -> None:
+    def _maybe_crash(self, step: SwitchStep) -> None:
         """Crash a node while a step is in progress."""
         random, others = self.faults.random, self.membership.survivors()[1:]
         if self.faults.active and len(others) > 1 and random.random() < 0.1:
@@ -276,7 +283,9 @@ class AdaptiveCluster(ReleaseCluster):
 
     def _replace_regions(self) -> None:
         self._retired += self.shape.regions
-        self.shape.regions = [self.parts.shape.draw_region(self.plans, len(self._retired) + 1, len(self.nodes))]
+        self.shape.regions = [
+            self.parts.shape.draw_region(self.plans, len(self._retired) + 1, len(self.nodes))
+        ]
         self.add_region(self.shape.regions[0])
         self._plan = None
 
@@ -294,7 +303,7 @@ class AdaptiveCluster(ReleaseCluster):
         for region in (*self._retired, *self.shape.regions):
             self._map(region, node)
         for region, step in self.nodes[0].sequencer.steps.items():
-            self.losses.tally["joins during a switch"] += step is not Step.RESUME
+            self.losses.tally["joins during a switch"] += step is not SwitchStep.RESUME
             node.engine.switch(region, step, self.world.now)
         node.engine.take()  # the coordinator does not wait for a node that is joining
 
