@@ -52,8 +52,10 @@ LOG_INTERVALS = 1024
 LOG_RUNS = 256 * 1024
 #: A node asks to become a page's home after being the page's only writer for this many releases.
 SOLE_WRITER_RELEASES = 3
-#: A `release` region switches to multiple writers after this many write conflicts in one interval of a node.
-CONFLICTS_TO_SWITCH = 16
+#: A `release` region switches to multiple writers when its contention in one interval of a node reaches this
+#: limit.  A single page that another node takes for writing counts 1, and a write conflict has this weight.
+CONTENTION_LIMIT = 512
+CONFLICT_WEIGHT = 32
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
 #: Size in bytes of the shortest run of pages that nodes on one host copy from each other's frames.

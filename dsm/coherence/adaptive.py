@@ -4,9 +4,12 @@ Sequential consistency is a valid implementation of release consistency, and it 
 vector times.  So most `release` arrays start with that protocol, and `switch` converts them to the
 multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel, 1997).
 
-`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and after `CONFLICTS_TO_SWITCH`
-write conflicts in one interval.  A *write conflict* is a request to write a page that this node has itself
-obtained for writing since its workers last synchronized.
+`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when other nodes take too many
+of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
+
+* A *write conflict* takes a page that this node has itself obtained for writing since its workers last
+  synchronized.  Such pages are falsely shared.
+* A request for a single page is part of a scattered write, which no read-ahead can combine with others.
 """
 
 from __future__ import annotations
@@ -24,11 +27,10 @@ from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.serving import Holder
 from dsm.coherence.transactions import Revocation
-from dsm.limits import CONFLICTS_TO_SWITCH
+from dsm.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.types import RegionInfo, RegionOptions
 
-_WRITE, _WRITE_FRESH = int(Flag.WRITE), int(Flag.WRITE | Flag.FRESH)
-_INVALIDATE = int(Kind.INVALIDATE)
+_WRITE, _INVALIDATE = int(Flag.WRITE), int(Kind.INVALIDATE)
 
 
 def can_start_single(options: RegionOptions) -> bool:
@@ -83,9 +85,9 @@ class AdaptiveRequester(Requester):
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages.  Untouched pages get no stamp, because readers also claim them."""
+        """Let workers use pages, and stamp them if they become writable."""
         region = self.region
-        if message.flags & _WRITE_FRESH == _WRITE:
+        if message.flags & _WRITE:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
         super().install(message)
         if region.is_frozen:
@@ -93,7 +95,7 @@ class AdaptiveRequester(Requester):
 
 
 class AdaptiveHolder(Holder):
-    """Counts write conflicts."""
+    """Measures the contention."""
 
     __slots__ = ()
 
@@ -105,9 +107,8 @@ class AdaptiveHolder(Holder):
 
     def _start(self, revocation: Revocation) -> None:
         message, region = revocation.message, self.region
-        takes_all = message.flags & _WRITE or message.kind == _INVALIDATE
-        if takes_all and region.stamps[message.page] == region.current_stamp:
-            region.count_conflict()
+        if message.flags & _WRITE or message.kind == _INVALIDATE:
+            region.count_contention(message.page, message.count)
         super()._start(revocation)
 
 
@@ -115,9 +116,9 @@ class AdaptiveRegion(SequentialRegion):
     """One `release` region under the single-writer protocol."""
 
     __slots__ = (
-        "conflict_interval",
-        "conflict_limit",
-        "conflicts",
+        "contention",
+        "contention_interval",
+        "contention_limit",
         "info",
         "is_frozen",
         "is_handed_over",
@@ -136,9 +137,9 @@ class AdaptiveRegion(SequentialRegion):
         self.info = info
         #: For each page, the `current_stamp` with which it last arrived for writing; 0 if it never has.
         self.stamps = np.zeros(info.pages, np.uint8)
-        #: Number of write conflicts in the interval `conflict_interval`, and the number that is too many.
-        self.conflicts = self.conflict_interval = 0
-        self.conflict_limit = CONFLICTS_TO_SWITCH
+        #: The contention in the interval `contention_interval`, and the value that calls for the switch.
+        self.contention = self.contention_interval = 0
+        self.contention_limit = CONTENTION_LIMIT
         #: True once this node has asked for the switch, or the switch has begun.
         self.is_wanted = False
         #: True once this node sends no more requests.
@@ -157,13 +158,13 @@ class AdaptiveRegion(SequentialRegion):
         """The stamp of the current interval, from 1 to 255."""
         return self.engine.interval[0] % 255 + 1
 
-    def count_conflict(self) -> None:
-        """Record a write conflict, and ask for the switch if the interval has had too many."""
+    def count_contention(self, page: int, count: int) -> None:
+        """Record that another node takes pages for writing, and ask for the switch at the limit."""
         interval = self.engine.interval[0]
-        if interval != self.conflict_interval:
-            self.conflict_interval, self.conflicts = interval, 0
-        self.conflicts += 1
-        if self.conflicts >= self.conflict_limit:
+        if interval != self.contention_interval:
+            self.contention_interval, self.contention = interval, 0
+        self.contention += CONFLICT_WEIGHT if self.stamps[page] == self.current_stamp else count == 1
+        if self.contention >= self.contention_limit:
             self.want_switch()
 
     def want_switch(self) -> None:

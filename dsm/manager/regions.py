@@ -113,6 +113,7 @@ class RegionRequests:
             else:
                 session.refuse(number, reply)
 
+        self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
         frames = self._pages.frames.get(body.region) if isinstance(body, control.RegionReady) else None
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.

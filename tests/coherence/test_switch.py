@@ -22,7 +22,7 @@ from dsm.coherence.messages import (
 )
 from dsm.coherence.states import State
 from dsm.errors import Status, WireError
-from dsm.limits import CONFLICTS_TO_SWITCH
+from dsm.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.manager import validation
 from dsm.types import RegionInfo, RegionOptions
 
@@ -105,7 +105,7 @@ def nodes():
 def test_enough_write_conflicts_in_one_interval_ask_for_the_switch(nodes, reads_first):
     nodes.fetch(0, 0, True, PAGES)
     nodes.fetch(1, 0, True, PAGES)
-    for page in range(CONFLICTS_TO_SWITCH):
+    for page in range(CONTENTION_LIMIT // CONFLICT_WEIGHT):
         assert not nodes.wants_switch
         if reads_first:
             nodes.fetch(2, page, False)
@@ -130,11 +130,15 @@ def test_a_few_conflicts_in_each_interval_do_not_add_up(nodes):
     assert not nodes.wants_switch
 
 
-def test_pages_that_a_reader_has_claimed_are_no_conflicts(nodes):
-    nodes.fetch(1, 0, False, PAGES)
-    for page in range(PAGES):
-        nodes.fetch(2, page, True)
-    assert not nodes.wants_switch
+@pytest.mark.parametrize("count", [1, 2])
+def test_many_single_pages_in_one_interval_ask_for_the_switch_but_runs_do_not(nodes, count):
+    nodes.region(1).contention_limit = PAGES // 2
+    nodes.fetch(1, 0, True, PAGES)
+    nodes.engines[1].fence.count_synchronization()
+    for page in range(0, PAGES, 2):
+        assert not nodes.wants_switch
+        nodes.fetch(2, page, True, count)
+    assert nodes.wants_switch == (count == 1)
 
 
 def test_taking_over_pages_needs_no_switch(nodes):

@@ -266,7 +266,7 @@ class AdaptiveCluster(ReleaseCluster):
 
     def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
         super()._map(region, node)
-        node.engine.regions[region.region].conflict_limit = self.world.random.choice((1, 3, 16))
+        node.engine.regions[region.region].contention_limit = self.world.random.choice((32, 96, 512))
 
     def _round(self, max_events: int) -> None:
         random, first = self.plans, self.nodes[0]
