@@ -157,6 +157,8 @@ class HomeGroup(msgspec.Struct, frozen=True, array_like=True):
     holders: list[_Node]
     #: Page, count.
     runs: list[tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=1)]]]
+    #: True if this is only advice: after the switch, `home` should request the homes of these pages.
+    is_advice: bool = False
 
 
 class HomeReport(msgspec.Struct, frozen=True):

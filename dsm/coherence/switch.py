@@ -9,8 +9,9 @@ previous one or has been announced as dead.  On each node, `RegionSwitch` carrie
    From now on, the node's releases and acquires cover the region.
 4. `RESUME`: serve the waiting faults, prefetches, pins, rehomings and evictions.
 
-No page moves, and no worker loses access.  An EXCLUSIVE page becomes private, and a SHARED one a clean copy.
-The directory node of a page is also its arbiter, so it keeps a pointer to the home.
+An EXCLUSIVE page becomes private, and a SHARED one a clean copy.  The directory node of a page is also its
+arbiter, so it keeps a pointer to the home.  Homes that alternate would split every later transfer into many
+messages, so the main owner of such a chunk requests all its homes when it resumes.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
+
+import numpy as np
 
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase
@@ -36,6 +39,8 @@ from dsm.errors import WireError
 _REPORT_PAGES = 1 << 18
 #: A report ends after the group with which its runs and holders reach this number.
 _REPORT_ITEMS = 1 << 16
+#: A chunk gets a single home if its owner changes more often than this from one touched page to the next.
+_MAX_OWNER_CHANGES = 4
 _EXCLUSIVE_RUN = re.compile(b"%c+" % State.EXCLUSIVE)
 
 
@@ -122,7 +127,8 @@ class RegionSwitch:
             if old.directory.busy:  # ordering rule 71
                 return False
             old.is_handed_over = True
-            self._groups += (groups := list(_directory_groups(old.table)))
+            groups = [*_directory_groups(old.table), *_advice(old.table, old.placement.chunk_pages)]
+            self._groups += groups
             self._report(groups)
         return (+self._unacknowledged).keys() <= self._engine.dead  # ordering rule 72
 
@@ -163,7 +169,8 @@ class RegionSwitch:
                 end = page + count
                 if self.new or end > table.pages or self.old.placement.directory(page) != sender:
                     raise WireError(f"node {sender} cannot report the homes of pages {page}+{count}")
-                if group.home == self._engine.node and table.present_end(page, end, False) < end:
+                is_home = group.home == self._engine.node and not group.is_advice
+                if is_home and table.present_end(page, end, False) < end:
                     raise WireError(f"node {sender} made this node the home of absent pages {page}+{count}")
 
     # -- CONVERT ---------------------------------------------------------------------------------------------
@@ -183,7 +190,7 @@ class RegionSwitch:
 
     def _set_homes(self, new: ReleaseRegion) -> None:
         node, dead = self._engine.node, self._engine.dead
-        for group in self._groups:
+        for group in (each for each in self._groups if not each.is_advice):
             others = sum(1 << each for each in group.holders if each != node and each not in dead)
             is_copy = group.home != node and node in group.holders
             for page, count in group.runs:
@@ -215,10 +222,18 @@ class RegionSwitch:
         new = self.new
         assert new is not None
         new.placement.phase = Phase.RUNNING
+        self._gather_homes(new)
         new.requester.serve_waiters(0, new.table.pages)
         new.requester.rehomings.advance()
         self._fence.advance()
         return True
+
+    def _gather_homes(self, new: ReleaseRegion) -> None:
+        engine = self._engine
+        for group in self._groups:
+            for run in group.runs if group.is_advice and group.home == engine.node else ():
+                if engine.has_room(new.number, *run, False):
+                    new.requester.rehomings.request(*run)
 
 
 def _directory_groups(table: PageTable) -> Iterator[HomeGroup]:
@@ -235,3 +250,16 @@ def _directory_groups(table: PageTable) -> Iterator[HomeGroup]:
             # The home of a lost page is the dead node, so that the page stays lost (ordering rule 74).
             home = owner - LOST if owner >= LOST else owner - 1
             yield HomeGroup(home, list(nodes_in(copyset)), runs)
+
+
+def _advice(table: PageTable, chunk_pages: int) -> Iterator[HomeGroup]:
+    """Yield the chunks of a directory whose owners alternate, each with the node that owns most of it."""
+    for low in range(0, table.pages, _REPORT_PAGES):
+        pages = low + np.flatnonzero(table.owners[low : low + _REPORT_PAGES])
+        pages = pages[table.owners[pages] < LOST]
+        changes = pages[1:][np.diff(table.owners[pages]) != 0]
+        for chunk, count in Counter((changes // chunk_pages).tolist()).items():
+            if count > _MAX_OWNER_CHANGES:
+                owners = table.owners[chunk * chunk_pages :][:chunk_pages]
+                home = int(np.bincount(owners)[1:LOST].argmax())
+                yield HomeGroup(home, [home], [(chunk * chunk_pages, len(owners))], is_advice=True)

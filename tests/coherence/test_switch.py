@@ -164,6 +164,14 @@ def test_owners_become_homes_and_copies_stay(nodes):
     assert nodes.region(0).placement.is_unclaimed(2)
 
 
+def test_the_main_owner_gathers_homes_that_alternate(nodes):
+    nodes.fetch(1, 0, True, PAGES)
+    for page in range(0, PAGES, 8):
+        nodes.fetch(2, page, True)
+    nodes.take(*SwitchStep)
+    assert all(map(nodes.region(1).placement.is_mine, range(PAGES)))
+
+
 @pytest.mark.parametrize(
     "begin",
     [

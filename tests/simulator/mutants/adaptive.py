@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from dsm.coherence.adaptive import AdaptiveBulks, AdaptiveRegion, AdaptiveRequester
 from dsm.coherence.bulk import BulkRequests
 from dsm.coherence.messages import SwitchStep
@@ -81,7 +79,7 @@ def owner_replaced_after_report(node_lost, region, node):
 @mutant(74, breaks=RegionSwitch._set_homes, faults=HomeCrashes, **BUSY)
 def lost_page_unclaimed(set_homes, switch, new):
     """A lost page counts as untouched after the switch."""
-    switch._groups = [replace(group, runs=group.runs * bool(group.holders)) for group in switch._groups]
+    switch._groups = [group for group in switch._groups if group.holders]
     set_homes(switch, new)
 
 

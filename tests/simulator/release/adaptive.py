@@ -230,8 +230,8 @@ class BusyShape(AdaptiveShape):
     def draw_region(cls, random: Random, number: int, nodes: int) -> RegionInfo:
         """Draw a region."""
         region = super().draw_region(random, number, nodes)
-        size = random.choice((1 << 18, 1 << 19))
-        options = msgspec.structs.replace(region.options, nbytes=6 * size, page_size=size)
+        size, pages = random.choice(((1 << 18, 6), (1 << 19, 6), (1 << 16, 20)))
+        options = msgspec.structs.replace(region.options, nbytes=pages * size, page_size=size)
         return msgspec.structs.replace(region, options=options)
 
 
