@@ -4,8 +4,8 @@ Sequential consistency is a valid implementation of release consistency, and it 
 vector times.  So most `release` arrays start with that protocol, and `switch` converts them to the
 multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel, 1997).
 
-`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when other nodes take too many
-of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
+`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when other nodes take
+too many of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
   synchronized.  Such pages are falsely shared.
