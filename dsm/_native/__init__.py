@@ -211,9 +211,9 @@ class Board:
         return lib.dsm_board_links(self._board)
 
     @property
-    def interval(self) -> Any:
-        """A pointer to the number of synchronization calls that `wait` has collected, modulo 2**32."""
-        return lib.dsm_board_interval(self._board)
+    def interval(self) -> memoryview:
+        """A view of one number: the synchronization calls that `wait` has collected, modulo 2**32."""
+        return memoryview(ffi.buffer(lib.dsm_board_interval(self._board))).cast("I")
 
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""

@@ -110,8 +110,8 @@ SIGNAL_SAFE static void abandon_copy(void) {
 
 enum outcome { MAPPED, NOT_WANTED, CLOSED, NO_MAPS };
 
-/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps its
- * probe until it is written. */
+/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps
+ * its probe until it is written. */
 SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level,
                                      uint32_t need) {
   if (need == DSM_READ && level == DSM_WRITE) {

@@ -2,8 +2,8 @@
  *
  *   - The worker reports its first use of pages that were fetched, so that the manager can learn what it needs.
  *   - When a thread is done with pages that another node will probably take next, it gives up its access to them in
- *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so after
- *     a wrong guess, the next access maps the pages again without the manager.
+ *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
+ *     after a wrong guess, the next access maps the pages again without the manager.
  */
 #include "worker.h"
 

@@ -6,7 +6,8 @@
  * the wait reports the end of the link after the messages that the peer has already sent.
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
- * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest there.
+ * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest
+ * there.
  */
 #include "links.h"
 #include "os.h"

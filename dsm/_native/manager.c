@@ -33,8 +33,11 @@ struct member {
   struct dsm_worker_board *board; /* NULL: there is no such worker */
   uint64_t done_seen;             /* commands_done when it was last reported */
   uint64_t uses_seen;
-  int nudge_fd;                   /* wakes the worker's service thread */
+  int nudge_fd; /* wakes the worker's service thread */
 };
+
+/* What the wait did last.  The time until the next work depends mostly on this. */
+enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
 
 struct dsm_board {
   struct dsm_node_board *node;
@@ -48,9 +51,12 @@ struct dsm_board {
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct member members[DSM_WORKERS];
-  uint64_t spin_ns, end;   /* of the current wait */
-  uint64_t idle_since;     /* when the wait ran out of work; 0: it has just had some */
-  uint64_t deferred_until; /* when to send the deferred messages; 0: nothing is deferred */
+  uint64_t spin_ns, end; /* of the current wait */
+  uint64_t late_end;     /* the same while a short path is busy */
+  enum work last_work;
+  uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
+  uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
+  uint64_t deferred_until;            /* when to send the deferred messages; 0: nothing is deferred */
   struct dsm_links links;
   struct dsm_paths paths;
 };
@@ -248,6 +254,21 @@ static struct dsm_link *link_of(struct dsm_board *board, int fd) {
   return (uint32_t)fd < board->links.fds ? board->links.by_fd[fd] : NULL;
 }
 
+/* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
+ * manager.  So the wait polls only after the kinds of work that were recently followed by more. */
+static bool polling_pays(const struct dsm_board *board) { return board->long_pauses[board->last_work] < 2; }
+
+static void end_pause(struct dsm_board *board, enum work work) {
+  uint8_t *count = &board->long_pauses[board->last_work];
+  if (board->idle_since && dsm_now() - board->idle_since > board->spin_ns) {
+    *count += *count < 3;
+  } else if (board->idle_since) {
+    *count -= *count > 0;
+  }
+  board->idle_since = 0;
+  board->last_work = work;
+}
+
 /* Gather events and messages once, and offer them to the short paths.  Returns the number of events for Python. */
 static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_ns) {
   struct epoll_event ready[MOST_READY];
@@ -263,7 +284,7 @@ static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_n
     }
     found += collect(board, wait->events + 8 * (size_t)found, wait->max_events - found);
   }
-  if (found || count > 0) board->idle_since = 0;
+  if (found || count > 0) end_pause(board, found ? GOT_EVENT : GOT_MESSAGE);
   found = dsm_offer_events(&board->paths, (struct dsm_event *)wait->events, found);
   for (int i = 0; i < count; i++) {
     struct dsm_link *link = link_of(board, ready[i].data.fd);
@@ -290,7 +311,8 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
   struct dsm_paths *paths = &board->paths;
   for (bool is_first = true;; is_first = false) {
     uint64_t deadline = dsm_offer_pass(paths), now = dsm_now();
-    if (paths->to_python || (!is_first && now >= board->end)) return 0;
+    uint64_t end = paths->is_busy ? board->late_end : board->end;
+    if (paths->to_python || (!is_first && now >= end)) return 0;
     flush(board, false);
     if (paths->wants_advice) {
       wait->wants_advice = true;
@@ -298,9 +320,9 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
     }
     if (!board->idle_since) board->idle_since = now;
     int64_t sleep_ns = 0;
-    if (!is_first && !dsm_poll_again(now - board->idle_since, board->spin_ns)) {
+    if (!is_first && !(polling_pays(board) && dsm_poll_again(now - board->idle_since, board->spin_ns))) {
       flush(board, true);
-      uint64_t until = deadline && deadline < board->end ? deadline : board->end;
+      uint64_t until = deadline && deadline < end ? deadline : end;
       sleep_ns = until == UINT64_MAX ? -1 : until > now ? (int64_t)(until - now) : 0;
     }
     int found = serve(board, wait, sleep_ns);
@@ -331,6 +353,7 @@ int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd,
   if (board->links.fds && !load_relaxed(&board->node->has_peers)) store_relaxed(&board->node->has_peers, 1);
   board->spin_ns = (uint64_t)spin_ns;
   board->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
+  board->late_end = timeout_ns < 0 ? UINT64_MAX : board->end + (uint64_t)timeout_ns / 16;
   return dsm_board_continue(board, wait);
 }
 
@@ -346,7 +369,8 @@ static struct dsm_slot *slot_of(struct dsm_board *board, uint32_t worker, uint32
   return &board->members[worker].board->slots[slot];
 }
 
-static void wake(struct dsm_slot *slot) {
+static void wake(struct dsm_board *board, struct dsm_slot *slot) {
+  board->last_work = WOKE_THREAD;
   slot->is_withheld = false;
   store_ordered(&slot->state, DSM_SLOT_DONE);
   fence_ordered(); /* see dsm_slot_wait */
@@ -359,12 +383,12 @@ void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint3
   to->status = status;
   to->result = result;
   to->is_withheld = !status && is_waiting_call(to->op) && dsm_offer_grant(&board->paths, to->object, worker, slot);
-  if (!to->is_withheld) wake(to);
+  if (!to->is_withheld) wake(board, to);
 }
 
 void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot) {
   struct dsm_slot *to = slot_of(board, worker, slot);
-  if (to && to->is_withheld) wake(to);
+  if (to && to->is_withheld) wake(board, to);
 }
 
 void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text) {

@@ -89,7 +89,8 @@ SIGNAL_SAFE static uint64_t join_next(struct dsm_region *region, uint64_t last, 
 
 /* How many pages before `page` a fault may map: none, unless they were planned or it continues a backward scan. */
 SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t most) {
-  bool is_scan = page + 1 < region->pages && (load_relaxed(&region->applied[page + 1]) & DSM_LEVEL) >= (wanted & DSM_LEVEL);
+  uint8_t next = page + 1 < region->pages ? load_relaxed(&region->applied[page + 1]) & DSM_LEVEL : DSM_NONE;
+  bool is_scan = next && next >= (wanted & DSM_LEVEL);
   if (!is_scan && !(wanted & DSM_HINTS)) return 0;
   if (region->on_disk) return (page << region->page_shift) % SLAB_BYTES >> region->page_shift;
   return page < most ? page : most - 1;

@@ -140,9 +140,11 @@ bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, 
 
 uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   uint64_t earliest = 0;
+  paths->is_busy = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
     if (deadline && (!earliest || deadline < earliest)) earliest = deadline;
+    paths->is_busy |= paths->added[i]->is_busy;
   }
   return earliest;
 }

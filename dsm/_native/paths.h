@@ -52,6 +52,7 @@ struct dsm_path {
   bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
   /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
   uint64_t (*pass)(struct dsm_path *path);
+  bool is_busy; /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
   /* Set when the path is added: */
   struct dsm_board *board; /* for dsm_complete */
   struct dsm_paths *paths;

@@ -12,9 +12,9 @@
 #include "plans.h"
 #include "roles.h"
 
-#define WINDOW 32           /* requests in flight */
-#define PROBED_GRANTS 8     /* this many grants in a row are probed, which covers every phase ... */
-#define PROBE_INTERVAL 64   /* ... out of this many */
+#define WINDOW 32         /* requests in flight */
+#define PROBED_GRANTS 8   /* this many grants in a row are probed, which covers every phase ... */
+#define PROBE_INTERVAL 64 /* ... out of this many */
 #define MOST_PIECE_ORDER 6
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
@@ -55,7 +55,8 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
     if (count == 1 && is_contested(region, page, write)) return;
   }
   struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
-  if (last && last->kind == kind && last->region == number && last->write == write && last->page + last->count == page) {
+  if (last && last->kind == kind && last->region == number && last->write == write &&
+      last->page + last->count == page) {
     last->count += count;
   } else if (plans->finding_count < LENGTH(plans->findings) / (kind == DSM_FOUND_UNUSED ? 1 : 2)) {
     plans->findings[plans->finding_count++] = (struct dsm_finding){kind, number, page, count, write};
@@ -98,7 +99,8 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   plans->deadline = now + plans->patience_ns;
 }
 
-static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run, const message_t *asked) {
+static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run,
+                  const message_t *asked) {
   if (!run->probes && plans->current->grant % PROBE_INTERVAL >= PROBED_GRANTS) return;
   plans->is_probing = true;
   perform(plans->path, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);

@@ -146,6 +146,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
+    if (region->stamps && pages.flags & WRITE) memset(region->stamps + pages.page, current_stamp(region), pages.count);
     if (pages.flags & PLANNED) path->pages_planned += pages.count;
     perform(path, DSM_DO_RAISE, mark, region, &pages);
   }

@@ -83,6 +83,9 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
   return region->notes[page] & (write ? DSM_NOTE_CONTESTED_WRITE : DSM_NOTE_CONTESTED_READ);
 }
 
+/* AdaptiveRegion.current_stamp. */
+static inline uint8_t current_stamp(const region_t *region) { return (uint8_t)(*region->interval % 255 + 1); }
+
 static inline bool has_note(const region_t *region, const message_t *pages, uint8_t bits) {
   uint8_t all = 0;
   for (uint32_t i = 0; i < pages->count; i++) all |= region->notes[pages->page + i];

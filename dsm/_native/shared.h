@@ -224,7 +224,7 @@ struct dsm_worker_board {
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];
   _Alignas(64) _Atomic uint64_t uses_posted;
-  struct dsm_use uses[DSM_USES]; /* a ring */
+  struct dsm_use uses[DSM_USES];              /* a ring */
   _Alignas(64) _Atomic uint64_t sample_until; /* set by the manager: sample the faults that begin before this time */
   _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
   uint64_t samples_seen;

@@ -125,7 +125,8 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   if (lead == WEAK_LEAD && region->notes[page] & DSM_NOTE_GROUPED) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || region->homes) {
-    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, trail->calls * 2u + is_requested});
+    uint32_t detail = trail->calls * 2u + is_requested;
+    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, detail});
     if (lead == STRONG_LEAD || (!write && ++path->unseen_faults == FAULT_BATCH)) {
       perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
     }

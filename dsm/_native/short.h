@@ -14,8 +14,8 @@ enum {
   DSM_NOTE_BUSY = 1,
   DSM_NOTE_PINNED = 2,
   DSM_NOTE_HELD = 4,
-  DSM_NOTE_PLANNED = 8,          /* the latest request for the page came from a plan */
-  DSM_NOTE_CONTESTED_READ = 16,  /* faults of this kind are expected, and no prediction could avoid them */
+  DSM_NOTE_PLANNED = 8,         /* the latest request for the page came from a plan */
+  DSM_NOTE_CONTESTED_READ = 16, /* faults of this kind are expected, and no prediction could avoid them */
   DSM_NOTE_CONTESTED_WRITE = 32,
   DSM_NOTE_MIGRATORY = 64, /* nodes take turns writing to the page */
   DSM_NOTE_GROUPED = 128   /* Python remembers a run that was used together with the page */
@@ -34,6 +34,9 @@ struct dsm_short_region {
   uint8_t *states, *counters[3], *twinned, *grouped;
   uint16_t *owners, *homes;
   uint64_t *copysets;
+  /* AdaptiveRegion, or `stamps` is NULL: */
+  uint8_t *stamps;
+  uint32_t *interval, contention, contention_interval, contention_limit, conflict_weight;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages, chunk_pages;
@@ -56,17 +59,17 @@ struct dsm_short_message {
 /* ---- effects ---- */
 
 enum {
-  DSM_DO_SEND,         /* to node `argument`; DATA takes its pages along */
-  DSM_DO_RAISE,        /* to the level that the message grants; `argument` is the marked page */
-  DSM_DO_LOWER,        /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
-  DSM_DO_WAKE,         /* the waiter `argument` */
-  DSM_DO_DISCARD,      /* the frames are obsolete */
-  DSM_DO_PROBE,        /* find out which pieces of 1 << `argument` pages the workers use */
-  DSM_DO_TAKE_USES,    /* pass the pages that the workers have used to dsm_plans_found */
-  DSM_DO_END_PROBE,    /* pass the pieces that they have not used to dsm_plans_found */
-  DSM_DO_RESUME,       /* wake the waiter `argument`, whose grant was withheld */
-  DSM_DO_ASK_ADVICE,   /* let Python read the log or a plan's findings; it need not take the pages back for that */
-  DSM_DO_CALL_ENGINE   /* Python must take the pages back */
+  DSM_DO_SEND,       /* to node `argument`; DATA takes its pages along */
+  DSM_DO_RAISE,      /* to the level that the message grants; `argument` is the marked page */
+  DSM_DO_LOWER,      /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
+  DSM_DO_WAKE,       /* the waiter `argument` */
+  DSM_DO_DISCARD,    /* the frames are obsolete */
+  DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
+  DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */
+  DSM_DO_END_PROBE,  /* pass the pieces that they have not used to dsm_plans_found */
+  DSM_DO_RESUME,     /* wake the waiter `argument`, whose grant was withheld */
+  DSM_DO_ASK_ADVICE, /* let Python read the log or a plan's findings; it need not take the pages back for that */
+  DSM_DO_CALL_ENGINE /* Python must take the pages back */
 };
 
 struct dsm_short_effect {
@@ -113,6 +116,7 @@ enum {
   DSM_DID_TOUCH,   /* a: worker */
   DSM_DID_MISS,    /* the directory declined a read-ahead */
   DSM_DID_COPY,    /* the page's home now lists this node */
+  DSM_DID_CONTEST, /* the region has had too much contention */
   DSM_DID_OVERFLOW /* a: counter, b: number of pages */
 };
 

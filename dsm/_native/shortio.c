@@ -116,17 +116,17 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
   uint64_t argument = effect->argument;
   dsm_path_recorded(&io->hooks);
   switch (effect->kind) {
-  case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
-  case DSM_DO_RAISE: raise_level(io, region, message, argument); break;
-  case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
-  case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
-  case DSM_DO_DISCARD: discard(io, region, message); break;
-  case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
-  case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
-  case DSM_DO_END_PROBE: end_probe(io, region, message); break;
-  case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
-  case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;
-  default: dsm_path_alert(&io->hooks);
+    case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
+    case DSM_DO_RAISE: raise_level(io, region, message, argument); break;
+    case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
+    case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
+    case DSM_DO_DISCARD: discard(io, region, message); break;
+    case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
+    case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
+    case DSM_DO_END_PROBE: end_probe(io, region, message); break;
+    case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
+    case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;
+    default: dsm_path_alert(&io->hooks);
   }
   return true;
 }
@@ -137,7 +137,8 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
 static uint64_t poll_holds(struct dsm_short_io *io) {
   struct dsm_short *path = io->path;
   for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
-    uint64_t time = hold->is_mapped ? 0 : dsm_mapped_at(io->hooks.board, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
+    if (hold->is_mapped) continue;
+    uint64_t time = dsm_mapped_at(io->hooks.board, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
     if (time) dsm_short_mapped(path, hold, time);
   }
   return dsm_now();
@@ -198,6 +199,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   struct dsm_short *path = io->path;
   if (path->deadline) dsm_short_tick(path, poll_holds(io));
   uint64_t deadline = dsm_plans_advance(io->plans, dsm_now());
+  hooks->is_busy = path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
   return path->deadline && (!deadline || path->deadline < deadline) ? path->deadline : deadline;
 }
 
@@ -249,8 +251,12 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
 struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discards *discards) {
   struct dsm_short_io *io = calloc(1, sizeof *io);
   if (!io) return NULL;
-  io->hooks = (struct dsm_path){
-      .event = on_event, .message = on_message, .header = on_header, .call = on_call, .grant = on_grant, .pass = on_pass};
+  io->hooks = (struct dsm_path){.event = on_event,
+                                .message = on_message,
+                                .header = on_header,
+                                .call = on_call,
+                                .grant = on_grant,
+                                .pass = on_pass};
   io->plans = plans;
   io->discards = discards;
   io->path = plans->path;

@@ -254,7 +254,7 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-/* RELEASING in dsm/wire/calls.py, without the rare ones: locks, barriers, atomics, semaphores, events and conditions. */
+/* RELEASING in dsm/wire/calls.py, for locks, barriers, atomics, semaphores, events and conditions. */
 static bool is_releasing(uint32_t op) {
   return op == 33 || op == 34 || (op >= 36 && op <= 39) || op == 44 || op == 46 || op == 49 || op == 53;
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import abc
 from collections import deque
-from collections.abc import Callable, MutableSequence
+from collections.abc import Callable
 from typing import TypeAlias
 
 import numpy as np
@@ -43,9 +43,9 @@ class EngineBase(abc.ABC):
         self.now = 0
         #: Number of calls to `Engine.age`.
         self.ages = 0
-        #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces the
-        #: list with its board's counter.
-        self.interval: MutableSequence[int] = [0]
+        #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces it
+        #: with its board's counter.
+        self.interval = memoryview(bytearray(4)).cast("I")
         #: The members of the current epoch, including this node.
         self.nodes: tuple[int, ...] = ()
         #: Nodes that were declared dead.

@@ -105,7 +105,7 @@ class Flag(IntFlag):
     CONFIRM = 16
     #: In a request, asks for the home of the pages as well.  In an answer, hands the home over.
     HOME = 32
-    #: Belongs to a prefetch plan.  This is only a hint to send the pages without a loan; any node may drop it.
+    #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
     PLANNED = 64
 
 

@@ -1,11 +1,12 @@
 """The planner: learns which pages this node needs after the grants of one barrier, lock or other object.
 
-Grants are numbered, and a *step* is the time until the node's next grant.  Pages that had to be fetched in two
-steps, up to `MAX_PERIOD` grants apart, are planned for every further step at that distance.  Each run of pages
-has its own period.  ``dsm/_native/plans.c`` carries out the plan, and reports the steps that did not fit it.
+Grants are numbered, and a *step* is the time until the node's next grant.  Pages that had to be fetched in
+two steps, up to `MAX_PERIOD` grants apart, are planned for every further step at that distance.  Each run of
+pages has its own period.  ``dsm/_native/plans.c`` carries out the plan, and reports the steps that did not
+fit it.
 
-A plan that works hides the faults that taught it.  So C probes some steps, and the planner drops the pages that
-went unused.  docs/internals/plans.md explains the design.
+A plan that works hides the faults that taught it.  So C probes some steps, and the planner drops the pages
+that went unused.  docs/internals/plans.md explains the design.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dsm.coherence.hold import key_of, page_of
 MAX_PERIOD = 8
 #: Maximum number of runs in a plan.
 _MAX_RUNS = 4096
-#: After this many reports without a calm period, the planner pauses.  Each pause is twice as long as the last.
+#: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
 _PATIENCE = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
@@ -29,7 +30,7 @@ _CONTESTED_PAGES = 4
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
 _GAP_PAGES = 4
-#: Added to the key of a page for a read.  Writes come first, because a page that is writable is also readable.
+#: Added to the key of a page for a read.  Writes come first, because a writable page is also readable.
 _READ = 1 << 96
 
 
@@ -120,7 +121,7 @@ class Planner:
     """The plan of one synchronization object on one node."""
 
     def __init__(self) -> None:
-        #: (period, phase) -> the accesses to prepare at each grant whose number modulo the period is the phase.
+        #: (period, phase) -> the accesses to prepare at each grant for which grant % period == phase.
         self.plan: dict[tuple[int, int], AccessSet] = {}
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
@@ -166,7 +167,7 @@ class Planner:
         self._add_repeats(grant, lacked)
         return list(contested)
 
-    def runs(self) -> list[tuple[int, ...]]:
+    def runs(self) -> list[tuple[int, int, int, bool, int, int]]:
         """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
         rows = [(*access, *timing) for timing, accesses in self.plan.items() for access in accesses]
         return sorted(rows, key=lambda row: not row[3])[:_MAX_RUNS]
@@ -181,9 +182,8 @@ class Planner:
         total = len(lacked)
         for period in range(1, MAX_PERIOD + 1):
             timing = period, grant % period
-            again = (lacked & self._history.get(grant - period, _NOTHING)) - self._rejected.get(
-                timing, _NOTHING
-            )
+            again = lacked & self._history.get(grant - period, _NOTHING)
+            again -= self._rejected.get(timing, _NOTHING)
             if 2 * len(again) < total:  # a small overlap may be chance, so it must happen twice
                 again &= self._history.get(grant - 2 * period, _NOTHING)
             if again:

@@ -527,7 +527,7 @@ class Holder:
         self.lower(message)
 
     def lower(self, message: Message) -> None:
-        """Revoke the workers' access for a FETCH or INVALIDATE whose pages are already in their transient state."""
+        """Revoke the workers' access for a FETCH or INVALIDATE whose pages have their transient state."""
         region = self.region
         page, count = message.page, message.count
         level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE

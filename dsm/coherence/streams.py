@@ -18,6 +18,9 @@ from typing import TypeAlias
 #: A run may extend beyond either end of the region.
 Proposal: TypeAlias = Sequence[tuple[int, int, int]]
 
+#: In a long scan, a window may exceed its usual limit by this factor, once the scan has covered this many
+#: such windows.
+_LONG_SCAN_FACTOR = 4
 #: A repeated scan for reading may pass its known end once it has covered this many pages.
 _LONG_REPEAT = 16
 #: Maximum number of steps in a window of a `Stride`.  Each step costs a request, and two windows should fit
@@ -56,7 +59,7 @@ class Scan:
         self._smallest, self._largest = smallest * self._step, largest
         self._write = write
         #: The last window is [start, end).  Its first use opens the next one.
-        self._start = self._end = page * self._sign
+        self._origin = self._start = self._end = page * self._sign
         self._window = 0
         #: The furthest position that the worker is known to have used.
         self._reached = self._start
@@ -88,7 +91,9 @@ class Scan:
 
     def _advance(self, start: int) -> Proposal:
         sign = self._sign
-        window = self._window = min(max(self._smallest, 2 * self._window), self._largest)
+        earned = (start - self._origin) // _LONG_SCAN_FACTOR
+        largest = min(max(self._largest, earned), _LONG_SCAN_FACTOR * self._largest)
+        window = self._window = min(max(self._smallest, 2 * self._window), largest)
         self._start, self._end = start, start + window
         self._repeated = range(0)
         # A long scan may skip a few pages: its rows are slightly longer than a step, or its loop is unrolled.

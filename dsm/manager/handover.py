@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import ffi, lib
+from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.hold import key_of, page_of
@@ -27,7 +28,7 @@ from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import TABLES, State
 from dsm.coherence.streams import Proposal
 from dsm.coherence.transactions import DirectoryTransaction
-from dsm.limits import HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
+from dsm.limits import CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.manager.plans import PlanTable
 from dsm.types import RegionInfo
 
@@ -80,6 +81,10 @@ class Reservations:
             "chunk_pages": region.placement.chunk_pages,
             "member_count": len(members),
         }
+        if isinstance(region, AdaptiveRegion):
+            fields["stamps"] = ffi.from_buffer("uint8_t[]", region.stamps)
+            fields["interval"] = ffi.from_buffer("uint32_t[]", region.engine.interval)
+            fields |= {"contention_limit": region.contention_limit, "conflict_weight": CONFLICT_WEIGHT}
         #: The region's `struct dsm_short_region`, which points into the arrays of `region`.
         self.native = ffi.new("struct dsm_short_region *", fields)
 
@@ -227,6 +232,8 @@ class Handover:
                 self._propose(number, region.read_ahead.touched(page, a), False)
             elif kind == _MISS:
                 region.read_ahead.declined(page)
+            elif kind == lib.DSM_DID_CONTEST and isinstance(region, AdaptiveRegion):
+                region.want_switch()
             elif kind != _COPY:
                 self.regions[number].counters[a].carry(page, b)
             elif isinstance(region, ReleaseRegion):

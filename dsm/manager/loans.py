@@ -172,7 +172,7 @@ class FrameLoans:
         }
         #: Number of pages that this node has borrowed.
         self.pages_in = 0
-        #: A bit for each node below 64 that may accept loans.  The short path leaves long runs for them to Python.
+        #: A bit for each node below 64 that may accept loans.  Long runs for them are left to Python.
         self.borrowers = MESSAGE_MASK if enabled else 0
 
     def receive(self, link: Link, fields: Fields, payload: memoryview) -> None:

@@ -50,8 +50,8 @@ class PlanTable:
         if not plan:
             return
         found: tuple[list[Access], ...] = [], []
-        for kind, *access in _FINDING.iter_unpack(self._findings[: native.finding_count * _FINDING.size]):
-            found[kind].append(Access(*access))
+        for kind, *fields in _FINDING.iter_unpack(self._findings[: native.finding_count * _FINDING.size]):
+            found[kind].append(Access(*fields))
         used, unused = map(AccessSet.of, found)
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
