@@ -13,8 +13,7 @@
 #include "roles.h"
 
 #define WINDOW 32         /* requests in flight */
-#define PROBED_GRANTS 8   /* this many grants in a row are probed, which covers every phase ... */
-#define PROBE_INTERVAL 64 /* ... out of this many */
+#define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define MOST_PIECE_ORDER 6
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
@@ -101,15 +100,17 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
 
 static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run,
                   const message_t *asked) {
-  if (!run->probes && plans->current->grant % PROBE_INTERVAL >= PROBED_GRANTS) return;
+  if (!run->probes && plans->current->grant % PROBE_INTERVAL >= run->period) return;
   plans->is_probing = true;
   perform(plans->path, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);
   /* The planner has seen the ends only as precisely as dsm_plans_watch divides a window of read-ahead. */
   uint64_t width = run->probes & ~(uint64_t)DSM_PROBE_PIECES ? UINT64_C(1) << piece_order(run->count, 2) : 0;
+  /* Reading a few pages too many does little harm, but writing them takes them away from their users. */
+  uint32_t order = run->write ? 0 : piece_order(width, 8);
   for (uint64_t page = asked->page; width && page < asked->page + asked->count; page++) {
     bool is_head = run->probes & DSM_PROBE_HEAD && page - run->page < width;
     bool is_tail = run->probes & DSM_PROBE_TAIL && run->page + run->count - page <= width;
-    if (is_head || is_tail) perform(plans->path, DSM_DO_PROBE, 0, region, &(message_t){.page = page, .count = 1});
+    if (is_head || is_tail) perform(plans->path, DSM_DO_PROBE, order, region, &(message_t){.page = page, .count = 1});
   }
 }
 
