@@ -6,6 +6,7 @@
  */
 #include "worker.h"
 
+#define EXPECTANT_WAITS 64                       /* after a command */
 #define LEVEL_BITS UINT64_C(0x0303030303030303)  /* DSM_LEVEL of eight pages */
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
 
@@ -102,6 +103,17 @@ static void sweep(void) {
 
 SIGNAL_SAFE bool dsm_has_commands(void) {
   return load_ordered(&dsm_worker.board->commands_posted) != load_ordered(&dsm_worker.board->commands_done);
+}
+
+/* Running commands costs each wait two system calls, so a thread offers it only if there have been some recently.  This
+ * is a guess, so races between threads do no harm. */
+SIGNAL_SAFE bool dsm_expects_commands(void) {
+  static _Atomic uint64_t seen, waits_left;
+  uint64_t posted = load_relaxed(&dsm_worker.board->commands_posted), left = load_relaxed(&waits_left);
+  if (posted != load_relaxed(&seen)) left = EXPECTANT_WAITS;
+  store_relaxed(&seen, posted);
+  store_relaxed(&waits_left, left - (left > 0));
+  return left > 0;
 }
 
 void dsm_lock_commands(void) {

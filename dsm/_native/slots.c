@@ -185,11 +185,11 @@ SIGNAL_SAFE static void stand_in_for_service(void) {
   }
 }
 
-/* Poll for the answer.  If the cluster has other nodes, also run the manager's commands (commands.c). */
+/* Poll for the answer.  If commands are likely, also run them (commands.c). */
 SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
                                   uint32_t *status, uint64_t *result) {
   _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
-  bool stands_in = load_relaxed(&dsm_worker.node->has_peers), has_ended = false;
+  bool stands_in = dsm_expects_commands(), has_ended = false;
   sigset_t mask;
   if (stands_in) {
     dsm_block_signals(&mask);

@@ -274,6 +274,7 @@ void dsm_unblock_threads(void);
 /* Reduce pages of a region that was entered to their wanted level.  Pages that expire up to `now` lose all access. */
 SIGNAL_SAFE void dsm_reduce_access(struct dsm_region *region, uint64_t page, uint64_t count, uint64_t now);
 SIGNAL_SAFE bool dsm_has_commands(void);
+SIGNAL_SAFE bool dsm_expects_commands(void);
 /* Run all commands and acknowledge them.  The caller then rings. */
 void dsm_run_commands(void);
 SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
