@@ -85,6 +85,7 @@ static void end_step(struct dsm_plans *plans) {
 /* The threads that leave a barrier together share one step. */
 static void begin_step(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
+  if (!plans->begun_count) plans->deadline = now + plans->patience_ns; /* later grants must not prolong the wait */
   while (plans->begun_count < plans->grant_count && plans->grants[plans->begun_count].object == object) {
     plans->begun_count++;
   }
@@ -95,7 +96,6 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   plans->is_probing = false;
   plans->next_run = plans->finding_count = 0;
   plans->next_page = 0;
-  plans->deadline = now + plans->patience_ns;
 }
 
 static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run,
