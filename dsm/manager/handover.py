@@ -260,7 +260,7 @@ class Handover:
         `adopt_payloads` runs when the engine knows C's requests, but has not changed them yet.
         """
         engine, native = self.engine, self.native
-        lib.dsm_plans_resume(self.plans.native)
+        self.plans.resume_threads()
         self.continue_numbers()
         if native.hold_count:
             self.adopt_holds(now)

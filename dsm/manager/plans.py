@@ -44,6 +44,10 @@ class PlanTable:
         self._groups: deque[Access] = deque()
         self._contested: deque[tuple[int, int, int, int]] = deque()
 
+    def resume_threads(self) -> None:
+        """Wake the threads that are waiting for planned pages (ordering rule 77)."""
+        lib.dsm_plans_resume(self.native)
+
     def read_report(self) -> None:
         """Revise the plan whose step has just ended with findings, if there is one."""
         native, plan = self.native, self.native.report

@@ -86,6 +86,7 @@ def run_litmus(
     same_page: bool,
     parts: Parts | None = None,
     check: bool = True,
+    cluster_class: type[SimulatedCluster] = SimulatedCluster,
 ) -> list[tuple[int, ...]]:
     """Run several rounds of a test under sequential consistency and return the outcomes.
 
@@ -103,6 +104,8 @@ def run_litmus(
         Classes of the simulation.
     check
         Whether to check the cluster after the programs have ended.
+    cluster_class
+        The kind of cluster that fits `parts`.
 
     Returns
     -------
@@ -122,7 +125,7 @@ def run_litmus(
     pages = ROUNDS if same_page else 2 * ROUNDS
     options = RegionOptions(nbytes=pages * 65536, page_size=65536, home="cyclic")
     shape.regions.append(RegionInfo(1, options, ADDRESS_LOW, tuple(range(shape.nodes))))
-    cluster = SimulatedCluster(seed, shape, parts)
+    cluster = cluster_class(seed, shape, parts)
     random = cluster.world.random
 
     programs: dict[int, list[Operation]] = {}

@@ -581,15 +581,20 @@ class SimulatedNode:
     def store(self, transfer: Transfer, words: int) -> None:
         """Store the first `words` words of each page that is still wanted."""
         message = transfer.message
-        home = self.regions[message.region]
         for first, count in self.engine.wanted_runs(message):
             if first < message.page or first + count > message.page + message.count:
                 raise Violation(f"wanted_runs of {message_text(message)} names pages {first} + {count}")
-            for page in range(first, first + count):
-                home.truth.overwritten(self.number, page, "receives into")
-                home.changed(page)
-                home.to_discard.discard(page)
-                home.frames[page][:words] = transfer.payload[page - message.page][:words]
+            self.store_run(transfer, first, count, words)
+
+    def store_run(self, transfer: Transfer, first: int, count: int, words: int) -> None:
+        """Store the first `words` words of some pages of a payload."""
+        message = transfer.message
+        home = self.regions[message.region]
+        for page in range(first, first + count):
+            home.truth.overwritten(self.number, page, "receives into")
+            home.changed(page)
+            home.to_discard.discard(page)
+            home.frames[page][:words] = transfer.payload[page - message.page][:words]
 
     def borrow(self, sender: int, lent: LentPages) -> None:
         """Copy pages from the sender's frames, or close the link if it has cancelled the loan."""

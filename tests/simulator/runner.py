@@ -37,6 +37,7 @@ from simulator.mutants import (
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
 from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
+from simulator.plans import PLANS_PARTS
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.savepoints import (
@@ -90,12 +91,13 @@ MODELS = {
     "short_release": Model(
         ShortReleaseCluster, SHORT_RELEASE_PARTS, short.release_mutant, 2_000, frozenset(TRANSITIONS)
     ),
+    "plans": Model(ShortCluster, PLANS_PARTS, short.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),
 }
 #: Models that also run with high node numbers, as ``wide_sequential`` and so on.
-WIDE = ("sequential", "release", "release_eviction", "adaptive", "bounded", "short", "short_release")
+WIDE = ("sequential", "release", "release_eviction", "adaptive", "bounded", "short", "short_release", "plans")
 MODELS |= {
     f"wide_{name}": MODELS[name]._replace(parts=replace(MODELS[name].parts, is_wide=True), mutants=Mutants())
     for name in WIDE

@@ -1,243 +1,378 @@
-"""Runs the short path and the Python path side by side, on the same schedule.
+"""Runs the short path in C in front of each node's engine, as a manager does.
 
-Each node has two engines.  The *reference* drives the simulation, so all the usual checks apply to it.  The
-*follower* gets the same events, but they are offered to the real C code first, as in a manager.  After every
-event, both must have produced the same effects.  Whenever the follower takes its pages back from C, the whole
-state of both engines must be equal.
-
-The reference imitates the two intended differences: for a fault that C takes, read-ahead runs later, and a
-leftover read-ahead mark on the page is dropped.
+A node offers each event to the real C code first, and performs C's effects immediately, like ``shortio.c``.
+If C declines the event or calls the engine, and also at random moments, the engine takes the pages back.  All
+the usual checks of memory, losses and progress apply.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, partial
 from random import Random
 from typing import Any
 
 import msgspec
-import numpy as np
 
 from dsm._native import ffi, lib
-from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Discard, Effect, Fill, Kind, Lower, Message, Raise, Send, SendPages, Wake
-from dsm.coherence.release.intervals import Log
+from dsm.coherence.messages import Discard, Effect, Fill, Flag, Kind, Level, Lower, Message, Raise, Send, SendPages, Wake
 from dsm.manager.handover import Handover, message_of
 from dsm.types import RegionInfo
 from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
-from simulator.node import SimulatedNode
+from simulator.failures import Losses
+from simulator.network import Transfer
+from simulator.node import Event, SimulatedNode
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster, ReleaseShape
+from simulator.thread import Thread
+from simulator.trace import What
+from simulator.truth import Truth
+from simulator.worker import SimulatedWorker
 from simulator.world import Violation
 
-#: The methods through which a simulated node changes its engine.
-_EVENTS = (
-    "add_region", "age", "applied", "cancel", "diff_arrived", "diffed", "drop_region", "fault", "lowered",
-    "message", "node_lost", "pin", "prefetch", "received", "rehome", "tick", "touched", "unpin",
-    "worker_gone", "evict", "take_over",
-)  # fmt: skip
-#: Attributes that are not protocol state.  `_until` is compared without its expired entries.
-_IGNORED = frozenset({"_recent", "_until", "changed", "effects", "handlers", "taken"})
-_PLAIN = frozenset({int, bool, str, bytes, bytearray, type(None), Message, RegionInfo})
+_NO_MARK = (1 << 64) - 1
+_LISTS = ("request", "wait", "transaction", "revocation", "inbox")
 
 
-class Comparison:
-    """Intercepts the events of a reference engine and repeats them on a follower with a short path."""
+def _native_message(message: Message) -> Any:
+    return ffi.new("struct dsm_short_message *", msgspec.structs.astuple(message))
 
-    def __init__(self, node: SimulatedNode, tally: Counter[str]) -> None:
-        reference = self.reference = node.engine
-        follower = self.follower = Engine(reference.node, reference.patience)
-        self.handover = Handover(follower)
+
+class ShortNode(SimulatedNode):
+    """A node whose engine takes turns with the short path."""
+
+    #: How often the node is short of memory when it hands its pages over; each node draws one of these.
+    GATE_CHANCES: tuple[float, ...] = (0, 0, 0, 0, 0.3, 1)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.random = Random(f"short path {self.world.seed} {self.number}")
+        self.handover = Handover(self.engine)
         self.native = self.handover.native
-        self.world = node.world
-        self.tally = tally
-        #: The node whose message is being handled.
-        self.sender = -1
-        self._is_inside = False
-        #: Since the last hand-over: the faults that C took, and the effects that it leaves to `take_back`.
-        self._faults: list[tuple[int, int, int, bool]] = []
-        self._lowers: dict[int, Lower] = {}
-        self._discards: list[Discard] = []
-        self._intercept(reference, follower, _EVENTS)
-        self._intercept(reference.fence, follower.fence, ("release", "acquire"))
-        node._message = partial(self._from, node._message, lambda what: what[0])
-        node.end = partial(self._from, node.end, lambda transfer: transfer.sender.number)
+        self._callback = self.native.perform = ffi.callback(
+            "bool(struct dsm_short *, struct dsm_short_effect *)", self._perform
+        )
+        #: True from a hand-over until the engine takes the pages back.
+        self.is_in_c = False
+        #: While this is True, the engine keeps the pages.
+        self.is_parked = False
+        self._takeover_chance = Random(f"takeovers {self.world.seed}").choice((0, 0, 0.02, 0.2))
+        self._gate_chance = self.random.choice(self.GATE_CHANCES)
+        #: The first exception of an effect, which cannot pass through C.
+        self._error: Exception | None = None
+        #: The tokens of C's revocations, and the payloads that C is receiving.
+        self._tokens: set[int] = set()
+        self._payloads: set[Transfer] = set()
+        #: Waiter -> when its thread mapped the page.
+        self._mapped_at: dict[int, int] = {}
+        self._pass_due: int | None = None
+        #: True if the next event is one that C has declined.
+        self._is_declined = False
+        #: Kind of C's effect -> ``perform(message, argument)``.
+        self.performers: dict[int, Callable[[Message, int], bool | None]] = {
+            lib.DSM_DO_SEND: self._send_for_c,
+            lib.DSM_DO_RAISE: self.raise_for_c,
+            lib.DSM_DO_LOWER: self._lower_for_c,
+            lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
+            lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
+            lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
+            lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
+        }
 
-    def _intercept(self, reference: object, follower: object, names: tuple[str, ...]) -> None:
-        for name in names:
-            both = getattr(reference, name), getattr(follower, name)
-            setattr(reference, name, partial(self._event, name, *both))
+    def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
+        """Add a region while the cluster rests."""
+        self.is_parked = True
+        super().add_region(region, truth, fill)
+        self.handover.add_region(region)
+        self.is_parked = False
 
-    def follow_log(self, log: Log) -> None:
-        """Give the follower its own log of write notices."""
-        self.follower.fence.log = log
-        self._intercept(self.reference.fence.log, log, ("learn",))
+    def _drop(self, number: int) -> None:
+        self.handover.drop_region(number)
+        super()._drop(number)
 
-    def _from(self, handler: Callable[[Any], None], sender_of: Callable[[Any], int], what: Any) -> None:
-        self.sender = sender_of(what)
-        handler(what)
+    def release(self, waiter: int) -> None:
+        """Free the slot of a thread that has mapped its page."""
+        self._mapped_at[waiter] = self.world.now
+        super().release(waiter)
 
-    # -- one event ---------------------------------------------------------------------------------------
+    # -- taking turns ------------------------------------------------------------------------------------
 
-    def _event(
-        self, name: str, lead: Callable[..., Any], follow: Callable[..., Any], *arguments: Any, **options: Any
-    ) -> Any:
-        if self._is_inside:
-            return lead(*arguments, **options)
-        self._is_inside = True
-        try:
-            if self._offer(name, arguments):
-                return self._compare_with_c(name, lead, arguments)
+    def _step(self, _: Any) -> None:
+        is_declined, self._is_declined = self._is_declined, False
+        if not is_declined and self.random.random() < 0.9:
+            self._hand_over()
+        if self.dead:
+            return
+        if not self.is_in_c:
+            super()._step(None)
+            return
+        event = self.inbox.popleft()
+        if self.random.random() >= self._takeover_chance and self._offer(event):
+            self.finish_pass()
+        elif not self.dead:
+            self.inbox.appendleft(event)
+            self._is_declined = True
             self.take_back()
-            start = len(self.reference.effects)
-            result = lead(*arguments)
-            self.follower.nodes = self.reference.nodes
-            follow(*arguments)
-            self._expect(f"effects of {name}", self.reference.effects[start:], self.follower.take())
-            if name == "add_region":
-                self.handover.add_region(*arguments)
-            elif name == "drop_region":
-                self.handover.drop_region(*arguments)
-            self.handover.hand_over()
-            return result
-        finally:
-            self._is_inside = False
+        if not self.dead:
+            self._continue(None)
 
-    def _offer(self, name: str, arguments: tuple[Any, ...]) -> bool:
-        if name == "fault":
-            return lib.dsm_short_fault(self.native, *arguments)
-        if name == "lowered":
-            return lib.dsm_short_lowered(self.native, arguments[0])
-        if name in ("message", "received"):
-            message = ffi.new("struct dsm_short_message *", msgspec.structs.astuple(arguments[0]))
-            return lib.dsm_short_receive(self.native, self.sender, message, arguments[1])
-        return False
+    def _continue(self, _: Any) -> None:
+        super()._continue(None)
+        if not self._busy:
+            self._hand_over()
 
-    def _compare_with_c(self, name: str, lead: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
-        native, reference = self.native, self.reference
-        effects = [self._effect(each) for each in native.effects[0 : native.effect_count]]
-        native.effect_count, native.has_acted = 0, True
-        for effect in effects:
-            if type(effect) is Raise:
-                reference.regions[effect.region].marks.discard(effect.page)
-            elif type(effect) is Lower:
-                self._lowers[effect.token] = effect
-        if name == "fault":
-            region, page, write, _, worker, *_ = arguments
-            self._faults.append((region, page, worker, write))
-            lead = reference.adopt_fault
-        elif name == "lowered":
-            del self._lowers[arguments[0]]
-        else:
-            name = Kind(arguments[0].kind).name
-        self.tally[f"C took {name}"] += 1
-        start = len(reference.effects)
-        lead(*arguments)
-        expected = []
-        for effect in reference.effects[start:]:
-            if type(effect) is Discard:
-                self._discards.append(effect)
-            elif type(effect) is not Fill or self.handover.regions[effect.region].native.has_fill:
-                expected.append(effect)
-        self._expect(f"effects of {name} in C", expected, effects)
-
-    def _effect(self, native: Any) -> Effect:
-        message, argument = message_of(native.message), native.argument
-        return {
-            lib.DSM_DO_SEND: Send(argument, message),
-            lib.DSM_DO_SEND_LATER: Send(argument, message),
-            lib.DSM_DO_SEND_PAGE: SendPages(argument, message),
-            lib.DSM_DO_RAISE: Raise(message.region, message.page, 1, argument),
-            lib.DSM_DO_LOWER: Lower(message.region, message.page, 1, argument, self.native.last_token),
-            lib.DSM_DO_WAKE: Wake(argument, 0),
-        }[native.kind]
+    def _hand_over(self) -> None:
+        if self.is_in_c or self.is_parked or self.dead:
+            return
+        self.is_in_c = True
+        self.native.is_gated = self.random.random() < self._gate_chance
+        self.native.borrowers = _NO_MARK if self.world.lends else 0
+        self.call_c(self.handover.hand_over, self.world.now)
+        self.finish_pass()
 
     def take_back(self) -> None:
-        """Let the follower read what C has done, and compare the two engines."""
-        if not self.native.has_acted:
+        """Let the engine adopt C's work."""
+        if self.random.random() < 0.5:
+            self.call_c(lib.dsm_short_tick, self.native, self._poll_holds())
+        tally = self.losses.tally
+        for name in _LISTS:
+            tally[f"adopted: {name}"] += getattr(self.native, f"{name}_count")
+        tally["adopted: payload"] += len(self._payloads)
+        for token in self._tokens:  # the engine repeats the commands
+            self.lowering.pop(token, None)
+        self._tokens.clear()
+        self._payloads.clear()
+        self.call_c(self.handover.take_back, self._poll_holds())
+        self.is_in_c = False
+        self.collect()
+
+    def enter_python(self, _: Any) -> None:
+        """Do nothing, in an event that C declines."""
+
+    def _interrupt(self, handler: Callable[[Any], None]) -> None:
+        """Leave C, possibly after other events of the same pass."""
+        self.post((handler, None))
+        if self.random.random() < 0.7 and not self._is_declined:
+            self.inbox.rotate()
+
+    def finish_pass(self) -> None:
+        """Do what is due in C, and set a timer for C's next deadline."""
+        if self.native.deadline:
+            self.call_c(lib.dsm_short_tick, self.native, self._poll_holds())
+        self.pass_at(self.native.deadline)
+
+    def pass_at(self, deadline: int) -> None:
+        """Make sure that a pass follows a deadline, unless it is 0."""
+        if deadline and not self.dead and (self._pass_due is None or deadline < self._pass_due):
+            self._pass_due = deadline
+            self.world.at(deadline + self.world.pause(), self._ring_pass, deadline)
+
+    def _ring_pass(self, deadline: int) -> None:
+        if self._pass_due == deadline:
+            self._pass_due = None
+            self.post((self._pass, None))
+
+    def _pass(self, _: Any) -> None:
+        """Do nothing, in an event that C takes."""
+
+    def _advise(self, _: Any) -> None:
+        """Do nothing, because the engine has read the log when it took the pages back."""
+
+    def check_c_rests(self) -> None:
+        """Check that C has no unfinished work."""
+        if left := [name for name in _LISTS if getattr(self.native, f"{name}_count")]:
+            raise Violation(f"node {self.number}: stuck: no event is left, but C has work: {', '.join(left)}")
+
+    # -- events ------------------------------------------------------------------------------------------
+
+    def call_c(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function that may perform C's effects, and raise their first exception."""
+        result = function(*arguments)
+        if self._error:
+            raise self._error
+        return result
+
+    def offers(self) -> dict[Callable[[Any], None], Callable[[Any], bool]]:
+        """Return how to offer an event to C, by the handler that the engine would need."""
+        return {
+            self.fault: self._offer_fault,
+            self.touched: self._offer_touch,
+            self._acknowledged: self._offer_acknowledgement,
+            self._message: self._offer_message,
+            self.header: self._offer_header,
+            self.end: self._offer_end,
+            self._pass: lambda _: True,
+            self._advise: lambda _: self.call_c(self.handover.advise, self.world.now),
+        }
+
+    def _offer(self, event: Event) -> bool:
+        handler, what = event
+        offer = self.offers().get(handler)
+        return offer is not None and offer(what)
+
+    def _took(self, what: str, function: Callable[..., bool], *arguments: Any) -> bool:
+        is_taken = self.call_c(function, self.native, *arguments)
+        if is_taken:
+            self.losses.tally[f"C took {what}"] += 1
+        return is_taken
+
+    def _poll_holds(self) -> int:
+        native = self.native
+        for index in range(native.hold_count):
+            hold = native.holds + index
+            if not hold.is_mapped and hold.waiter in self._mapped_at:
+                lib.dsm_short_mapped(native, hold, self._mapped_at[hold.waiter])
+        return self.world.now
+
+    def _offer_fault(self, what: tuple[Thread, int, int, bool]) -> bool:
+        thread, *access = what
+        if thread.worker.dead:
+            return True
+        thread.asked = self.ages
+        who = thread.waiter, thread.worker.number, thread.program[thread.position].ip
+        return self._took("fault", lib.dsm_short_fault, *access, *who, self._poll_holds())
+
+    def _offer_touch(self, what: tuple[int, int, SimulatedWorker]) -> bool:
+        number, page, worker = what
+        return worker.dead or self._took("touch", lib.dsm_short_touched, number, page, worker.number)
+
+    def _offer_acknowledgement(self, what: tuple[int, int]) -> bool:
+        for token, commanded in self.lowering.items():
+            if what in commanded:
+                if token not in self._tokens:
+                    return False
+                commanded.remove(what)
+                if commanded:
+                    return True
+                del self.lowering[token]
+                self.world.note(What.LOWERED, self.number, token)
+                return self._took("lowered", lib.dsm_short_lowered, token, self._poll_holds())
+        return True
+
+    def _offer_message(self, what: tuple[int, Any]) -> bool:
+        sender, message = what
+        if sender in self.closed or type(message) is not Message:
+            return False
+        self.world.note(What.MESSAGE, self.number, sender, message.kind, message.page, message)
+        if self.losses.gone:
+            self.losses.gets(message)
+        name = Kind(message.kind).name
+        return self._took(name, lib.dsm_short_receive, sender, _native_message(message), self._poll_holds())
+
+    def _offer_header(self, transfer: Transfer) -> bool:
+        sender, message = transfer.sender.number, transfer.message
+        if sender in self.closed or message.kind != Kind.DATA:
+            return False
+        if not lib.dsm_short_accepts(self.native, sender, _native_message(message)):
+            return False
+        self.world.note(What.HEADER, self.number, sender, True, 0, message)
+        transfer.accepted = True
+        self._payloads.add(transfer)
+        self.store_run(transfer, message.page, message.count, transfer.region.words // 2)
+        return True
+
+    def _offer_end(self, transfer: Transfer) -> bool:
+        if transfer not in self._payloads:
+            return False
+        message = transfer.message
+        self._payloads.remove(transfer)
+        self.store_run(transfer, message.page, message.count, transfer.region.words)
+        return self._offer_message((transfer.sender.number, message))
+
+    # -- C's effects -------------------------------------------------------------------------------------
+
+    def _perform(self, _: Any, effect: Any) -> bool:
+        if self.dead or self._error:
+            return False
+        try:
+            return bool(self.performers[effect.kind](message_of(effect.message), effect.argument))
+        except Exception as error:
+            self._error = error
+            return False
+
+    def _do(self, effect: Effect) -> None:
+        if self.dead:
             return
-        reference, follower, now = self.reference, self.follower, self.world.now
-        self.tally["operations adopted"] += self.native.operation_count
-        start = len(reference.effects)
-        reference.look_ahead(self._faults, now)
-        self.handover.take_back(now)
-        expected = [*self._lowers.values(), *self._discards, *reference.effects[start:]]
-        self._expect("effects of take_back", expected, follower.take())
-        self._faults, self._lowers, self._discards = [], {}, []
-        follower.nodes = reference.nodes
-        self._expect("engine", reference, follower)
-        holds = ({p: t for p, t in each.hold._until.items() if t > now} for each in (reference, follower))
-        self._expect("hold times", *holds)
+        self.world.note(What.EFFECT, self.number, 0, 0, 0, effect)
+        self.actions[type(effect)](effect)
+        if self.effects_left:
+            self.effects_left -= 1
+            if not self.effects_left:
+                self.crash()
 
-    def _expect(self, what: str, expected: object, found: object) -> None:
-        if wrong := difference(expected, found, set()):
-            raise Violation(f"node {self.reference.node}: the two paths differ in {what}{wrong}")
+    def _send_for_c(self, message: Message, node: int) -> None:
+        self._do((SendPages if message.kind == Kind.DATA else Send)(node, message))
 
+    def raise_for_c(self, pages: Message, mark: int) -> None:
+        """Let workers map pages.  C relies on untouched frames being zeros."""
+        run = pages.region, pages.page, pages.count
+        if pages.flags & Flag.FRESH:
+            if self.regions[pages.region].fill:
+                raise Violation(f"node {self.number}: C installs fresh pages that are not zeros")
+            self._do(Fill(*run))
+        level = Level.WRITE if pages.flags & Flag.WRITE else Level.READ
+        self._do(Raise(*run, int(level), -1 if mark == _NO_MARK else mark))
 
-@cache
-def _slots(kind: type) -> list[str]:
-    return [name for each in kind.__mro__ for name in vars(each).get("__slots__", ())]
-
-
-def _parts(thing: Any) -> dict[Any, Any]:
-    if isinstance(thing, list | tuple | deque):
-        return dict(enumerate(thing))
-    names = (*_slots(type(thing)), *getattr(thing, "__dict__", ()))
-    parts = {name: getattr(thing, name, None) for name in names if name not in _IGNORED}
-    parts = {name: part for name, part in parts.items() if not callable(part)}
-    return parts | thing if isinstance(thing, dict) else parts
-
-
-def difference(one: Any, other: Any, seen: set[int]) -> str:
-    """Describe the first difference between two objects, including everything that they refer to."""
-    if type(one) is not type(other) or type(one) in _PLAIN or isinstance(one, set | frozenset | int | float):
-        is_equal = one == other
-    elif isinstance(one, np.ndarray | memoryview):
-        is_equal = one.tobytes() == other.tobytes()
-    elif id(one) in seen or _are_plainly_equal(one, other):
-        is_equal = True
-    else:
-        seen.add(id(one))
-        ours, theirs = _parts(one), _parts(other)
-        is_equal = ours.keys() == theirs.keys()
-        for name in ours if is_equal else ():
-            if wrong := difference(ours[name], theirs[name], seen):
-                return f".{name}{wrong}"
-    return "" if is_equal else f": Python has {one!r}, the short path has {other!r}"
+    def _lower_for_c(self, pages: Message, level: int) -> bool:
+        effect = Lower(pages.region, pages.page, pages.count, level, self.native.last_token)
+        self.world.note(What.EFFECT, self.number, 0, 0, 0, effect)
+        self.halves[Lower][0](effect)
+        commanded = self.command_workers(effect, pages.page, pages.count)
+        if commanded:
+            self.await_workers(effect.token, commanded)
+            self._tokens.add(effect.token)
+        return not commanded
 
 
-def _are_plainly_equal(one: Any, other: Any) -> bool:
-    try:
-        return type(one) in (list, dict, tuple, deque) and one == other
-    except ValueError:  # they contain arrays
-        return False
+class ShortReleaseNode(ShortNode, RELEASE_PARTS.node):
+    """The same with release consistency."""
+
+
+class ShortLosses(Losses):
+    """Also knows the requests that C is serving."""
+
+    nodes: list[ShortNode]
+
+    def node_gone(self, node: int) -> None:
+        """Note the pages with which a node is involved that has just died."""
+        for each in self.nodes:
+            native = each.native
+            served = [transaction.asked for transaction in native.transactions[0 : native.transaction_count]]
+            for asked in (*served, *native.inbox[0 : native.inbox_count]):
+                if asked.node == node:
+                    self._involved[asked.region].update(range(asked.page, asked.page + asked.count))
+        super().node_gone(node)
 
 
 class ShortCluster(SimulatedCluster):
-    """A cluster with sequential consistency in which every node compares the two paths."""
+    """A cluster of `ShortNode`."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        self.comparisons: list[Comparison] = []
-        super().__init__(*arguments, **options)
+    def make_losses(self) -> Losses:
+        """Return the judge of lost pages."""
+        losses = super().make_losses()
+        if type(losses) is Losses:
+            losses = ShortLosses()
+            losses.nodes = self.network.nodes
+        return losses
 
-    def _add_node(self, position: int) -> None:
-        super()._add_node(position)
-        self.comparisons.append(Comparison(self.nodes[position], self.losses.tally))
+    def check_rest(self) -> None:
+        """Check that C has finished.  Then let the engines take over, and check them."""
+        nodes = self.membership.survivors()
+        if all(thread.finished for thread in self.threads):
+            for node in nodes:
+                node.check_c_rests()
+        for node in nodes:
+            node.is_parked = True
+            node.post((node.enter_python, None))
+        is_stuck = not all(thread.finished for thread in self.threads)
+        if not is_stuck:  # otherwise, the engines could hide that C has forgotten something
+            self.world.run(self.world.events + 100_000)
+        super().check_rest()
+        for node in nodes:
+            node.is_parked = False
 
 
 class ShortReleaseCluster(ShortCluster, ReleaseCluster):
     """The same with release consistency."""
-
-    def _add_node(self, position: int) -> None:
-        super()._add_node(position)
-        self.comparisons[position].follow_log(Log(*self.log_bounds))
-
-    def _map(self, region: RegionInfo, node: SimulatedNode) -> None:
-        super()._map(region, node)
-        for number, each in self.comparisons[self.nodes.index(node)].follower.fence.regions.items():
-            each.writer.__class__ = type(node.engine.fence.regions[number].writer)
 
 
 class CalmShape(Shape):
@@ -246,10 +381,10 @@ class CalmShape(Shape):
     @classmethod
     def draw(cls, random: Random) -> Shape:
         """Draw a shape."""
-        shape = cls(random.choice((2, 3, 3, 4)), random.choice((1, 1, 2, 3)), 1)
+        shape = cls(random.choice((2, 3, 3, 4, 6)), random.choice((1, 1, 2, 3)), random.choice((1, 1, 1, 2)))
         for number in range(1, random.choice((1, 1, 2)) + 1):
             shape.regions.append(draw_region(random, number, shape.nodes))
-        shape.steps = 120 // (shape.nodes * shape.workers)
+        shape.steps = 160 // (shape.nodes * shape.workers * shape.threads)
         return shape
 
 
@@ -257,5 +392,5 @@ class UnreplicatedShape(ReleaseShape):
     """The shapes of `ReleaseShape` without its special cases, which include replicas."""
 
 
-SHORT_PARTS = Parts(shape=CalmShape)
-SHORT_RELEASE_PARTS = replace(RELEASE_PARTS, shape=UnreplicatedShape)
+SHORT_PARTS = Parts(node=ShortNode, shape=CalmShape)
+SHORT_RELEASE_PARTS = replace(RELEASE_PARTS, node=ShortReleaseNode, shape=UnreplicatedShape)

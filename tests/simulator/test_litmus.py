@@ -1,5 +1,7 @@
 """Litmus tests: no forbidden outcome is ever seen, wherever the threads run."""
 
+from dataclasses import replace
+
 import pytest
 
 from dsm.errors import InternalError
@@ -14,6 +16,8 @@ from simulator.litmus import (
     run_release_litmus,
 )
 from simulator.mutants.sequential import mutant as mutants
+from simulator.plans import SHORT_VARIANTS
+from simulator.short import ShortCluster
 from simulator.truth import Truth
 from simulator.world import Violation
 
@@ -59,6 +63,19 @@ def release_outcomes(name, way, seeds):
 @pytest.mark.parametrize("name", LITMUS)
 def test_sequential_consistency_never_shows_a_forbidden_outcome(name):
     seen = set(outcomes(name, SEEDS[len(LITMUS[name].threads)]))
+    assert not [outcome for outcome in seen if is_forbidden(name, outcome)]
+    assert len(seen) >= 3, "the threads never raced, so the test shows nothing"
+
+
+@pytest.mark.parametrize("variant", SHORT_VARIANTS)
+@pytest.mark.parametrize("name", LITMUS)
+def test_the_short_path_never_shows_a_forbidden_outcome(name, variant):
+    options = dict(parts=replace(SHORT_VARIANTS[variant], truth=UncheckedTruth), cluster_class=ShortCluster)
+    threads = len(LITMUS[name].threads)
+    chosen = list(placements(threads))[:: -6 if threads > 3 else -1] * repeats(6 if threads < 3 else 1)
+    seen = set()
+    for seed, placement in enumerate(chosen):
+        seen.update(run_litmus(name, placement, seed, same_page=seed % 4 == 3, **options))
     assert not [outcome for outcome in seen if is_forbidden(name, outcome)]
     assert len(seen) >= 3, "the threads never raced, so the test shows nothing"
 

@@ -86,6 +86,7 @@ EVENTS = {
     "bounded": dict(min_events=1500, max_events=200_000),
     "short": dict(min_events=500, max_events=60_000),
     "short_release": dict(min_events=500, max_events=60_000),
+    "plans": dict(min_events=500, max_events=60_000),
     "companies": dict(min_events=1000, max_events=60_000),
     "metadata": dict(min_events=1500),
     "pages": dict(min_events=300, max_events=20_000),

@@ -6,17 +6,26 @@ from dsm.limits import ADDRESS_LOW
 from dsm.types import RegionInfo, RegionOptions
 from helpers.matrix import repeats
 from simulator import Shape, SimulatedCluster
+from simulator.plans import SHORT_VARIANTS
 from simulator.program import UNIQUE, Touch
+from simulator.short import ShortCluster
 
 MILLISECOND = 1_000_000
 
 
-def compete(nodes, pages_each, rounds, seed, workers=1):
+@pytest.fixture(params=["engine", *SHORT_VARIANTS])
+def make_cluster(request):
+    if request.param == "engine":
+        return SimulatedCluster
+    return lambda seed, shape: ShortCluster(seed, shape, SHORT_VARIANTS[request.param])
+
+
+def compete(make_cluster, nodes, pages_each, rounds, seed, workers=1):
     """Run `rounds` instructions in every worker that write the same pages in different orders."""
     shape = Shape(nodes, workers, 1)
     options = RegionOptions(nbytes=4 * 65536, page_size=65536, home="cyclic")
     shape.regions.append(RegionInfo(1, options, ADDRESS_LOW, tuple(range(nodes))))
-    cluster = SimulatedCluster(seed, shape)
+    cluster = make_cluster(seed, shape)
     programs = {}
     for thread in cluster.threads:
         pages = list(range(pages_each))
@@ -28,12 +37,12 @@ def compete(nodes, pages_each, rounds, seed, workers=1):
 
 
 @pytest.mark.parametrize("seed", range(repeats(10)))
-def test_two_nodes_that_need_the_same_two_pages_finish(seed):
-    assert compete(2, 2, 20, seed) < 2000 * MILLISECOND
+def test_two_nodes_that_need_the_same_two_pages_finish(make_cluster, seed):
+    assert compete(make_cluster, 2, 2, 20, seed) < 2000 * MILLISECOND
 
 
 @pytest.mark.parametrize("nodes", [4, 8, 16])
 @pytest.mark.parametrize("pages", [2, 3])
-def test_many_nodes_that_need_the_same_pages_finish(nodes, pages):
+def test_many_nodes_that_need_the_same_pages_finish(make_cluster, nodes, pages):
     for seed in range(repeats(3)):
-        assert compete(nodes, pages, 4, seed) < 20_000 * MILLISECOND
+        assert compete(make_cluster, nodes, pages, 4, seed) < 20_000 * MILLISECOND

@@ -1,23 +1,37 @@
-"""The short path in C and the engine make the same decisions on the same schedules."""
+"""Memory stays correct while the short path in C takes turns with the engine, with and without plans."""
 
 from collections import Counter
 
 import pytest
 
+from helpers.matrix import repeats
 from simulator import report, run_seed
+from simulator.eviction import FIRST_EVICTING_SEED
 
-_BOTH = {"fault", "GET", "DATA", "lowered"}
+_HOME = {"C took fault", "C took GET", "C took DATA", "adopted: request", "adopted: wait", "adopted: inbox"}
+_DIRECTORY = {
+    *(f"C took {event}" for event in ("AHEAD", "FETCH", "INVALIDATE", "INVALIDATED", "GRANT", "CONFIRM")),
+    *(f"adopted: {work}" for work in ("transaction", "revocation", "payload")),
+    "C took lowered",
+}
+_PLANS = {"pages planned", "grants withheld for arbitrary plans", "grants withheld for learned plans"}
 
 
 @pytest.mark.parametrize(
-    ("model", "events"),
-    [("short", _BOTH | {"FETCH", "INVALIDATE", "GRANT", "CONFIRM"}), ("short_release", _BOTH)],
+    ("model", "expected"),
+    [("short", _HOME | _DIRECTORY), ("plans", _HOME | _DIRECTORY | _PLANS), ("short_release", _HOME)],
 )
-def test_both_paths_agree_on_every_kind_of_event_that_c_takes(model, events):
+def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
     tally = Counter()
-    for seed in range(8):
-        outcome = run_seed(seed, model=model, min_events=500)
+    for seed in range(repeats(10)):
+        outcome = run_seed(seed, model=model, min_events=1500)
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)
-    assert {event for event in events if not tally[f"C took {event}"]} == set()
-    assert tally["operations adopted"]
+    assert {what for what in expected if not tally[what]} == set()
+
+
+@pytest.mark.parametrize("model", ["short", "plans"])
+def test_the_rules_hold_with_crashes_and_evictions(model):
+    for seed in range(FIRST_EVICTING_SEED, FIRST_EVICTING_SEED + repeats(8)):
+        outcome = run_seed(seed, model=model, faults="all")
+        assert outcome.ok, report(outcome)

@@ -1,33 +1,44 @@
-"""Deliberate bugs in the hand-over between the engine and the short path."""
+"""Deliberate bugs in the hand-over between the engine and the short path, and in the data that C works on."""
 
 from __future__ import annotations
 
+from dsm.coherence.messages import Kind
 from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.requester import Requester
 from dsm.coherence.sequential import SequentialRegion
-from dsm.manager.handover import Handover, Reservations
+from dsm.manager.handover import Handover, Reservations, message_of
+from dsm.manager.plans import PlanTable
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
+from simulator.short import ShortNode
 
 mutant = Mutants()
 release_mutant = Mutants()
+plans_mutant = Mutants()
 
 
 @mutant(49, breaks=Handover.adopt_requests)
-def request_not_adopted(adopt_requests, handover):
-    """The engine never learns of the requests that C has started to serve."""
+def request_not_adopted(adopt_requests, handover, now):
+    """The engine never learns of C's requests and waiting threads."""
 
 
-@mutant(49, breaks=Handover.replay)
-def log_read_backwards(replay, handover, records):
-    """The engine reads the newest record first."""
-    return replay(handover, reversed(list(records)))
+@mutant(49, breaks=Handover.adopt_transactions)
+def transaction_not_adopted(adopt_transactions, handover):
+    """The engine never learns of C's transactions."""
 
 
-@release_mutant(49, breaks=ReleaseRequester.note_installed)
-def copy_not_noted(note_installed, requester, *arguments):
+@mutant(49, breaks=Handover.adopt_revocations)
+def revocation_not_adopted(adopt_revocations, handover):
+    """The engine never learns of the revocations that C has started."""
+
+
+@mutant(49, breaks=Handover.adopt_inbox)
+def inbox_not_adopted(adopt_inbox, handover):
+    """The engine never learns of the messages that are waiting in C."""
+
+
+@release_mutant(49, breaks=ReleaseRequester.note_copy)
+def copy_not_noted(note_copy, requester, page):
     """The engine does not learn that the home lists this node for a page that C has fetched."""
-    Requester.note_installed(requester, *arguments)
 
 
 @mutant(50, breaks=SequentialRegion.busy_ranges)
@@ -49,7 +60,12 @@ def unfinished_pin_ignored(has_range_calls, reservations):
 
 @mutant(52, breaks=Handover.reserve_held)
 def hold_not_reserved(reserve_held, handover):
-    """C revokes a page before the thread that asked for it has used it."""
+    """C revokes a page before the thread that the engine has woken has used it."""
+
+
+@mutant(52, breaks=Handover.adopt_holds)
+def hold_not_adopted(adopt_holds, handover, now):
+    """The engine revokes a page before the thread that C has woken has used it."""
 
 
 @mutant(53, breaks=Handover.exclude_dead, faults=AlwaysFaults)
@@ -61,3 +77,41 @@ def dead_node_asked(exclude_dead, handover):
 def request_number_reused(continue_numbers, handover):
     """The engine reuses the request numbers of C."""
     handover.engine.last_token = handover.native.last_token
+
+
+@plans_mutant(76, breaks=ShortNode.finish_pass)
+def revocation_overtakes(finish_pass, node):
+    """C starts the latest of the waiting revocations first."""
+    inbox = node.native.inbox
+    places = [at for at in range(node.native.inbox_count) if inbox[at].kind in (Kind.FETCH, Kind.INVALIDATE)]
+    messages = [message_of(inbox[at]) for at in reversed(places)]
+    for at, message in zip(places, messages, strict=True):
+        inbox[at] = [getattr(message, name) for name in message.__struct_fields__]
+    finish_pass(node)
+
+
+@plans_mutant(76, breaks=ShortNode._offer_message)
+def revocations_overlap(offer_message, node, what):
+    """C starts a revocation while the workers are losing access for an earlier one."""
+    started = [each.asked for each in node.native.revocations[0 : node.native.revocation_count]]
+    if getattr(what[1], "kind", None) not in (Kind.FETCH, Kind.INVALIDATE):
+        started = []
+    for asked in started:
+        asked.region += 1000
+    try:
+        return offer_message(node, what)
+    finally:
+        for asked in started:
+            asked.region %= 1000
+
+
+@plans_mutant(77, breaks=PlanTable.__init__)
+def grant_withheld_forever(init, table, *arguments):
+    """A granted thread waits for the planned pages however long they take."""
+    init(table, *arguments)
+    table.native.patience_ns = 1 << 60
+
+
+@plans_mutant(77, breaks=PlanTable.resume_threads)
+def grant_withheld_by_engine(resume_threads, table):
+    """Granted threads keep waiting while the engine has the pages."""

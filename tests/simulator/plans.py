@@ -1,0 +1,180 @@
+"""Prefetch plans that have nothing to do with the programs, granted at random moments.
+
+A wrong plan may only cost time, so the usual checks must hold.  Some objects get arbitrary plans.  The others
+get the real planner, which learns from random findings.  The granted threads are imaginary: the node checks
+only that C resumes each of them once, and in time (ordering rule 77).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from dsm._native import ffi, lib
+from dsm.coherence.messages import Flag, Message
+from dsm.coherence.planner import MAX_PERIOD, Access, Planner
+from dsm.limits import PLAN_PATIENCE_NS
+from simulator.short import SHORT_PARTS, ShortNode
+from simulator.thread import Thread
+from simulator.world import Violation
+
+#: The last two share a place in C's table.
+_OBJECTS = (1, 2, 3, 259)
+
+
+class ArbitraryPlanner(Planner):
+    """Draws a new plan after each report."""
+
+    def __init__(self, node: PlanningNode) -> None:
+        super().__init__()
+        self._node = node
+
+    def runs(self) -> list[tuple[int, ...]]:
+        """Return random rows, which may overlap or name pages that do not exist."""
+        random = self._node.random
+        periods = [random.choice((1, 1, 1, 2, MAX_PERIOD)) for _ in range(random.choice((1, 3, 8, 60)))]
+        return [(*self._node.draw_access(), period, random.randrange(period)) for period in periods]
+
+
+class PlanningNode(ShortNode):
+    """A node that runs plans."""
+
+    GATE_CHANCES = (0, 0, 0, 0, 0, 0, 0.3)
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.plans = self.handover.plans.native
+        self._grant_chance = self.random.choice((0.05, 0.2, 0.5))
+        self._grants = 0
+        #: Waiter -> when its patience began: at the first pass after its grant, or with the latest page.
+        self._withheld: dict[int, int | None] = {}
+        self._pages_planned = 0
+        #: The accesses that the findings repeat.
+        self._habits: list[Access] = []
+        self.performers |= {
+            lib.DSM_DO_PROBE: self._check_probe,
+            lib.DSM_DO_TAKE_USES: self._report_uses,
+            lib.DSM_DO_END_PROBE: self._report_unused,
+            lib.DSM_DO_RESUME: self._resume,
+        }
+
+    def draw_access(self) -> Access:
+        """Draw a run of pages, most often among those that the programs use most."""
+        random = self.random
+        region = random.choice(list(self.regions.values()))
+        page = random.randrange(min(region.pages, random.choice((6, 40, 1000))))
+        pages = random.randint(1, random.choice((1, 4, 30, 300)))
+        if random.random() < 0.95:
+            pages = min(pages, region.pages - page)
+        return Access(region.number + (random.random() < 0.02), page, pages, random.random() < 0.4)
+
+    # -- grants ------------------------------------------------------------------------------------------
+
+    def allocate(self, thread: Thread) -> int:
+        """Return a new waiter.  Grants follow some of the waits, so they end with the programs."""
+        if self.random.random() < self._grant_chance:
+            delay = self.random.randrange(self.random.choice((10_000, 300_000, PLAN_PATIENCE_NS)))
+            self.world.after(delay, self.post, (self._grant, thread.worker.number))
+        return super().allocate(thread)
+
+    def offers(self) -> dict[Callable[[Any], None], Callable[[Any], bool]]:
+        """Return how to offer an event to C, by the handler that the engine would need."""
+        return super().offers() | {self._grant: self._grant}
+
+    def _grant(self, worker: int) -> bool:
+        random, plans = self.random, self.plans
+        if self.is_parked:
+            return True
+        if self.is_in_c:
+            self.call_c(lib.dsm_short_called, self.native, worker, self._poll_holds())
+        number = random.choices(_OBJECTS, (8, 8, 1, 1))[0]
+        plan = plans.plans + number % len(plans.plans)
+        if number > 1 and plan not in (plans.current, plans.report) and random.random() < 0.5:
+            plan.object = number
+            self.handover.plans.install(plan, ArbitraryPlanner(self), random.random() < 0.5)
+        for _ in range(random.choice((1, 1, 3))):
+            self._grants += 1
+            if lib.dsm_plans_grant(plans, number, self._grants):
+                self._withheld[self._grants] = None
+                kind = "arbitrary" if number > 1 else "learned"
+                self.losses.tally[f"grants withheld for {kind} plans"] += 1
+        return True
+
+    def _resume(self, _: Message, waiter: int) -> None:
+        if waiter not in self._withheld:
+            raise Violation(f"node {self.number}: C resumes waiter {waiter}, which it has not withheld")
+        del self._withheld[waiter]
+
+    def finish_pass(self) -> None:
+        """Advance the plans, and check that C will resume each thread in time."""
+        super().finish_pass()
+        now = self.world.now
+        deadline = self.call_c(lib.dsm_plans_advance, self.plans, now)
+        self.pass_at(deadline)
+        self.pass_at(self.native.deadline)
+        if self.dead or self.plans.report:  # Python is about to read the report
+            return
+        arrived, self._pages_planned = self.native.pages_planned - self._pages_planned, self.native.pages_planned
+        self.losses.tally["pages planned"] += arrived
+        for waiter, since in self._withheld.items():
+            since = self._withheld[waiter] = now if arrived or since is None else since
+            if not now < deadline <= since + PLAN_PATIENCE_NS:
+                raise Violation(f"node {self.number}: waiter {waiter} is withheld from {since} until {deadline}")
+
+    def take_back(self) -> None:
+        """Let the engine adopt C's work, and check that no thread is still withheld."""
+        super().take_back()
+        if self._withheld and not self.dead:
+            raise Violation(f"node {self.number}: the engine runs, but {list(self._withheld)} are withheld")
+
+    def check_c_rests(self) -> None:
+        """Check that C has no unfinished work."""
+        super().check_c_rests()
+        if self._withheld:
+            raise Violation(f"node {self.number}: no event is left, but {list(self._withheld)} are withheld")
+
+    # -- findings ----------------------------------------------------------------------------------------
+
+    def _perform(self, path: Any, effect: Any) -> bool:
+        if effect.kind in (lib.DSM_DO_PROBE, lib.DSM_DO_END_PROBE):  # their messages name only the pages
+            effect.message.region = effect.region.number
+        return super()._perform(path, effect)
+
+    def raise_for_c(self, pages: Message, mark: int) -> None:
+        """Let workers map pages, and let C watch their use."""
+        if not pages.flags & (Flag.PLANNED | Flag.FRESH):
+            region = self.handover.regions[pages.region].native
+            run = {"page": pages.page, "count": pages.count, "flags": pages.flags}
+            lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_short_message *", run))
+        super().raise_for_c(pages, mark)
+
+    def _check_probe(self, pages: Message, _: int) -> None:
+        if not 0 < pages.count <= self.live(pages.region, "a probe").pages - pages.page:
+            raise Violation(f"node {self.number}: C probes pages {pages.page}+{pages.count}")
+
+    def _report_uses(self, *_: Any) -> None:
+        random, habits = self.random, self._habits
+        if not habits or random.random() < 0.1:
+            habits[:] = [*habits[-3:], self.draw_access()]
+        for access in habits:
+            if random.random() < 0.8:
+                lib.dsm_plans_found(self.plans, lib.DSM_FOUND_USED, *access)
+
+    def _report_unused(self, pages: Message, _: int) -> None:
+        self._check_probe(pages, 0)
+        if self.random.random() < 0.2:
+            page = pages.page + self.random.randrange(pages.count)
+            write = bool(pages.flags & Flag.WRITE)
+            lib.dsm_plans_found(self.plans, lib.DSM_FOUND_UNUSED, pages.region, page, 1, write)
+
+
+class GatedNode(PlanningNode):
+    """A node that is always short of memory."""
+
+    GATE_CHANCES = (1,)
+
+
+PLANS_PARTS = replace(SHORT_PARTS, node=PlanningNode)
+#: For tests that bring their own programs.
+SHORT_VARIANTS = {"short": SHORT_PARTS, "plans": PLANS_PARTS, "gated": replace(SHORT_PARTS, node=GatedNode)}
