@@ -290,6 +290,7 @@ class Handover:
         """Let the engine continue the hold times."""
         times = self.engine.hold
         for hold in self.native.holds[0 : self.native.hold_count]:
+            times.applied(hold.waiter, now)  # the thread has mapped any page for which the engine woke it
             times.granted(hold.waiter, key_of(hold.region, hold.page), now)
             if hold.is_mapped:
                 times.applied(hold.waiter, hold.until - HOLD_NS)
@@ -305,6 +306,7 @@ class Handover:
             if 0 <= each.mark - asked.page < asked.count:
                 region.marks.add(each.mark)
         for wait in native.waits[0 : native.wait_count]:
+            engine.hold.applied(wait.waiter, now)  # as in `Requester.fault`
             waits = engine.regions[wait.region].requester.waiting.setdefault(wait.page, [])
             waits.append(FaultWait(wait.waiter, bool(wait.write), engine.ages, wait.since))
 
