@@ -332,7 +332,8 @@ class Losses:
 
     def gets(self, message: Message) -> None:
         """Note a message that arrives while some node is dead."""
-        if (message.kind in _FOR_REQUESTER or message.kind == Kind.KEEPER) and self.is_gone(message.node):
+        may_keep = message.kind in (Kind.KEEPER, Kind.PRESENT)  # the dead node may become the owner
+        if (message.kind in _FOR_REQUESTER or may_keep) and self.is_gone(message.node):
             self._involved[message.region].update(_pages(message))
 
     def answers(self, message: Message, effects: list[Effect]) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from dsm._native import ffi, lib
+from dsm.coherence.hold import key_of, page_of
 from dsm.coherence.messages import Discard, Effect, Fill, Flag, Kind, Level, Lower, Message, Raise, Send, SendPages, Wake
 from dsm.manager.handover import Handover, message_of
 from dsm.types import RegionInfo
@@ -64,6 +65,10 @@ class ShortNode(SimulatedNode):
         self._payloads: set[Transfer] = set()
         #: Waiter -> when its thread mapped the page.
         self._mapped_at: dict[int, int] = {}
+        #: Key of a page -> the latest waiter that was woken for it, and the end of its hold time.
+        self._holds: dict[int, tuple[int, int]] = {}
+        #: (region, page) -> the requests for which other directories have asked C to revoke it, oldest first.
+        self._revocations: dict[tuple[int, int], list[int]] = {}
         self._pass_due: int | None = None
         #: True if the next event is one that C has declined.
         self._is_declined = False
@@ -93,6 +98,28 @@ class ShortNode(SimulatedNode):
         """Free the slot of a thread that has mapped its page."""
         self._mapped_at[waiter] = self.world.now
         super().release(waiter)
+
+    # -- hold times (ordering rule 52) -------------------------------------------------------------------
+
+    def do_wake(self, effect: Wake) -> None:
+        """Wake a thread, and remember its hold time."""
+        native, times = self.native, self.engine.hold
+        holds = [(it.waiter, key_of(it.region, it.page), it.until) for it in native.holds[0 : native.hold_count]]
+        holds += [(waiter, key, times.until(key, 1, 0)) for waiter, key in times.unapplied.items()]
+        for waiter, key, until in holds:
+            if waiter == effect.waiter and page_of(key)[0] in self.engine.sequential:
+                # If several threads hold a page, the engine keeps only one of their times.
+                is_alone = sum(other == key for _, other, _ in holds) == 1
+                self._holds[key] = waiter, until * is_alone
+        super().do_wake(effect)
+
+    def begin_lower(self, effect: Lower) -> None:
+        """Write the wanted table, and check that no woken thread has yet to map one of the pages."""
+        for page in range(effect.page, effect.page + effect.count):
+            waiter, until = self._holds.pop(key_of(effect.region, page), (0, 0))
+            if waiter in self.slots and self.world.now < until:
+                raise Violation(f"node {self.number}: {effect}, but waiter {waiter} has not mapped p{page}")
+        super().begin_lower(effect)
 
     # -- taking turns ------------------------------------------------------------------------------------
 
@@ -140,6 +167,7 @@ class ShortNode(SimulatedNode):
         for token in self._tokens:  # the engine repeats the commands
             self.lowering.pop(token, None)
         self._tokens.clear()
+        self._revocations.clear()
         self._payloads.clear()
         self.call_c(self.handover.take_back, self._poll_holds())
         self.is_in_c = False
@@ -255,6 +283,9 @@ class ShortNode(SimulatedNode):
         self.world.note(What.MESSAGE, self.number, sender, message.kind, message.page, message)
         if self.losses.gone:
             self.losses.gets(message)
+        if message.kind in (Kind.FETCH, Kind.INVALIDATE):
+            for page in range(message.page, message.page + message.count):
+                self._revocations.setdefault((message.region, page), []).append(message.request)
         name = Kind(message.kind).name
         return self._took(name, lib.dsm_short_receive, sender, _native_message(message), self._poll_holds())
 
@@ -300,6 +331,11 @@ class ShortNode(SimulatedNode):
                 self.crash()
 
     def _send_for_c(self, message: Message, node: int) -> None:
+        if message.kind in (Kind.DATA, Kind.INVALIDATED):
+            for page in range(message.page, message.page + message.count):
+                waiting = self._revocations.get((message.region, page))
+                if waiting and waiting.pop(0) != message.request:  # ordering rule 76
+                    raise Violation(f"node {self.number}: C answers revocations of p{page} out of order")
         self._do((SendPages if message.kind == Kind.DATA else Send)(node, message))
 
     def raise_for_c(self, pages: Message, mark: int) -> None:
@@ -325,6 +361,15 @@ class ShortNode(SimulatedNode):
 
 class ShortReleaseNode(ShortNode, RELEASE_PARTS.node):
     """The same with release consistency."""
+
+    def take_back(self) -> None:
+        """Let the engine adopt C's work, and check that it knows the copies that C has fetched."""
+        records = self.native.records[0 : self.native.record_count]
+        copies = [(each.region, each.page) for each in records if each.kind == lib.DSM_DID_COPY]
+        super().take_back()
+        for number, page in copies:
+            if not self.engine.regions[number].requester.in_copyset[page]:
+                raise Violation(f"node {self.number} does not know that the home of p{page} lists it")
 
 
 class ShortLosses(Losses):

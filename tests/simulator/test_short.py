@@ -8,10 +8,11 @@ from helpers.matrix import repeats
 from simulator import report, run_seed
 from simulator.eviction import FIRST_EVICTING_SEED
 
-_HOME = {"C took fault", "C took GET", "C took DATA", "adopted: request", "adopted: wait", "adopted: inbox"}
+_HOME = {"C took fault", "C took GET", "adopted: request", "adopted: wait", "adopted: inbox"}
 _DIRECTORY = {
     *(f"C took {event}" for event in ("AHEAD", "FETCH", "INVALIDATE", "INVALIDATED", "GRANT", "CONFIRM")),
     *(f"adopted: {work}" for work in ("transaction", "revocation", "payload")),
+    "C took DATA",
     "C took lowered",
 }
 _PLANS = {"pages planned", "grants withheld for arbitrary plans", "grants withheld for learned plans"}

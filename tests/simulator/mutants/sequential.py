@@ -544,7 +544,7 @@ def no_hold(until, hold, page, count, now):
 # -- the order of revocations, grants and messages -----------------------------------------------------------
 
 
-@mutant(breaks=Holder.revoke)
+@mutant(76, breaks=Holder.revoke)
 def demands_out_of_order(revoke, holder, message):
     """A revocation overtakes an earlier one for the same page."""
     pending, holder.pending = holder.pending, []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dsm.coherence.messages import Kind
+from dsm.coherence.messages import Flag, Kind
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.sequential import SequentialRegion
 from dsm.manager.handover import Handover, Reservations, message_of
@@ -81,28 +81,13 @@ def request_number_reused(continue_numbers, handover):
 
 @plans_mutant(76, breaks=ShortNode.finish_pass)
 def revocation_overtakes(finish_pass, node):
-    """C starts the latest of the waiting revocations first."""
+    """In C, the waiting revocations for writers overtake those for read-ahead."""
     inbox = node.native.inbox
     places = [at for at in range(node.native.inbox_count) if inbox[at].kind in (Kind.FETCH, Kind.INVALIDATE)]
-    messages = [message_of(inbox[at]) for at in reversed(places)]
+    messages = sorted((message_of(inbox[at]) for at in places), key=lambda it: it.flags & Flag.SPECULATIVE)
     for at, message in zip(places, messages, strict=True):
         inbox[at] = [getattr(message, name) for name in message.__struct_fields__]
     finish_pass(node)
-
-
-@plans_mutant(76, breaks=ShortNode._offer_message)
-def revocations_overlap(offer_message, node, what):
-    """C starts a revocation while the workers are losing access for an earlier one."""
-    started = [each.asked for each in node.native.revocations[0 : node.native.revocation_count]]
-    if getattr(what[1], "kind", None) not in (Kind.FETCH, Kind.INVALIDATE):
-        started = []
-    for asked in started:
-        asked.region += 1000
-    try:
-        return offer_message(node, what)
-    finally:
-        for asked in started:
-            asked.region %= 1000
 
 
 @plans_mutant(77, breaks=PlanTable.__init__)
