@@ -115,12 +115,17 @@ class PlanningNode(ShortNode):
         self.pass_at(self.native.deadline)
         if self.dead or self.plans.report:  # Python is about to read the report
             return
-        arrived, self._pages_planned = self.native.pages_planned - self._pages_planned, self.native.pages_planned
+        arrived, self._pages_planned = (
+            self.native.pages_planned - self._pages_planned,
+            self.native.pages_planned,
+        )
         self.losses.tally["pages planned"] += arrived
         for waiter, since in self._withheld.items():
             since = self._withheld[waiter] = now if arrived or since is None else since
             if not now < deadline <= since + PLAN_PATIENCE_NS:
-                raise Violation(f"node {self.number}: waiter {waiter} is withheld from {since} until {deadline}")
+                raise Violation(
+                    f"node {self.number}: waiter {waiter} is withheld from {since} until {deadline}"
+                )
 
     def take_back(self) -> None:
         """Let the engine adopt C's work, and check that no thread is still withheld."""

@@ -36,8 +36,8 @@ from simulator.mutants import (
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
-from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.plans import PLANS_PARTS
+from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.savepoints import (

@@ -16,7 +16,20 @@ import msgspec
 
 from dsm._native import ffi, lib
 from dsm.coherence.hold import key_of, page_of
-from dsm.coherence.messages import Discard, Effect, Fill, Flag, Kind, Level, Lower, Message, Raise, Send, SendPages, Wake
+from dsm.coherence.messages import (
+    Discard,
+    Effect,
+    Fill,
+    Flag,
+    Kind,
+    Level,
+    Lower,
+    Message,
+    Raise,
+    Send,
+    SendPages,
+    Wake,
+)
 from dsm.manager.handover import Handover, message_of
 from dsm.types import RegionInfo
 from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
@@ -104,7 +117,9 @@ class ShortNode(SimulatedNode):
     def do_wake(self, effect: Wake) -> None:
         """Wake a thread, and remember its hold time."""
         native, times = self.native, self.engine.hold
-        holds = [(it.waiter, key_of(it.region, it.page), it.until) for it in native.holds[0 : native.hold_count]]
+        holds = [
+            (it.waiter, key_of(it.region, it.page), it.until) for it in native.holds[0 : native.hold_count]
+        ]
         holds += [(waiter, key, times.until(key, 1, 0)) for waiter, key in times.unapplied.items()]
         for waiter, key, until in holds:
             if waiter == effect.waiter and page_of(key)[0] in self.engine.sequential:

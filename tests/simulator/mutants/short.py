@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from dsm.coherence.messages import Flag, Kind
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.sequential import SequentialRegion
@@ -9,7 +11,9 @@ from dsm.manager.handover import Handover, Reservations, message_of
 from dsm.manager.plans import PlanTable
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
+from simulator.program import Style
 from simulator.short import ShortNode
+from simulator.world import Timing
 
 mutant = Mutants()
 release_mutant = Mutants()
@@ -79,7 +83,24 @@ def request_number_reused(continue_numbers, handover):
     handover.engine.last_token = handover.native.last_token
 
 
-@plans_mutant(76, breaks=ShortNode.finish_pass)
+class FastLinks(Timing):
+    """Several transactions fit into one hold time."""
+
+    def __init__(self, random: Random) -> None:
+        super().__init__(random)
+        self.step_high = 300
+        self.link_low = self.link_high = self.page_high = 500
+
+
+class HotPages(Style):
+    """Threads only read and write a few pages, so the engine rarely has a reason to run."""
+
+    def __init__(self, random: Random, pages: int) -> None:
+        super().__init__(random, pages)
+        self.weights, self.write_chance, self.hot_chance, self.think = (1, 0, 0, 0, 0, 0), 0.9, 1, 10_000
+
+
+@plans_mutant(76, breaks=ShortNode.finish_pass, timing=FastLinks, style=HotPages)
 def revocation_overtakes(finish_pass, node):
     """In C, the waiting revocations for writers overtake those for read-ahead."""
     inbox = node.native.inbox
