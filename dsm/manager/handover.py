@@ -144,6 +144,8 @@ class Handover:
         self.plans = PlanTable(self.native, self._note)
         self._records = memoryview(ffi.buffer(self.native.records))
         self.regions: dict[int, Reservations] = {}
+        #: How often Python has given advice, plus the number of messages that the engine has adopted.
+        self.python_events = 0
         #: Keys of the pages that are reserved for their hold time.
         self._held: set[int] = set()
         #: The runs that read-ahead has proposed and C has yet to request: region, runs, write.
@@ -202,6 +204,7 @@ class Handover:
 
     def advise(self, now: int) -> bool:
         """Read the log and revise plans while C keeps its pages; return False if that needs the engine."""
+        self.python_events += 1
         records = self._records[: self.native.record_count * _RECORD.size].cast("Q")
         if not all(map(self._allows_bulk, set(records[1 :: _RECORD.size // 8]))):
             return False
@@ -338,6 +341,7 @@ class Handover:
 
     def adopt_inbox(self) -> None:
         """Let the engine handle the messages that C has not handled, in order."""
+        self.python_events += self.native.inbox_count
         self.engine.inbox.extend(map(message_of, self.native.inbox[0 : self.native.inbox_count]))
 
 

@@ -54,7 +54,8 @@ class Statistics:
         Memory that was freed by paging out to the spill files.
     python_events
         Worker events (faults, calls and acknowledgements) and coherence and synchronization messages that the
-        manager handled in Python.  Each takes several times as long as one on the short path.
+        manager handled in Python, plus the times that Python revised a read-ahead or a prefetch plan.  Each
+        takes several times as long as an event on the short path.
     """
 
     faults_read: int = 0
