@@ -2,7 +2,8 @@
  *
  * The peer sends numbered messages in random pieces, and the worker posts numbered calls.  Two short paths take some of
  * them.  Each message is echoed by the side that handles it.  All items must be handled in order, and
- * the peer must get back exactly what it sent.  Some streams end with a damaged header.
+ * the peer must get back exactly what it sent.  Some streams end with a damaged header.  The paths also begin to
+ * receive long payloads, which Python may adopt halfway, and they interrupt the wait between two passes.
  */
 #include "links.h"
 #include "os.h"
@@ -19,6 +20,8 @@ enum { HEADER = 48, MESSAGES = 60, LONGEST = 200000, CAPACITY = HEADER + DSM_INL
 
 static uint8_t stream[MESSAGES * (HEADER + LONGEST) + HEADER], echo[sizeof stream];
 static uint32_t starts[MESSAGES + 1], messages_seen, calls_seen, calls_posted, taken;
+static uint32_t payloads_taken, payloads_adopted, advised;
+static uint64_t alarm_time;
 static char *sink;
 
 static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
@@ -47,8 +50,41 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   assert(sender == PEER && dsm_path_reaches(path, PEER) && !dsm_path_reaches(path, 0) && !dsm_path_reaches(path, 99));
   if (!take(path, true, header->request)) return false;
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
-  dsm_path_send(path, sender, &reply, payload, below(2));
+  dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
+  if (!payload) {
+    payloads_taken++;
+    free(sink);
+  }
   return true;
+}
+
+static void *on_header(struct dsm_path *path, uint32_t sender, const struct dsm_header *header) {
+  assert(sender == PEER && header->request == messages_seen && header->length > DSM_INLINE_BYTES);
+  return below(2) ? NULL : (sink = malloc(header->length));
+}
+
+static uint64_t on_pass(struct dsm_path *path) {
+  assert(!path->paths->to_python);
+  if (alarm_time ? dsm_now() >= alarm_time : !below(50)) dsm_path_alert(path);
+  if (!below(20)) dsm_path_ask_advice(path);
+  return alarm_time;
+}
+
+/* Like Board.wait. */
+static int wait_and_advise(struct dsm_board *board, struct dsm_wait *wait, int epoll, int64_t timeout_ns) {
+  int found = dsm_board_wait(board, wait, epoll, 0, timeout_ns);
+  for (; wait->wants_advice; advised++) {
+    assert(!found && !wait->ready_count);
+    found = dsm_board_continue(board, wait);
+  }
+  return found;
+}
+
+/* Like Link.adopt_payload. */
+static void adopt(struct dsm_link *link) {
+  link->receiver = NULL;
+  dsm_link_sink(link, sink);
+  payloads_adopted++;
 }
 
 /* Check and echo the next message.  Returns its size. */
@@ -110,7 +146,8 @@ int main(int argc, char **argv) {
   struct dsm_worker_board *worker = dsm_map_file(worker_fd, sizeof *worker, true);
   struct dsm_board *board = dsm_board_new(node_fd, eventfd(0, 0));
   struct dsm_links *links = dsm_board_links(board);
-  struct dsm_path first = {.event = on_event, .message = on_message}, second = first;
+  struct dsm_path first = {.event = on_event, .message = on_message, .header = on_header, .pass = on_pass};
+  struct dsm_path second = first;
   assert(argc == 2 && !dsm_board_add(board, 0, worker_fd, -1));
   assert(!dsm_board_add_path(board, &first) && !dsm_board_add_path(board, &second));
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
@@ -134,12 +171,13 @@ int main(int argc, char **argv) {
       uint32_t piece = some_size();
       ssize_t count = write(ends[1], stream + sent, piece < total - sent ? piece : total - sent);
       if (count > 0) sent += count;
-      if (!below(4)) post(node, worker);
+      if (calls_seen == calls_posted && !below(4)) post(node, worker);
       uint32_t before = taken;
-      int found = dsm_board_wait(board, &wait, epoll, 0, 0);
+      int found = wait_and_advise(board, &wait, epoll, 0);
       assert(wait.has_records == (taken != before));
+      if (link->receiver && (wait.ready_count || !below(8))) adopt(link);
       for (int i = 0; i < found; i++) assert(events[8 * i + 4] == calls_seen++);
-      assert(calls_seen == calls_posted);
+      assert(calls_seen == calls_posted || (!found && !wait.ready_count)); /* a pass may end the wait first */
       refused = wait.ready_count && handle(link, ready[1]);
       if (!below(3) && (count = read(ends[1], echo + echoed, some_size())) > 0) echoed += count;
     }
@@ -152,6 +190,10 @@ int main(int argc, char **argv) {
     close(ends[0]);
     close(ends[1]);
   }
-  assert(taken);
+  assert(taken && payloads_taken && payloads_adopted && advised);
+
+  /* A wait that would sleep for an hour calls the hook again at its deadline. */
+  alarm_time = dsm_now() + 2000000;
+  while (dsm_now() < alarm_time) wait_and_advise(board, &wait, epoll, INT64_C(3600000000000));
   dsm_board_free(board);
 }
