@@ -1,0 +1,226 @@
+"""Programs compute the same results while prefetch plans run, and a repeating step needs no Python."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+import pytest
+
+from dsm.bench.kernels.running import run_shared
+from dsm.config import fast_path
+from dsm.testing import Cluster
+from helpers.matrix import repeats
+from helpers.planned_programs import exchange, increment, litmus, pages_planned, periodic, peterson
+from helpers.sequential_programs import ITEMS
+from helpers.waiting import wait_until
+
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+
+
+@pytest.fixture(scope="module", params=[(2, 1), (3, 2), (4, 2)], ids=lambda shape: f"{shape[0]}x{shape[1]}")
+def cluster(request):
+    nodes, workers = request.param
+    with Cluster(nodes=nodes, workers=workers, direct_copy=nodes == 3) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def four_nodes():
+    with Cluster(nodes=4) as cluster:
+        yield cluster
+
+
+@contextmanager
+def planning(workers):
+    """Check that plans fetch pages to the nodes of these workers during the block."""
+    before = sum(worker.call(pages_planned) for worker in workers)
+    yield
+    after = sum(worker.call(pages_planned) for worker in workers)
+    assert after > before, "no plan ran, so the test shows nothing"
+
+
+# -- results -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(repeats(10)))
+def test_periodic_programs_that_change_their_pattern_read_every_write(cluster, seed):
+    with planning(cluster.workers):
+        cluster.all(periodic, seed, 20)
+
+
+def test_threads_read_every_write(cluster):
+    with planning(cluster.workers):
+        cluster.all(periodic, 100, repeats(80), 4096, 64, 3)
+
+
+@pytest.mark.parametrize("page_size", [1 << 16, 1 << 21])
+def test_large_pages_are_planned(two, page_size):
+    with planning(two.workers):
+        two.all(periodic, 200, repeats(70), page_size, 8)
+
+
+def test_pages_move_with_a_lock(cluster):
+    with planning(cluster.workers):
+        assert set(cluster.all(increment, "locked", 12)) == {12 * len(cluster.workers)}
+
+
+def test_petersons_lock_excludes(cluster):
+    with planning(cluster.workers):
+        assert set(cluster.all(peterson, "peterson", repeats(150))) == {4 * repeats(150)}
+
+
+@pytest.mark.parametrize(
+    ("threads", "forbidden"),
+    [
+        (("Xy", "Yx"), ((0,), (0,))),
+        (("XY", "yx"), ((), (1, 0))),
+        (("xY", "yX"), ((1,), (1,))),
+        (("X", "xY", "yx"), ((), (1,), (1, 0))),
+        (("X", "Y", "xy", "yx"), ((), (), (1, 0), (1, 0))),
+    ],
+    ids=["SB", "MP", "LB", "WRC", "IRIW"],
+)
+def test_litmus_tests_show_no_forbidden_outcome(four_nodes, threads, forbidden):
+    with planning(four_nodes.workers):
+        seen = four_nodes.all(litmus, " ".join(threads), threads, repeats(300))
+    outcomes = set(zip(*seen[: len(threads)], strict=True))
+    assert {value for outcome in outcomes for values in outcome for value in values} <= {0, 1}
+    assert forbidden not in outcomes
+
+
+def test_a_plan_is_dropped_when_its_pages_go_unused(two):
+    with planning(two.workers):
+        two.all(exchange, "dropped", 20)
+    two.all(exchange, "dropped", 100, False)
+    before = two.all(pages_planned)
+    two.all(exchange, "dropped", 50, False)
+    assert two.all(pages_planned) == before
+
+
+# -- disturbances --------------------------------------------------------------------------------------------
+
+
+def _destroy(node, name):
+    if node.rank == 0:
+        node.destroy(name)
+    for _ in range(4):  # the plans still name the array
+        node.barrier(f"{name} barrier")
+
+
+def test_an_array_can_be_destroyed_while_it_is_planned(cluster):
+    for pages in 32, 4:
+        with planning(cluster.workers):
+            cluster.all(exchange, "destroyed", 12, True, pages)
+        cluster.all(_destroy, "destroyed")
+
+
+def _use_block(node, is_writing, is_locked=True):
+    """Under a lock, increment a block of pages or only read it."""
+    block = node.array("block", (32, ITEMS), "i8", home=0)
+    with node.lock("block") if is_locked else nullcontext():
+        if is_writing:
+            block += 1
+        return set(block.ravel().tolist())
+
+
+def _hand_block_back_and_forth(first, second):
+    """Teach both nodes to fetch the block with the lock; `second` has it last."""
+    with planning([first]):
+        for _ in range(6):
+            first.call(_use_block, True)
+            second.call(_use_block, True)
+
+
+def _only_lock(node):
+    with node.lock("block"):
+        pass
+
+
+def _stop(worker):
+    os.kill(worker.pid, signal.SIGSTOP)
+    threads = Path(f"/proc/{worker.pid}/task")
+    wait_until(lambda: all("\nState:\tT" in status.read_text() for status in threads.glob("*/status")))
+
+
+@pytest.mark.parametrize("ending", [signal.SIGCONT, signal.SIGKILL], ids=["continued", "killed"])
+def test_a_stopped_worker_delays_planned_pages_but_not_the_grant(ending):
+    with Cluster(nodes=2, workers=2) as cluster:
+        first, _, second, holder = cluster.workers
+        _hand_block_back_and_forth(first, second)
+        assert holder.call(_use_block, True, False) == {13}
+        _stop(holder)
+        try:
+            first.call(_only_lock)  # its plan asks for the pages that the stopped worker has mapped
+        finally:
+            os.kill(holder.pid, ending)
+        assert first.call(_use_block, True) == {14}
+        assert second.call(_use_block, False) == {14}
+
+
+def _consume(node):
+    """Read the block after each release of a semaphore, until this worker is killed."""
+    while node.semaphore(f"filled {node.rank}", 0).acquire():
+        _use_block(node, False, False)
+        node.semaphore(f"read {node.rank}", 0).release()
+
+
+def _produce(node, consumer, steps):
+    """Write the block `steps` times, and wait for the consumer between two writes."""
+    for step in range(steps):
+        assert not step or node.semaphore(f"read {consumer}", 0).acquire()
+        values = _use_block(node, True, False)
+        node.semaphore(f"filled {consumer}", 0).release()
+    return values
+
+
+def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
+    with Cluster(nodes=2, workers=4) as cluster:
+        writer, survivor = cluster.workers[0], cluster.workers[7]
+        for rank in 4, 5, 6:
+            with planning([survivor]):
+                cluster.workers[rank].start(_consume)
+                values = writer.call(_produce, rank, 10)
+                cluster.workers[rank].kill()
+            assert survivor.call(_use_block, False, False) == values
+
+
+# -- counts --------------------------------------------------------------------------------------------------
+
+WARM_UP, STEPS = 80, 200
+
+
+def _count_kernel(node, name, size):
+    """Return the growth of this node's counters in `STEPS` steps after the warm-up."""
+    counters = []
+
+    def on_step(step):
+        if step in (WARM_UP, WARM_UP + STEPS):
+            counters.append(node.statistics())
+
+    report = run_shared(node, name, "sequential", size, WARM_UP + STEPS + 10, on_step)
+    if node.rank == 0:
+        report.check()
+    before, after = counters
+    return {
+        it: getattr(after, it) - getattr(before, it) for it in ("python_events", "pages_out", "pages_planned")
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "nodes", "workers"),
+    [("stencil", 1000, 2, 1), ("stencil", 1000, 4, 2), ("gradient", 200, 2, 1), ("pipeline", 20_000, 2, 1)],
+)
+def test_a_repeating_step_runs_no_python(name, size, nodes, workers):
+    with Cluster(nodes=nodes, workers=workers, direct_copy=False) as cluster:
+        counts = cluster.all(_count_kernel, name, size)[::workers]
+    assert sum(each["pages_planned"] for each in counts) >= STEPS
+    # Timers and the calls of `statistics` hand a few events to Python.
+    assert max(each["python_events"] for each in counts) < STEPS // 2
+    if name == "stencil":
+        # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
+        needed = 2 * 3 * (nodes - 1)
+        assert sum(each["pages_out"] for each in counts) <= 2 * needed * STEPS

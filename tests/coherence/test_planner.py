@@ -1,0 +1,154 @@
+"""The planner learns accesses that repeat, drops those that stop, and pauses if nothing repeats."""
+
+from itertools import pairwise
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from dsm.coherence.planner import MAX_PERIOD, Access, AccessSet, Planner
+
+RUNS = st.lists(
+    st.builds(Access, st.integers(1, 2), st.integers(0, 40), st.integers(1, 8), st.booleans()), max_size=8
+)
+NOTHING = AccessSet()
+
+
+def pages_of(accesses):
+    return {(it.region, page, it.write) for it in accesses for page in range(it.page, it.page + it.pages)}
+
+
+def reads(page, pages=10):
+    return AccessSet.of([Access(1, page, pages, False)])
+
+
+def writes(page, pages=10):
+    return AccessSet.of([Access(1, page, pages, True)])
+
+
+def planned(planner, grant):
+    return AccessSet.of(Access(*run) for *run, period, phase in planner.runs() if grant % period == phase)
+
+
+def run(planner, needs, grants):
+    """Play C for a program that uses ``needs(grant)``; return the grants whose steps were reported."""
+    reported = []
+    for grant in grants:
+        fetched = planned(planner, grant)
+        used = needs(grant) - fetched if grant >= planner.quiet_until else NOTHING
+        if used or fetched - needs(grant):
+            planner.learn(grant, used, fetched - needs(grant))
+            reported.append(grant)
+    return reported
+
+
+@given(RUNS, RUNS)
+def test_access_sets_behave_like_sets_of_pages(first, second):
+    one, other = AccessSet.of(first), AccessSet.of(second)
+    ours, theirs = pages_of(first), pages_of(second)
+    for found, expected in (
+        (one, ours),
+        (one | other, ours | theirs),
+        (one & other, ours & theirs),
+        (one - other, ours - theirs),
+    ):
+        assert pages_of(found) == expected and len(found) == len(expected)
+        for left, right in pairwise(found):
+            assert (left.region, left.write) != (
+                right.region,
+                right.write,
+            ) or left.page + left.pages < right.page
+    assert [it in one for it in second] == [(it.region, it.page, it.write) in ours for it in second]
+
+
+@given(RUNS)
+def test_a_write_implies_a_read(runs):
+    pages = pages_of(runs)
+    implied = {(region, page, False) for region, page, write in pages if write}
+    assert pages_of(AccessSet.of(runs).with_reads()) == pages | implied
+    assert pages_of(AccessSet.of(runs).without_implied_reads()) == pages - implied
+
+
+def test_only_short_gaps_between_reads_are_bridged():
+    assert list((reads(0) | reads(11) | reads(100)).bridged()) == list(reads(0, 21) | reads(100))
+    assert list((writes(0) | writes(11)).bridged()) == list(writes(0) | writes(11))
+
+
+@pytest.mark.parametrize("period", range(1, MAX_PERIOD + 1))
+def test_a_periodic_program_is_planned_after_two_periods(period):
+    def needs(grant):
+        return reads(100 * (grant % period)) | writes(100 * (grant % period) + 50)
+
+    assert run(Planner(), needs, range(1, 200)) == list(range(1, 2 * period + 1))
+
+
+def test_each_run_has_its_own_period():
+    def needs(grant):
+        return reads(0) | reads(100 + 20 * (grant % 3)) | writes(500 + 20 * (grant % 4))
+
+    assert max(run(Planner(), needs, range(1, 200))) <= 12
+
+
+def test_a_longer_period_is_never_planned():
+    planner = Planner()
+    run(planner, lambda grant: reads(100 * (grant % (MAX_PERIOD + 1))), range(1, 200))
+    assert planner.runs() == []
+
+
+def test_a_small_overlap_must_happen_twice():
+    planner = Planner()
+    for grant in 1, 2, 3:
+        assert planner.runs() == []
+        planner.learn(grant, reads(0, 1) | reads(100 * grant), NOTHING)
+    assert list(planned(planner, 4)) == list(reads(0, 1))
+
+
+def test_writes_come_first():
+    planner = Planner()
+    run(planner, lambda _: reads(0) | writes(100), range(1, 5))
+    assert [row[:4] for row in planner.runs()] == [(1, 100, 10, True), (1, 0, 10, False)]
+
+
+def test_a_new_pattern_replaces_the_old_one():
+    planner = Planner()
+    run(planner, lambda _: reads(0), range(1, 50))
+    assert run(planner, lambda _: writes(100), range(50, 100)) == [50, 51]
+    assert [row[:4] for row in planner.runs()] == [(1, 100, 10, True)]
+
+
+def test_only_the_unused_part_of_a_run_is_dropped():
+    planner = Planner()
+    run(planner, lambda _: reads(0, 30), range(1, 10))
+    run(planner, lambda _: reads(0, 12), range(10, 20))
+    assert list(planned(planner, 20)) == list(reads(0, 12))
+
+
+def test_rejected_pages_are_not_planned_in_the_same_way_again():
+    def needs(grant):
+        return reads(0) if grant % 3 else NOTHING  # twice in a row, which looks like period 1
+
+    planner = Planner()
+    assert max(run(planner, needs, range(1, 300))) < 30
+    assert [bool(planned(planner, grant)) for grant in (300, 301, 302)] == [False, True, True]
+
+
+def test_a_planned_page_that_faults_anyway_is_contested():
+    planner = Planner()
+    run(planner, lambda _: writes(7, 1), range(1, 5))
+    assert planner.learn(5, writes(7, 1), NOTHING) == [Access(1, 7, 1, True)]
+    assert not planned(planner, 6)
+
+
+def test_reports_become_rare_if_nothing_repeats():
+    random = Random(1)
+    reported = run(Planner(), lambda _: reads(random.randrange(1 << 30)), range(1, 10_000))
+    pauses = [later - earlier for earlier, later in pairwise(reported) if later - earlier > 1]
+    assert len(reported) < 300 and pauses == sorted(pauses) and len(pauses) > 3
+
+
+def test_a_paused_planner_learns_again():
+    planner = Planner()
+    run(planner, lambda grant: reads(100 * grant), range(1, 200))
+    run(planner, lambda _: reads(0), range(200, 600))
+    assert list(planned(planner, 600)) == list(reads(0))
