@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 

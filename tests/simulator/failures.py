@@ -9,6 +9,7 @@ had a readable copy.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
@@ -283,6 +284,8 @@ class Losses:
         self.truths: dict[int, Truth] = {}
         #: What was hit by a failure -> how often.
         self.tally: Counter[str] = Counter()
+        #: Returns the requests that nodes are serving outside their engines.
+        self.other_requests: Callable[[], Iterable[Message]] = tuple
         #: Region -> pages with which a dead node was involved, as owner or requester.
         self._involved: dict[int, set[int]] = {}
         #: (region, page) -> the dead owner of a page that has other copies.
@@ -311,6 +314,9 @@ class Losses:
             if number == node or not self.is_gone(number):
                 for name, region in engine.sequential.items():
                     self._involve(region, name, node)
+        for message in self.other_requests():
+            if message.node == node:
+                self._involved[message.region].update(_pages(message))
 
     def _involve(self, region: AnyRegion, number: int, node: int) -> None:
         involved = self._involved[number]

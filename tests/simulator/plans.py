@@ -12,11 +12,14 @@ from dataclasses import replace
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm.coherence.messages import Flag, Message
+from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
 from dsm.coherence.planner import MAX_PERIOD, Access, Planner
 from dsm.limits import PLAN_PATIENCE_NS
-from simulator.short import SHORT_PARTS, ShortNode
+from dsm.types import RegionInfo
+from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster, AdaptiveNode
+from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
 from simulator.thread import Thread
+from simulator.truth import Truth
 from simulator.world import Violation
 
 #: The last two share a place in C's table.
@@ -180,6 +183,38 @@ class GatedNode(PlanningNode):
     GATE_CHANCES = (1,)
 
 
+class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
+    """A node whose `release` regions leave C during their switch, as in ``dsm/manager/switching.py``."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._infos: dict[int, RegionInfo] = {}
+        self._switch, self.engine.switch = self.engine.switch, self._begin_switch_step
+
+    def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
+        """Add a region while the cluster rests."""
+        self._infos[region.region] = region
+        super().add_region(region, truth, fill)
+        if region.region in self.handover.regions:
+            self.handover.regions[region.region].native.contention_limit = self.random.choice((32, 96, 512))
+
+    def _begin_switch_step(self, region: int, step: SwitchStep, now: int) -> bool:
+        is_begun = self._switch(region, step, now)
+        if is_begun:
+            self.handover.drop_region(region)
+        return is_begun
+
+    def _step_done(self, effect: StepDone) -> None:
+        if effect.step is SwitchStep.RESUME:
+            self.handover.add_region(self._infos[effect.region])
+        super()._step_done(effect)
+
+
+class SwitchingCluster(ShortCluster, AdaptiveCluster):
+    """A cluster of `SwitchingNode`."""
+
+
+SWITCHING_PARTS = replace(ADAPTIVE_PARTS, node=SwitchingNode)
 PLANS_PARTS = replace(SHORT_PARTS, node=PlanningNode)
 #: For tests that bring their own programs.
 SHORT_VARIANTS = {"short": SHORT_PARTS, "plans": PLANS_PARTS, "gated": replace(SHORT_PARTS, node=GatedNode)}

@@ -36,7 +36,7 @@ from simulator.mutants import (
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
-from simulator.plans import PLANS_PARTS
+from simulator.plans import PLANS_PARTS, SWITCHING_PARTS, SwitchingCluster
 from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
@@ -92,6 +92,7 @@ MODELS = {
         ShortReleaseCluster, SHORT_RELEASE_PARTS, short.release_mutant, 2_000, frozenset(TRANSITIONS)
     ),
     "plans": Model(ShortCluster, PLANS_PARTS, short.plans_mutant, 3_000, frozenset(TRANSITIONS)),
+    "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),

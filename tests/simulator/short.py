@@ -7,7 +7,7 @@ the usual checks of memory, losses and progress apply.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -132,7 +132,7 @@ class ShortNode(SimulatedNode):
         """Write the wanted table, and check that no woken thread has yet to map one of the pages."""
         for page in range(effect.page, effect.page + effect.count):
             waiter, until = self._holds.pop(key_of(effect.region, page), (0, 0))
-            if waiter in self.slots and self.world.now < until:
+            if waiter in self.slots and self.world.now < until and effect.region not in self.engine.switches:
                 raise Violation(f"node {self.number}: {effect}, but waiter {waiter} has not mapped p{page}")
         super().begin_lower(effect)
 
@@ -387,44 +387,28 @@ class ShortReleaseNode(ShortNode, RELEASE_PARTS.node):
                 raise Violation(f"node {self.number} does not know that the home of p{page} lists it")
 
 
-class ShortLosses(Losses):
-    """Also knows the requests that C is serving."""
-
-    nodes: list[ShortNode]
-
-    def node_gone(self, node: int) -> None:
-        """Note the pages with which a node is involved that has just died."""
-        for each in self.nodes:
-            native = each.native
-            served = [transaction.asked for transaction in native.transactions[0 : native.transaction_count]]
-            for asked in (*served, *native.inbox[0 : native.inbox_count]):
-                if asked.node == node:
-                    self._involved[asked.region].update(range(asked.page, asked.page + asked.count))
-        super().node_gone(node)
-
-
 class ShortCluster(SimulatedCluster):
     """A cluster of `ShortNode`."""
 
     def make_losses(self) -> Losses:
         """Return the judge of lost pages."""
         losses = super().make_losses()
-        if type(losses) is Losses:
-            losses = ShortLosses()
-            losses.nodes = self.network.nodes
+        losses.other_requests = self._served_in_c
         return losses
+
+    def _served_in_c(self) -> Iterator[Message]:
+        for native in (node.native for node in self.nodes):
+            yield from (message_of(each.asked) for each in native.transactions[0 : native.transaction_count])
+            yield from map(message_of, native.inbox[0 : native.inbox_count])
 
     def check_rest(self) -> None:
         """Check that C has finished.  Then let the engines take over, and check them."""
         nodes = self.membership.survivors()
-        if all(thread.finished for thread in self.threads):
+        if all(thread.finished for thread in self.threads):  # the engines must not rescue a stuck thread
             for node in nodes:
                 node.check_c_rests()
-        for node in nodes:
-            node.is_parked = True
-            node.post((node.enter_python, None))
-        is_stuck = not all(thread.finished for thread in self.threads)
-        if not is_stuck:  # otherwise, the engines could hide that C has forgotten something
+                node.is_parked = True
+                node.post((node.enter_python, None))
             self.world.run(self.world.events + 100_000)
         super().check_rest()
         for node in nodes:

@@ -20,11 +20,16 @@ _PLANS = {"pages planned", "grants withheld for arbitrary plans", "grants withhe
 
 @pytest.mark.parametrize(
     ("model", "expected"),
-    [("short", _HOME | _DIRECTORY), ("plans", _HOME | _DIRECTORY | _PLANS), ("short_release", _HOME)],
+    [
+        ("adaptive_plans", _HOME | {"switches", "pages planned"}),
+        ("short", _HOME | _DIRECTORY),
+        ("plans", _HOME | _DIRECTORY | _PLANS),
+        ("short_release", _HOME),
+    ],
 )
 def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
     tally = Counter()
-    for seed in range(repeats(10)):
+    for seed in range(repeats(50)):
         outcome = run_seed(seed, model=model, min_events=1500)
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)
@@ -33,6 +38,6 @@ def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
 
 @pytest.mark.parametrize("model", ["short", "plans"])
 def test_the_rules_hold_with_crashes_and_evictions(model):
-    for seed in range(FIRST_EVICTING_SEED, FIRST_EVICTING_SEED + repeats(8)):
+    for seed in range(FIRST_EVICTING_SEED, FIRST_EVICTING_SEED + repeats(30)):
         outcome = run_seed(seed, model=model, faults="all")
         assert outcome.ok, report(outcome)
