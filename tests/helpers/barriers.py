@@ -79,6 +79,9 @@ class BarrierNode:
         require(thread.is_waiting and thread.answer is None, "a call was answered twice")
         thread.answer = status, result
 
+    def count_synchronization(self):
+        pass
+
     def release(self, then):
         def finish(written):
             if written > at(self.time, self.number):
