@@ -16,7 +16,7 @@ from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
 from dsm.coherence.planner import MAX_PERIOD, Access, Planner
 from dsm.limits import PLAN_PATIENCE_NS
 from dsm.types import RegionInfo
-from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster, AdaptiveNode
+from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
 from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
 from simulator.thread import Thread
 from simulator.truth import Truth
@@ -213,8 +213,13 @@ class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
 class SwitchingCluster(ShortCluster, AdaptiveCluster):
     """A cluster of `SwitchingNode`."""
 
+    def _ask(self, what: tuple[ShortNode, int]) -> None:
+        """Ask for a switch only now and then, so that C runs for longer and contention can cause it."""
+        if self.plans.random() < 0.3:
+            super()._ask(what)
 
-SWITCHING_PARTS = replace(ADAPTIVE_PARTS, node=SwitchingNode)
+
+SWITCHING_PARTS = replace(BUSY_PARTS, node=SwitchingNode)
 PLANS_PARTS = replace(SHORT_PARTS, node=PlanningNode)
 #: For tests that bring their own programs.
 SHORT_VARIANTS = {"short": SHORT_PARTS, "plans": PLANS_PARTS, "gated": replace(SHORT_PARTS, node=GatedNode)}
