@@ -41,6 +41,7 @@ static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
 }
 
 void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t *pages) {
+  if (pages->flags & (PLANNED | FRESH)) return;
   if (pages->count == 1 && !(pages->flags & SPECULATIVE)) return; /* most likely for a fault, which reports itself */
   if (is_learning(plans, region)) perform(plans->path, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
 }

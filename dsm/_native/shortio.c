@@ -68,7 +68,7 @@ static void raise_level(struct dsm_short_io *io, region_t *region, const message
   } else if (pages->flags & PLANNED) {
     level |= pages->flags & WRITE ? DSM_PUBLISHED : DSM_LEAVES;
   }
-  if (!(pages->flags & (PLANNED | FRESH))) dsm_plans_watch(io->plans, region, pages);
+  dsm_plans_watch(io->plans, region, pages);
   dsm_raise(region->tables, pages->page, pages->count, level, mark);
 }
 

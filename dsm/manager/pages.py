@@ -402,6 +402,7 @@ class PageDriver:
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
+        self.short.watch(message)
         self.engine.received(message, time.monotonic_ns())
         self.perform()
 

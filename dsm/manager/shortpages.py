@@ -9,7 +9,7 @@ from typing import Any
 from dsm._native import ffi, lib
 from dsm._native.paths import ShortPaths
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Discard
+from dsm.coherence.messages import Discard, Message
 from dsm.loop import Loop
 from dsm.manager.access import WorkerAccess
 from dsm.manager.frames import RECLAIM_BYTES, Frames
@@ -67,6 +67,13 @@ class ShortPages(Handover):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
             added.native.frames_fd = frames.direct_fd
+
+    def watch(self, data: Message) -> None:
+        """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""
+        reservations = self.regions.get(data.region)
+        if reservations and not reservations.has_range_calls():
+            pages = {"page": data.page, "count": data.count, "flags": data.flags}
+            lib.dsm_plans_watch(self.plans.native, reservations.native, [pages])
 
     def _before_wait(self) -> None:
         native = self.native
