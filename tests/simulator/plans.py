@@ -14,6 +14,7 @@ from typing import Any
 from dsm._native import ffi, lib
 from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
 from dsm.coherence.planner import MAX_PERIOD, Access, Planner
+from dsm.errors import Status
 from dsm.limits import PLAN_PATIENCE_NS
 from dsm.types import RegionInfo
 from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
@@ -76,7 +77,8 @@ class PlanningNode(ShortNode):
 
     def allocate(self, thread: Thread) -> int:
         """Return a new waiter.  Grants follow some of the waits, so they end with the programs."""
-        if self.random.random() < self._grant_chance:
+        # If timeouts caused grants, the plans could overload the cluster so that every wait times out.
+        if self.random.random() < self._grant_chance and thread.status != Status.PAGE_TIMEOUT:
             delay = self.random.randrange(self.random.choice((10_000, 300_000, PLAN_PATIENCE_NS)))
             self.world.after(delay, self.post, (self._grant, thread.worker.number))
         return super().allocate(thread)
