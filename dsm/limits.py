@@ -85,7 +85,7 @@ HOLD_WAIT_MAX_NS = 1_000_000_000
 UNAPPLIED_MAX_NS = 50_000_000
 
 #: After a grant, a thread waits for the pages of a prefetch plan until none has arrived for this long.
-PLAN_PATIENCE_NS = 3_000_000
+PLAN_TIMEOUT_NS = 3_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.
 MIN_STALENESS_NS = 5_000_000

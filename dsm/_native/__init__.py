@@ -139,7 +139,7 @@ class Board:
         "_ready",
         "_wait",
         "advise",
-        "replay",
+        "take_back",
     )
 
     def __init__(self, node_fd: int, bell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
@@ -150,7 +150,7 @@ class Board:
         self._ready = ffi.new("uint32_t[]", 2 * max_ready)
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
         #: Called before `wait` returns, if a short path has recorded work.
-        self.replay: Callable[[], None]
+        self.take_back: Callable[[], None]
         #: Called when a short path asks for advice.  The wait continues if this returns True.
         self.advise: Callable[[], bool]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
@@ -199,7 +199,7 @@ class Board:
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
         count, pairs = wait.ready_count, self._ready
         if wait.has_records:
-            self.replay()
+            self.take_back()
         if count <= 1:
             return events, [(pairs[0], pairs[1])] if count else _NOTHING
         numbers = iter(_unpack(pairs, 2 * count))

@@ -21,10 +21,6 @@
 #define DSM_CELL_TAG_AT 44
 _Static_assert(UINT32_MAX / DSM_CELLS >> (64 - DSM_CELL_TAG_AT) == 0, "the tag identifies the lock");
 
-/* dsm/wire/calls.py */
-#define DSM_OP_LOCK_ACQUIRE 32u
-#define DSM_OP_LOCK_RELEASE 33u
-
 static inline uint64_t dsm_cell_word(uint32_t number, uint32_t state, uint8_t worker, uint32_t token) {
   uint64_t tag = number / DSM_CELLS;
   return tag << DSM_CELL_TAG_AT | (uint64_t)token << DSM_CELL_TOKEN_AT | (uint64_t)worker << DSM_CELL_WORKER_AT | state;

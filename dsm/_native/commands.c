@@ -1,14 +1,14 @@
 /* The manager's commands, which revoke access.
  *
- * The service thread runs them (service.c).  But waking it takes longer than a command, so a thread that is polling for
- * an answer runs them instead.  It counts itself in `pollers`, and the manager then does not wake the service thread.
+ * The service thread runs them (service.c).  But waking it takes longer than a command, so while commands are frequent,
+ * a thread that is polling for an answer runs them instead.  It counts itself in `pollers`, and the manager then does
+ * not wake the service thread.
  * The manager posts and then loads `pollers`; a thread that stops polling decrements it and then looks for commands.
  */
 #include "worker.h"
 
-#define EXPECTANT_WAITS 64                       /* after a command */
-#define LEVEL_BITS UINT64_C(0x0303030303030303)  /* DSM_LEVEL of eight pages */
-#define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
+#define EXPECTANT_WAITS 64                      /* after a command */
+#define LEVEL_BITS UINT64_C(0x0303030303030303) /* DSM_LEVEL of eight pages */
 
 /* ---- reducing pages to their wanted level ---- */
 
@@ -108,11 +108,13 @@ SIGNAL_SAFE bool dsm_has_commands(void) {
 /* Running commands costs each wait two system calls, so a thread offers it only if there have been some recently.  This
  * is a guess, so races between threads do no harm. */
 SIGNAL_SAFE bool dsm_expects_commands(void) {
-  static _Atomic uint64_t seen, waits_left;
-  uint64_t posted = load_relaxed(&dsm_worker.board->commands_posted), left = load_relaxed(&waits_left);
-  if (posted != load_relaxed(&seen)) left = EXPECTANT_WAITS;
-  store_relaxed(&seen, posted);
-  store_relaxed(&waits_left, left - (left > 0));
+  /* A thread that is preempted during a command would keep the service thread from expiring pages. */
+  if (load_relaxed(&dsm_worker.service_realtime)) return false;
+  uint64_t posted = load_relaxed(&dsm_worker.board->commands_posted);
+  uint64_t left = load_relaxed(&dsm_worker.expectant_waits);
+  if (posted != load_relaxed(&dsm_worker.commands_seen)) left = EXPECTANT_WAITS;
+  store_relaxed(&dsm_worker.commands_seen, posted);
+  store_relaxed(&dsm_worker.expectant_waits, left - (left > 0));
   return left > 0;
 }
 

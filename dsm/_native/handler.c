@@ -125,13 +125,14 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
 
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */
 SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t page, uint32_t need, bool *marked) {
-  dsm_page_lock(region, page);
+  uint8_t applied = dsm_page_lock(region, page);
   uint64_t now = dsm_expiry_now(region);
   uint8_t level = dsm_wanted_level(region, page, now);
   if ((level & need) != need) {
     dsm_page_unlock(region, page, load_relaxed(&region->applied[page]));
     return NOT_WANTED;
   }
+  need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
   uint64_t first = page, end = page + 1;
   uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_HINTS);
   if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, now);

@@ -1,7 +1,7 @@
 /* The worker's part in prefetch plans (plans.c).  All of it is optional: it only saves time.
  *
  *   - The worker reports its first use of pages that were fetched, so that the manager can learn what it needs.
- *   - When a thread is done with pages that another node will probably take next, it gives up its access to them in
+ *   - When a thread is done with pages that another node will probably take next, it drops its access to them in
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
  */
@@ -28,13 +28,13 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
   store_release(&dsm_worker.passing_locked, 0);
 }
 
-/* The level that a page's hint suggests; the level of its locked byte `applied` if there is nothing to give up. */
+/* The level that a page's hint suggests; the level of its locked byte `applied` if there is nothing to drop. */
 static uint8_t suggested(struct dsm_region *region, uint64_t page, uint8_t applied) {
   uint8_t hint = applied & (DSM_PINNED | DSM_POISONED) ? 0 : load_relaxed(&region->wanted[page]) & DSM_HINTS;
   return applied & (hint & DSM_LEAVES ? DSM_NONE : hint ? DSM_READ : DSM_LEVEL);
 }
 
-static void give_up(struct dsm_region *region, uint64_t page, uint64_t end) {
+static void drop_access(struct dsm_region *region, uint64_t page, uint64_t end) {
   while (page < end) {
     uint64_t first = page++;
     uint8_t applied = dsm_page_lock(region, first), level = suggested(region, first, applied);
@@ -54,7 +54,7 @@ static void give_up(struct dsm_region *region, uint64_t page, uint64_t end) {
   }
 }
 
-void dsm_give_up_passing(void) {
+void dsm_drop_passing(void) {
   if (!load_relaxed(&dsm_worker.passing_count)) return;
   sigset_t mask;
   dsm_block_signals(&mask);
@@ -62,7 +62,7 @@ void dsm_give_up_passing(void) {
     for (uint32_t i = atomic_exchange(&dsm_worker.passing_count, 0); i--;) {
       struct dsm_passing *run = &dsm_worker.passing[i];
       if (!dsm_region_enter(run->region, DSM_OPEN)) continue;
-      give_up(run->region, run->page, run->end);
+      drop_access(run->region, run->page, run->end);
       dsm_region_leave(run->region);
     }
     store_release(&dsm_worker.passing_locked, 0);

@@ -1,9 +1,12 @@
 /* The sockets to other nodes: one queue of output for each, and a buffer in which its input is split into messages.
  *
  * Python and the short paths append to the same queue, so messages leave in the order in which they were sent (ordering
- * rule 31).  A part of the queue either holds a copy of a message or refers to memory, such as frames, that Python
- * keeps alive.  After a failure, the link drops all output and shuts down its input.  The socket is then readable, and
- * the wait reports the end of the link after the messages that the peer has already sent.
+ * rule 31).  A part of the queue either holds a copy of a message or refers to memory, such as frames.  Python keeps
+ * that memory alive if it queued the part, and otherwise as long as the link is blocked: the wait always flushes before
+ * it returns.
+ *
+ * After a failure, the link drops all output and shuts down its input.  The socket is then readable, and the
+ * wait reports the end of the link after the messages that the peer has already sent.
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
  * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest

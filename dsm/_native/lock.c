@@ -23,7 +23,7 @@ static bool release_cell(uint32_t number, uint64_t held) {
   return old != 0;
 }
 
-static bool acquire_cell(uint32_t number, uint64_t held, uint64_t patience_ns) {
+static bool acquire_cell(uint32_t number, uint64_t held, uint64_t timeout_ns) {
   struct dsm_cell *cell = &dsm_worker.node->cells[number % DSM_CELLS];
   uint64_t start = 0;
   while (!dsm_cell_acquire(cell, number, held)) {
@@ -31,10 +31,10 @@ static bool acquire_cell(uint32_t number, uint64_t held, uint64_t patience_ns) {
     if (dsm_cell_state(word, number) == DSM_CELL_CLOSED) return false;
     uint64_t now = dsm_now();
     if (!start) start = now;
-    if (now - start >= patience_ns) return false;
+    if (now - start >= timeout_ns) return false;
     if (dsm_cell_state(word, number) == DSM_CELL_FREE) continue;
     if (!atomic_compare_exchange_strong(&cell->word, &word, word | DSM_CELL_SLEEPERS)) continue;
-    dsm_futex_wait(dsm_cell_futex(cell), (uint32_t)word | DSM_CELL_SLEEPERS, patience_ns - (now - start));
+    dsm_futex_wait(dsm_cell_futex(cell), (uint32_t)word | DSM_CELL_SLEEPERS, timeout_ns - (now - start));
     held |= DSM_CELL_SLEEPERS; /* a release wakes one thread, which must wake the next */
   }
   store_relaxed(&cell->since, dsm_now());
@@ -48,17 +48,17 @@ static bool is_attached(void) {
   return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);
 }
 
-int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns) {
+int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   if (!dsm_worker_runs()) return -ESRCH;
   uint64_t held = held_word(number, token), result;
-  if (held && acquire_cell(number, held, (uint64_t)patience_ns)) {
+  if (held && acquire_cell(number, held, (uint64_t)timeout_ns)) {
     if (is_attached()) return 0;
     release_cell(number, held);
   }
   if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
   int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, 0, 0);
   uint32_t status;
-  if (call < 0 || dsm_call_wait((uint32_t)call, patience_ns, &status, &result) != 1) return call;
+  if (call < 0 || dsm_call_wait((uint32_t)call, timeout_ns, &status, &result) != 1) return call;
   if (status != 0 || !is_attached()) return call;
   dsm_call_end((uint32_t)call);
   return 0;

@@ -14,8 +14,6 @@
 #include "os.h"
 #include "shared.h"
 
-#define DSM_OP_BARRIER_WAIT 34u /* dsm/wire/calls.py */
-
 /* A waiter is worker * DSM_SLOTS + slot.  Sleep like dsm_futex_wait until its local round ends; -ENOENT without one. */
 SIGNAL_SAFE int dsm_seat_sleep(struct dsm_meetings *all, uint16_t waiter, uint64_t timeout_ns);
 /* Start the next round of a meeting that is full. */

@@ -10,11 +10,10 @@
 
 #include <sys/mman.h>
 
-#define NEIGHBOUR_PAGES 1024                     /* a fault maps at most this many pages of the same level ... */
-#define NEIGHBOUR_BYTES (UINT64_C(4) << 20)      /* ... and this many bytes, in one mprotect */
-#define SLAB_BYTES (UINT64_C(2) << 20)           /* as in diskmap.py */
-#define RUN_PAGES 4096                           /* pages that dsm_lock_run locks in one call */
-#define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
+#define NEIGHBOUR_PAGES 1024                /* a fault maps at most this many pages of the same level ... */
+#define NEIGHBOUR_BYTES (UINT64_C(4) << 20) /* ... and this many bytes, in one mprotect */
+#define SLAB_BYTES (UINT64_C(2) << 20)      /* as in diskmap.py */
+#define RUN_PAGES 4096                      /* pages that dsm_lock_run locks in one call */
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page) {
   uint8_t old;

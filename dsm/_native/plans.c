@@ -86,7 +86,7 @@ static void end_step(struct dsm_plans *plans) {
 /* The threads that leave a barrier together share one step. */
 static void begin_step(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
-  if (!plans->begun_count) plans->deadline = now + plans->patience_ns; /* later grants must not prolong the wait */
+  if (!plans->begun_count) plans->deadline = now + plans->timeout_ns; /* later grants must not prolong the wait */
   while (plans->begun_count < plans->grant_count && plans->grants[plans->begun_count].object == object) {
     plans->begun_count++;
   }
@@ -172,7 +172,7 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   if (plans->report) return 0;
   bool is_complete = request_runs(plans);
   if (!plans->grant_count) return 0;
-  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + plans->patience_ns;
+  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + plans->timeout_ns;
   plans->pages_planned = plans->path->pages_planned;
   if (!is_complete && now < plans->deadline) return plans->deadline;
   dsm_plans_resume(plans);

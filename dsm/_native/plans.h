@@ -43,13 +43,13 @@ struct dsm_grant {
 /* Starts as zeros. */
 struct dsm_plans {
   struct dsm_short *path;
-  uint64_t patience_ns;     /* threads wait at most this long for the next planned page */
+  uint64_t timeout_ns;      /* threads wait at most this long for the next planned page */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_probing;
   uint32_t next_run; /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
-  uint64_t pages_planned, deadline; /* the progress that was last seen, and when the patience ends */
+  uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
   uint32_t grant_count, begun_count, finding_count;
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
   struct dsm_finding findings[1024];

@@ -1,6 +1,6 @@
-/* What the roles of the short path for pages share: the protocol's constants, the page table, and lists of work.
+/* Shared by the roles of the short path for pages: the protocol's constants, the page table, and lists of work.
  *
- * Each file calls only those above it: requester.c, serving.c, trails.c, short.c, plans.c, shortio.c.
+ * Each file calls only those before it: requester.c, serving.c, trails.c, short.c, plans.c, shortio.c.
  */
 #ifndef DSM_ROLES_H
 #define DSM_ROLES_H
@@ -26,7 +26,7 @@ enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 typedef struct dsm_short_message message_t;
 typedef struct dsm_short_region region_t;
 
-/* What became of a message.  It is unchanged unless the outcome is DONE or ADVANCED. */
+/* The result of handling a message.  The message is unchanged unless the outcome is DONE or ADVANCED. */
 enum outcome {
   DONE,
   ADVANCED, /* its first pages were served and removed from it */

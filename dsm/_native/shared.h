@@ -5,7 +5,7 @@
  *                    one per            written by the manager          written by the worker
  *   node board       node               sleeping                        doorbell
  *   worker board     worker             commands, commands_posted,      commands_done, statistics;
- *                                       sweep; answers in slots         questions in slots
+ *                                       sweep; answers in slots         questions in slots; pollers, uses
  *   wanted table     region and node    the access wanted for each      clears marks, probes and hints
  *                                       page; expiries; the gate
  *   applied table    region and worker                                  the access that its memory maps now give
@@ -17,7 +17,7 @@
  *   worker     struct dsm_worker, its state; struct dsm_region for each region (both in worker.h)
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
  *              program's signal handlers (chain.c); spare buffers for system calls (bounce.c)
- *   manager    struct dsm_board and struct dsm_tables, its maps of the files (manager.c); twins of pages (twin.c)
+ *   manager    its maps of the files: struct dsm_board (manager.c) and struct dsm_tables (tables.c); twins (twin.c)
  *
  * To ask for something, a thread posts a question in a slot of its worker's board and increments the doorbell.  The
  * manager answers in the slot.  To grant access to a page, the manager raises the page's wanted level and answers; then
@@ -42,6 +42,7 @@
 #ifndef DSM_SHARED_H
 #define DSM_SHARED_H
 
+#include "calls.h"
 #include "os.h"
 
 #include <stdatomic.h>

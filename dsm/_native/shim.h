@@ -131,7 +131,7 @@ void dsm_link_begin(struct dsm_link *link, uint32_t length);
 /* Store the rest of the long payload at its place in `payload`, or drop it (NULL). */
 void dsm_link_sink(struct dsm_link *link, char *payload);
 
-/* ---- the manager: access to pages (manager.c) ------------------------------------------------------- */
+/* ---- the manager: access to pages (tables.c) -------------------------------------------------------- */
 
 struct dsm_tables; /* the wanted table of a region, and the applied tables of its workers */
 
@@ -468,10 +468,10 @@ uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64
 
 /* ---- locks, semaphores and atomics (lock.c, syncpath.c) ---------------------------------------------- */
 
-/* Wait up to `patience_ns` at the lock's cell, then equally long for the manager.  Returns 0 if the thread holds the
+/* Wait up to `timeout_ns` at the lock's cell, then equally long for the manager.  Returns 0 if the thread holds the
  * lock, a call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call
  * itself. */
-int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t patience_ns);
+int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns);
 /* 1 if the lock was released or the release was posted; 0 if nothing was done. */
 int dsm_lock_release(uint32_t number, uint64_t token);
 

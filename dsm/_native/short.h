@@ -17,8 +17,8 @@ enum {
   DSM_NOTE_PLANNED = 8,         /* the latest request for the page came from a plan */
   DSM_NOTE_CONTESTED_READ = 16, /* faults of this kind are expected, and no prediction could avoid them */
   DSM_NOTE_CONTESTED_WRITE = 32,
-  DSM_NOTE_MIGRATORY = 64, /* nodes take turns writing to the page */
-  DSM_NOTE_GROUPED = 128   /* Python remembers a run that was used together with the page */
+  DSM_NOTE_MIGRATORY = 64,  /* nodes take turns writing to the page */
+  DSM_NOTE_REMEMBERED = 128 /* Python remembers a run that was used together with the page */
 };
 
 enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS, DSM_COUNTERS };

@@ -92,7 +92,8 @@ static void discard(struct dsm_short_io *io, const region_t *region, const messa
   while (at < all->count && all->entries[at][0] != region->number) at++;
   if (at == LENGTH(all->entries)) return;
   uint64_t *entry = all->entries[at];
-  if (at == all->count) memcpy(all->entries[all->count++], (uint64_t[3]){region->number, pages->page, 0}, 24);
+  const uint64_t empty[] = {region->number, pages->page, 0};
+  if (at == all->count) memcpy(all->entries[all->count++], empty, sizeof empty);
   entry[2] += pages->count;
   bool is_due = entry[2] * region->page_size >= all->reclaim_bytes || all->count == LENGTH(all->entries) / 2;
   if (is_due) dsm_path_alert(&io->hooks);
@@ -269,7 +270,8 @@ void dsm_short_io_free(struct dsm_short_io *io) { free(io); }
 
 uint32_t dsm_short_io_stop(struct dsm_short_io *io) {
   uint32_t payloads = io->payloads;
-  dsm_short_tick(io->path, poll_holds(io));
+  /* No work may start here.  Its frames would be queued after the wait's last flush, where Link.sending misses them. */
+  poll_holds(io);
   io->payloads = io->command_count = 0; /* the engine repeats the commands */
   return payloads;
 }

@@ -254,15 +254,10 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-/* RELEASING in dsm/wire/calls.py, for locks, barriers, atomics, semaphores, events and conditions. */
-static bool is_releasing(uint32_t op) {
-  return op == 33 || op == 34 || (op >= 36 && op <= 39) || op == 44 || op == 46 || op == 49 || op == 53;
-}
-
 int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
-  if (is_releasing(op & ~DSM_OP_NO_REPLY)) dsm_give_up_passing();
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing();
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;

@@ -12,13 +12,6 @@
 
 /* dsm/wire/calls.py */
 #define REPLY 1u
-#define ATOMIC_LOAD 35u
-#define ATOMIC_STORE 36u
-#define ATOMIC_ADD 37u
-#define ATOMIC_EXCHANGE 38u
-#define ATOMIC_COMPARE_EXCHANGE 39u
-#define SEMAPHORE_ACQUIRE 45u
-#define SEMAPHORE_RELEASE 46u
 
 #define LOCAL_HANDOVERS 16u      /* dsm/sync/queue.py */
 #define FIRST_TICKET 0x80000000u /* Python's tickets are lower */
@@ -200,10 +193,10 @@ static bool release_units(struct dsm_records *records, struct dsm_record *semaph
 
 static bool apply_atomic(struct dsm_records *records, struct dsm_record *atomic, const struct dsm_caller *caller) {
   uint64_t old = atomic->value;
-  if (caller->op == ATOMIC_STORE || caller->op == ATOMIC_EXCHANGE) atomic->value = caller->a;
-  if (caller->op == ATOMIC_ADD) atomic->value += caller->a;
-  if (caller->op == ATOMIC_COMPARE_EXCHANGE && old == caller->a) atomic->value = caller->b;
-  reply(records, atomic, caller, caller->op == ATOMIC_STORE ? 0 : old);
+  if (caller->op == DSM_OP_ATOMIC_STORE || caller->op == DSM_OP_ATOMIC_EXCHANGE) atomic->value = caller->a;
+  if (caller->op == DSM_OP_ATOMIC_ADD) atomic->value += caller->a;
+  if (caller->op == DSM_OP_ATOMIC_COMPARE_EXCHANGE && old == caller->a) atomic->value = caller->b;
+  reply(records, atomic, caller, caller->op == DSM_OP_ATOMIC_STORE ? 0 : old);
   return true;
 }
 
@@ -215,13 +208,13 @@ static const struct operation {
 } OPERATIONS[] = {
     [DSM_OP_LOCK_ACQUIRE] = {DSM_RECORD_LOCK, acquire_lock},
     [DSM_OP_LOCK_RELEASE] = {DSM_RECORD_LOCK, release_lock},
-    [ATOMIC_LOAD] = {DSM_RECORD_ATOMIC, apply_atomic},
-    [ATOMIC_STORE] = {DSM_RECORD_ATOMIC, apply_atomic},
-    [ATOMIC_ADD] = {DSM_RECORD_ATOMIC, apply_atomic},
-    [ATOMIC_EXCHANGE] = {DSM_RECORD_ATOMIC, apply_atomic},
-    [ATOMIC_COMPARE_EXCHANGE] = {DSM_RECORD_ATOMIC, apply_atomic},
-    [SEMAPHORE_ACQUIRE] = {DSM_RECORD_SEMAPHORE, acquire_units},
-    [SEMAPHORE_RELEASE] = {DSM_RECORD_SEMAPHORE, release_units},
+    [DSM_OP_ATOMIC_LOAD] = {DSM_RECORD_ATOMIC, apply_atomic},
+    [DSM_OP_ATOMIC_STORE] = {DSM_RECORD_ATOMIC, apply_atomic},
+    [DSM_OP_ATOMIC_ADD] = {DSM_RECORD_ATOMIC, apply_atomic},
+    [DSM_OP_ATOMIC_EXCHANGE] = {DSM_RECORD_ATOMIC, apply_atomic},
+    [DSM_OP_ATOMIC_COMPARE_EXCHANGE] = {DSM_RECORD_ATOMIC, apply_atomic},
+    [DSM_OP_SEMAPHORE_ACQUIRE] = {DSM_RECORD_SEMAPHORE, acquire_units},
+    [DSM_OP_SEMAPHORE_RELEASE] = {DSM_RECORD_SEMAPHORE, release_units},
 };
 
 /* Only a lock's release gets no reply.  With operand b, it reports inconsistent data. */

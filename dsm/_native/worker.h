@@ -135,7 +135,8 @@ struct dsm_worker {
   _Atomic int filter_error; /* the negative errno with which the kernel refused one; 0: none */
 
   /* commands.c */
-  _Atomic int commands_unlocked; /* the service thread exists, and no thread is running commands */
+  _Atomic uint64_t commands_seen, expectant_waits; /* dsm_expects_commands */
+  _Atomic int commands_unlocked;                   /* the service thread exists, and no thread is running commands */
   struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
 
   /* service.c */
@@ -192,6 +193,8 @@ void dsm_expiry_awake(void);
 
 /* ---- pages.c: call these only in a region that was entered ---- */
 
+#define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
+
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page); /* returns its byte without DSM_LOCKED */
 SIGNAL_SAFE void dsm_page_unlock(struct dsm_region *region, uint64_t page, uint8_t applied);
 /* The wanted level of a page; DSM_NONE if it expired by `now`. */
@@ -221,7 +224,7 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
 SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
-void dsm_give_up_passing(void); /* before a call that releases memory */
+void dsm_drop_passing(void); /* before a call that releases memory */
 
 /* ---- maps.c ---- */
 

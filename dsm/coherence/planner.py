@@ -22,7 +22,7 @@ MAX_PERIOD = 8
 #: Maximum number of runs in a plan.
 _MAX_RUNS = 4096
 #: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
-_PATIENCE = 4 * MAX_PERIOD
+_MAX_REPORTS = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
 _CONTESTED_PAGES = 4
@@ -131,7 +131,7 @@ class Planner:
         #: Grant -> the accesses that its step lacked.
         self._history: dict[int, AccessSet] = {}
         self._reports = 0
-        self._pause = _PATIENCE
+        self._pause = _MAX_REPORTS
 
     def learn(self, grant: int, used: AccessSet, unused: AccessSet) -> list[Access]:
         """Adjust the plan to what happened in one step.
@@ -193,8 +193,8 @@ class Planner:
     def _pace(self, grant: int) -> None:
         """Pause if the reports keep coming, because the program's accesses do not repeat."""
         if grant > max([self.quiet_until, *self._history]) + 2 * MAX_PERIOD:
-            self._reports, self._pause = 0, _PATIENCE
+            self._reports, self._pause = 0, _MAX_REPORTS
         self._reports += 1
-        if self._reports >= _PATIENCE:
+        if self._reports >= _MAX_REPORTS:
             self.quiet_until = grant + self._pause
-            self._reports, self._pause = _PATIENCE // 2 - 1, min(2 * self._pause, _MAX_PAUSE)
+            self._reports, self._pause = _MAX_REPORTS // 2 - 1, min(2 * self._pause, _MAX_PAUSE)

@@ -35,6 +35,7 @@ from dsm.limits import UNAPPLIED_MAX_NS
 _WRITE, _HAVE, _SPECULATIVE, _CONFIRM_FLAG = (
     int(flag) for flag in (Flag.WRITE, Flag.HAVE, Flag.SPECULATIVE, Flag.CONFIRM)
 )
+_PLANNED = int(Flag.PLANNED)
 _FRESH_GRANT = int(Flag.WRITE | Flag.FRESH)
 _GRANT, _DECLINE, _LOST, _VOID = int(Kind.GRANT), int(Kind.DECLINE), int(Kind.LOST), int(Kind.VOID)
 _FETCH, _INVALIDATE, _INVALIDATED = int(Kind.FETCH), int(Kind.INVALIDATE), int(Kind.INVALIDATED)
@@ -128,8 +129,9 @@ class Directory:
                 region.send(node, grant)
             else:
                 self._record(node, page, count, False)
+                flags = _SPECULATIVE | message.flags & _PLANNED
                 fetch = Message(
-                    _FETCH, region.number, page, count, message.request, node, _SPECULATIVE, message.value
+                    _FETCH, region.number, page, count, message.request, node, flags, message.value
                 )
                 region.send(owner - 1, fetch)
 
@@ -207,7 +209,8 @@ class Directory:
                 self._end(transaction)
                 return
             transaction.source = owner
-            region.send(owner, Message(_FETCH, region.number, page, count, number, node, _WRITE))
+            flags = _WRITE | asked.flags & _PLANNED
+            region.send(owner, Message(_FETCH, region.number, page, count, number, node, flags))
 
     def sent(self, page: int, count: int) -> None:
         """Complete a transaction for pages that this node owned and has sent itself."""

@@ -34,7 +34,6 @@ from dsm.types import RegionInfo
 
 #: A `struct dsm_short_record`.
 _RECORD = struct.Struct("6Q")
-_FAULT, _TOUCH, _MISS, _COPY = lib.DSM_DID_FAULT, lib.DSM_DID_TOUCH, lib.DSM_DID_MISS, lib.DSM_DID_COPY
 _HELD = lib.DSM_NOTE_HELD
 _NO_MARK = (1 << 64) - 1
 #: The events of the page table in the order of short.h.
@@ -223,24 +222,33 @@ class Handover:
         native.record_count = native.unseen_faults = 0
         for kind, number, page, a, b, c in records:
             region = self.engine.regions[number]
-            if kind == _FAULT and not self._allows_bulk(number):
-                region.requester.note_fault(page, a, bool(b))
-            elif kind == _FAULT and not c % 2 and (group := self.plans.take_group(number, page, bool(b))):
-                self._propose(number, [(group.page, group.pages, -1)], group.write)
-            elif kind == _FAULT:
-                runs = region.read_ahead.fault(page, a, bool(b), bool(c % 2))
-                if not b or c // 2 == native.trails[a].calls:  # after a synchronization, others may need them
-                    self._propose(number, runs, bool(b))
-            elif kind == _TOUCH:
-                self._propose(number, region.read_ahead.touched(page, a), False)
-            elif kind == _MISS:
-                region.read_ahead.declined(page)
-            elif kind == lib.DSM_DID_CONTEST and isinstance(region, AdaptiveRegion):
-                region.want_switch()
-            elif kind != _COPY:
-                self.regions[number].counters[a].carry(page, b)
-            elif isinstance(region, ReleaseRegion):
-                region.requester.note_copy(page)
+            match kind:
+                case lib.DSM_DID_FAULT:
+                    self._saw_fault(region, page, a, bool(b), *divmod(c, 2))
+                case lib.DSM_DID_TOUCH:
+                    self._propose(number, region.read_ahead.touched(page, a), False)
+                case lib.DSM_DID_MISS:
+                    region.read_ahead.declined(page)
+                case lib.DSM_DID_OVERFLOW:
+                    self.regions[number].counters[a].carry(page, b)
+                case lib.DSM_DID_CONTEST if isinstance(region, AdaptiveRegion):
+                    region.want_switch()
+                case lib.DSM_DID_COPY if isinstance(region, ReleaseRegion):
+                    region.requester.note_copy(page)
+
+    def _saw_fault(
+        self, region: AnyRegion, page: int, worker: int, write: bool, calls: int, was_requested: int
+    ) -> None:
+        number = region.number
+        if not self._allows_bulk(number):
+            region.requester.note_fault(page, worker, write)
+        elif not was_requested and (group := self.plans.take_group(number, page, write)):
+            self._propose(number, [(group.page, group.pages, -1)], write)
+        else:
+            runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
+            # Once the worker has synchronized, other nodes may need the pages that it was going to write.
+            if not write or calls == self.native.trails[worker].calls:
+                self._propose(number, runs, write)
 
     def _propose(self, region: int, runs: Proposal, write: bool) -> None:
         if runs:

@@ -23,7 +23,7 @@ import msgspec
 
 from dsm import proc
 from dsm.coherence.copysets import MESSAGE_MASK
-from dsm.coherence.messages import Kind, Message
+from dsm.coherence.messages import Flag, Kind, Message
 from dsm.errors import WireError
 from dsm.limits import LOAN_MIN_BYTES, MAX_DATA_BYTES
 from dsm.log import logger
@@ -186,6 +186,8 @@ class FrameLoans:
         frames = self._frames[data.region]
         length = data.count * frames.page_size
         if length < LOAN_MIN_BYTES or not self._is_eligible(frames):
+            return False
+        if data.flags & Flag.PLANNED:  # a loan would need Python on both nodes in every step
             return False
         lender = self._lenders.get(link)
         if lender is None or data.region not in lender.accepted:

@@ -354,6 +354,7 @@ class Manager:
         try:
             self.loop.run()
         finally:
+            self.pages.short.plans.resume_threads()
             if self._host is not None:
                 self._host.remove_invitation()
             self.members.close()

@@ -12,7 +12,7 @@ from typing import Any
 
 from dsm._native import ffi, lib
 from dsm.coherence.planner import Access, AccessSet, Planner
-from dsm.limits import PLAN_PATIENCE_NS
+from dsm.limits import PLAN_TIMEOUT_NS
 
 #: A `struct dsm_finding` and a `struct dsm_planned_run`.
 _FINDING, _RUN = struct.Struct("5Q"), struct.Struct("7Q")
@@ -36,7 +36,7 @@ class PlanTable:
 
     def __init__(self, path: Any, note: Callable[[int, int, int, int, bool], None]) -> None:
         #: The `struct dsm_plans`.
-        self.native = ffi.new("struct dsm_plans *", {"path": path, "patience_ns": PLAN_PATIENCE_NS})
+        self.native = ffi.new("struct dsm_plans *", {"path": path, "timeout_ns": PLAN_TIMEOUT_NS})
         self._note = note
         self._findings = memoryview(ffi.buffer(self.native.findings))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
@@ -90,15 +90,15 @@ class PlanTable:
         for group in reversed(self._groups):
             if group.region == region and 0 <= page - group.page < group.pages and group.write == write:
                 self._groups.remove(group)
-                self._note(*group[:3], lib.DSM_NOTE_GROUPED, False)
+                self._note(*group[:3], lib.DSM_NOTE_REMEMBERED, False)
                 return group
         return None
 
     def _remember(self, group: Access) -> None:
         if len(self._groups) == _MAX_GROUPS:
-            self._note(*self._groups.popleft()[:3], lib.DSM_NOTE_GROUPED, False)
+            self._note(*self._groups.popleft()[:3], lib.DSM_NOTE_REMEMBERED, False)
         self._groups.append(group)
-        self._note(*group[:3], lib.DSM_NOTE_GROUPED, True)
+        self._note(*group[:3], lib.DSM_NOTE_REMEMBERED, True)
 
     def _contest(self, access: Access) -> None:
         if len(self._contested) == _MAX_CONTESTED:

@@ -57,7 +57,7 @@ class ShortPages(Handover):
                 raise MemoryError("cannot allocate the short path for pages")
             self._hooks = ffi.gc(hooks, lib.dsm_short_io_free)
             paths.add(self._hooks)
-            paths.board.replay = self._replay
+            paths.board.take_back = self._after_wait
             paths.board.advise = lambda: self.advise(time.monotonic_ns())
             loop.before_wait.append(self._before_wait)
 
@@ -82,7 +82,7 @@ class ShortPages(Handover):
         native.borrowers = self._loans.borrowers
         self.hand_over(time.monotonic_ns())
 
-    def _replay(self) -> None:
+    def _after_wait(self) -> None:
         has_payloads = lib.dsm_short_io_stop(self._hooks)
         discards = self._discards
         self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]

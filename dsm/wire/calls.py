@@ -81,7 +81,7 @@ _SIGN = 1 << 63
 
 
 class Op(IntEnum):
-    """An operation.  Numbers start at 16 (DSM_OP_CALL in shared.h).  The shim does not interpret them."""
+    """An operation.  Numbers start at 16 (DSM_OP_CALL in shared.h).  The shim's copies are in calls.h."""
 
     PREFETCH = 16
     PIN = 17

@@ -15,7 +15,7 @@ from dsm._native import ffi, lib
 from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
 from dsm.coherence.planner import MAX_PERIOD, Access, Planner
 from dsm.errors import Status
-from dsm.limits import PLAN_PATIENCE_NS
+from dsm.limits import PLAN_TIMEOUT_NS
 from dsm.types import RegionInfo
 from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
 from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
@@ -51,7 +51,7 @@ class PlanningNode(ShortNode):
         self.plans = self.handover.plans.native
         self._grant_chance = self.random.choice((0.05, 0.2, 0.5))
         self._grants = 0
-        #: Waiter -> when its patience began: at the first pass after its grant, or with the latest page.
+        #: Waiter -> when its timeout began: at the first pass after its grant, or with the latest page.
         self._withheld: dict[int, int | None] = {}
         self._pages_planned = 0
         #: The accesses that the findings repeat.
@@ -79,7 +79,7 @@ class PlanningNode(ShortNode):
         """Return a new waiter.  Grants follow some of the waits, so they end with the programs."""
         # If timeouts caused grants, the plans could overload the cluster so that every wait times out.
         if self.random.random() < self._grant_chance and thread.status != Status.PAGE_TIMEOUT:
-            delay = self.random.randrange(self.random.choice((10_000, 300_000, PLAN_PATIENCE_NS)))
+            delay = self.random.randrange(self.random.choice((10_000, 300_000, PLAN_TIMEOUT_NS)))
             self.world.after(delay, self.post, (self._grant, thread.worker.number))
         return super().allocate(thread)
 
@@ -127,7 +127,7 @@ class PlanningNode(ShortNode):
         self.losses.tally["pages planned"] += arrived
         for waiter, since in self._withheld.items():
             since = self._withheld[waiter] = now if arrived or since is None else since
-            if not now < deadline <= since + PLAN_PATIENCE_NS:
+            if not now < deadline <= since + PLAN_TIMEOUT_NS:
                 raise Violation(
                     f"node {self.number}: waiter {waiter} is withheld from {since} until {deadline}"
                 )

@@ -115,7 +115,7 @@ def revocation_overtakes(finish_pass, node):
 def grant_withheld_forever(init, table, *arguments):
     """A granted thread waits for the planned pages however long they take."""
     init(table, *arguments)
-    table.native.patience_ns = 1 << 60
+    table.native.timeout_ns = 1 << 60
 
 
 @plans_mutant(77, breaks=PlanTable.resume_threads)
