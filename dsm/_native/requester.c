@@ -83,8 +83,8 @@ void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t
       wait++;
     } else if (permits(region->states[page], wait->write)) {
       if (!region->homes) {
-        path->holds[path->hold_count++] =
-            (struct dsm_hold){wait->region, page, wait->waiter, wait->worker, path->now + path->unmapped_ns, false};
+        path->holds[path->hold_count++] = (struct dsm_hold){
+            wait->region, page, wait->waiter, wait->worker, path->now + path->unmapped_ns, false, false};
       }
       perform(path, DSM_DO_WAKE, wait->waiter, region, NULL);
       path->faults++;

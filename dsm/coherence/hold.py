@@ -118,6 +118,10 @@ class HoldTimes:
         self._until = {page: time for page, time in self._until.items() if time > now}
         return set(self._until).union(self.unapplied.values(), *self._kept.values())
 
+    def kept(self) -> set[int]:
+        """Return the pages that instructions keep while they wait for another page."""
+        return set().union(*self._kept.values())
+
     def _release(self, waiter: int, time: int) -> None:
         if self._kept:
             for page in self._kept.pop(waiter, ()):

@@ -35,7 +35,9 @@ from dsm.types import RegionInfo
 #: A `struct dsm_short_record`.
 _RECORD = struct.Struct("6Q")
 _HELD = lib.DSM_NOTE_HELD
-_NO_MARK = (1 << 64) - 1
+_NO_MARK = _NO_WORKER = (1 << 64) - 1
+#: C gets copies of at most this many of the engine's holds.
+_MAX_COPIES = 16
 #: The events of the page table in the order of short.h.
 _EVENTS = (
     "ask-read", "ask-write", "ask-ahead", "install-shared", "install-exclusive", "declined", "downgrade",
@@ -147,6 +149,7 @@ class Handover:
         self.python_events = 0
         #: Keys of the pages that are reserved for their hold time.
         self._held: set[int] = set()
+        self._has_holds = False
         #: The runs that read-ahead has proposed and C has yet to request: region, runs, write.
         self._proposals: list[tuple[int, Proposal, bool]] = []
 
@@ -179,21 +182,35 @@ class Handover:
             for number in engine.changed:
                 if number in self.regions:
                     self.regions[number].update()
-            engine.changed.clear()
-            self.reserve_held()
             if engine.dead:
                 self.exclude_dead()
+        if engine.changed or self._has_holds:
+            self.reserve_held(now)
+        engine.changed.clear()
         if self._proposals:
             self._request_proposals(now)
 
-    def reserve_held(self) -> None:
-        """Reserve the pages that have a hold time, or are about to get one (ordering rule 52)."""
-        held = self.engine.hold.held(self.engine.now)
-        for key in held ^ self._held:
-            number, page = page_of(key)
-            if number not in self.engine.fence.regions:
-                self._note(number, page, 1, _HELD, key in held)
-        self._held = held
+    def reserve_held(self, now: int) -> None:
+        """Make C respect the engine's hold times (ordering rule 52).
+
+        C gets copies of them where possible, because a reservation would last until the engine runs again.
+        """
+        times, native = self.engine.hold, self.native
+        held = {key for key in times.held(now) if page_of(key)[0] not in self.engine.fence.regions}
+        copied = held - times.kept() if len(held) + len(times.unapplied) <= _MAX_COPIES else set()
+        waiters = [(waiter, key) for waiter, key in times.unapplied.items() if key in copied]
+        timed = [(None, key) for key in copied.difference(times.unapplied.values())]
+        holds = [
+            (*page_of(key), waiter or 0, _NO_WORKER, until, waiter is None, True)
+            for waiter, key in (*waiters, *timed)
+            if (until := times.until(key, 1, now))
+        ]
+        native.hold_count = len(holds)
+        native.holds[0 : len(holds)] = holds
+        self._has_holds = bool(holds or held - copied)
+        for key in (held - copied) ^ self._held:
+            self._note(*page_of(key), 1, _HELD, key not in self._held)
+        self._held = held - copied
 
     def exclude_dead(self) -> None:
         """Keep all work that involves a dead node for the engine (ordering rule 53)."""
@@ -301,6 +318,8 @@ class Handover:
         """Let the engine continue the hold times."""
         times = self.engine.hold
         for hold in self.native.holds[0 : self.native.hold_count]:
+            if hold.is_copy:
+                continue
             times.applied(hold.waiter, now)  # the thread has mapped any page for which the engine woke it
             times.granted(hold.waiter, key_of(hold.region, hold.page), now)
             if hold.is_mapped:

@@ -148,3 +148,17 @@ def test_a_later_fault_in_c_ends_the_hold_time_that_the_engine_began():
     assert node.offer(1, Message(Kind.DATA, 1, 40, 1, node.sent[0].request, 0))
     node.handover.take_back(0)
     assert node.engine.hold.until(key_of(1, 0), 1, 0) == HOLD_NS
+
+
+def test_c_revokes_a_page_after_a_hold_time_that_the_engine_began():
+    node = Node(directory=1)
+    node.engine.fault(1, 0, False, WAITER, 0, 0, 0)
+    (asked,) = (each.message for each in node.engine.take() if type(each) is Send)
+    node.engine.received(Message(Kind.DATA, 1, 0, 1, asked.request, 0), 0)
+    node.handover.hand_over(0)
+    assert node.offer(1, Message(Kind.INVALIDATE, 1, 0, 1, 9, 2))
+    lib.dsm_short_mapped(node.native, node.native.holds, 0)
+    lib.dsm_short_tick(node.native, HOLD_NS - 1)
+    assert not node.sent
+    lib.dsm_short_tick(node.native, HOLD_NS)
+    assert [message.kind for message in node.sent] == [Kind.INVALIDATED]

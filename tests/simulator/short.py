@@ -118,7 +118,9 @@ class ShortNode(SimulatedNode):
         """Wake a thread, and remember its hold time."""
         native, times = self.native, self.engine.hold
         holds = [
-            (it.waiter, key_of(it.region, it.page), it.until) for it in native.holds[0 : native.hold_count]
+            (it.waiter, key_of(it.region, it.page), it.until)
+            for it in native.holds[0 : native.hold_count]
+            if not it.is_copy
         ]
         holds += [(waiter, key, times.until(key, 1, 0)) for waiter, key in times.unapplied.items()]
         for waiter, key, until in holds:

@@ -63,7 +63,7 @@ def unfinished_pin_ignored(has_range_calls, reservations):
 
 
 @mutant(52, breaks=Handover.reserve_held)
-def hold_not_reserved(reserve_held, handover):
+def hold_not_reserved(reserve_held, handover, now):
     """C revokes a page before the thread that the engine has woken has used it."""
 
 
