@@ -193,11 +193,12 @@ def test_imports_go_downward(module):
 
 
 def test_the_simulator_drives_the_pure_protocol_alone():
-    """The exceptions run the manager's coordinator, and the decisions of its short path."""
+    """The exceptions run the manager's coordinator, and the decisions of its short path and its plans."""
     above = {
         f"{path.name}: {imported}"
         for path in (ROOT / "tests" / "simulator").glob("**/*.py")
-        if not path.name.startswith("test_") and not {"metadata", "short"} & {path.stem, path.parent.name}
+        if not path.name.startswith("test_")
+        and not {"metadata", "short", "plans"} & {path.stem, path.parent.name}
         for _, imported in _imports(path, "")
         if _within(imported, "dsm") and FLOORS[_home(imported)] > 1
     }

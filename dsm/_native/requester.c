@@ -147,7 +147,12 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
     if (region->stamps && pages.flags & WRITE) memset(region->stamps + pages.page, current_stamp(region), pages.count);
-    if (pages.flags & PLANNED) path->pages_planned += pages.count;
+    if (pages.flags & PLANNED) {
+      path->pages_planned += pages.count;
+      /* A plan must not hide false sharing from the page table. */
+      uint32_t avoided = pages.flags & WRITE ? DSM_COUNT_WRITES : DSM_COUNT_READS;
+      dsm_count(path, region, avoided, pages.page, pages.count);
+    }
     perform(path, DSM_DO_RAISE, mark, region, &pages);
   }
   if (region->homes) {

@@ -527,14 +527,13 @@ class Holder:
                 self._answer(revocation)
                 self.requester.serve_waiters(page, count)
                 return
-        self.lower(message)
+        self.lower(revocation)
 
-    def lower(self, message: Message) -> None:
+    def lower(self, revocation: Revocation) -> None:
         """Revoke the workers' access for a FETCH or INVALIDATE whose pages have their transient state."""
-        region = self.region
-        page, count = message.page, message.count
+        region, message = self.region, revocation.message
+        page, count = revocation.page, revocation.count
         level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE
-        revocation = Revocation(message)
         revocation.started = True
         self.pending.append(revocation)
         if self.requester.bulks.active:

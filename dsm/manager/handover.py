@@ -27,7 +27,7 @@ from dsm.coherence.requester import FaultWait
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import TABLES, State
 from dsm.coherence.streams import Proposal
-from dsm.coherence.transactions import DirectoryTransaction
+from dsm.coherence.transactions import DirectoryTransaction, Revocation
 from dsm.limits import CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.manager.plans import PlanTable
 from dsm.types import RegionInfo
@@ -360,7 +360,7 @@ class Handover:
             asked = message_of(each.asked)
             region = self.engine.regions[asked.region]
             if isinstance(region, SequentialRegion):
-                region.holder.lower(asked)
+                region.holder.lower(Revocation(asked))
             else:  # the home starts again
                 region.table.state[asked.page] = State.EXCLUSIVE
                 self.engine.inbox.append(asked)

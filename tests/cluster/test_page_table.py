@@ -109,7 +109,7 @@ def test_a_page_that_two_nodes_write_has_many_invalidations(two):
     assert hot["page"].tolist() == [1, 1] and hot["node"].tolist() == [0, 1]
     # A plan soon fetches the page before the write, so it may also do that after the last barrier.
     assert hot["version"].tolist() in ([10, 10], [11, 10])
-    assert all(2 <= faults <= 10 for faults in hot["faults_write"].tolist())
+    assert hot["faults_write"].min() >= 9  # a planned page that arrives through Python is not counted
     assert not table[table["page"] != 1]["version"].any()
 
 
