@@ -41,7 +41,7 @@ from typing import NamedTuple
 
 from dsm import log
 from dsm.config import host_failure_grace
-from dsm.launch import processes, tracebacks
+from dsm.launch import binding, processes, tracebacks
 from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import READY_S, LaunchedManager, ManagerGroup
 from dsm.launch.processes import STOP_S, LaunchedWorker, worker_environment
@@ -110,6 +110,10 @@ class _ProgramRun:
         log.redirect(lambda line: self._stderr.write(self, line.encode("utf-8", "backslashreplace")))
         self._managers = self._create_group()
         self._losses = NodeLosses(deal_ranks(options.ranks, options.nodes))
+        #: Node -> its processors, unless it may use all.
+        self._processors = (
+            {} if options.hosts else binding.deal_processors(binding.usable_processors(), self._losses.ranks)
+        )
         #: Failed workers whose node may be about to die.
         self._doubtful: list[_AnyWorker] = []
         self._workers: list[_AnyWorker] = []
@@ -178,6 +182,8 @@ class _ProgramRun:
             self._losses.ranks = [node.ranks for node in self._managers]
         managers: list[_AnyManager] = [*self._managers]
         for manager, ranks in zip(managers, self._losses.ranks, strict=False):
+            if isinstance(manager, LaunchedManager) and manager.node in self._processors:
+                binding.bind(manager.pid, self._processors[manager.node])
             for rank in ranks:
                 if self._ending:
                     return
@@ -205,8 +211,14 @@ class _ProgramRun:
     def _start_local_worker(self, rank: int, manager: LaunchedManager, stdin: int) -> LaunchedWorker:
         managers, size = self._managers, self._options.ranks
         assert isinstance(managers, ManagerGroup)
-        # Tell every manager about a worker's process group before the worker can start other processes.
-        before_exec = processes.before_exec(managers.guard)
+
+        def prepare(pid: int) -> None:
+            # Tell every manager about a worker's process group before the worker can start other processes.
+            managers.guard(pid)
+            if manager.node in self._processors:
+                binding.bind(pid, self._processors[manager.node])
+
+        before_exec = processes.before_exec(prepare)
         environment = worker_environment(manager.socket, rank, size, size)
         worker = LaunchedWorker(rank, manager.node, self._options.command, environment, stdin, before_exec)
         log.logger.info("rank %d is process %d on node %d", rank, worker.pid, manager.node)

@@ -75,6 +75,18 @@ def test_workers_share_the_processors_unless_omp_num_threads_is_set(launch):
     assert run.stdout == "7\n" * 2
 
 
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
+def test_nodes_get_their_own_processors_unless_workers_outnumber_them(launch):
+    usable = sorted(os.sched_getaffinity(0))
+    program = "print(*sorted(os.sched_getaffinity(0)))"
+    run = launch("-n", 2, "--nodes", 2, program=program)
+    assert run.status() == 0
+    assert sorted(map(int, run.stdout.split())) == usable
+    run = launch("-n", len(usable) + 1, "--nodes", 2, program=program)
+    assert run.status() == 0
+    assert set(run.stdout.splitlines()) == {" ".join(map(str, usable))}
+
+
 def test_standard_input_goes_to_rank_0(launch, tmp_path):
     (tmp_path / "input").write_bytes(b"one\ntwo\n")
     with (tmp_path / "input").open("rb") as stdin:
