@@ -21,10 +21,13 @@
 #include "worker.h"
 
 #include <setjmp.h>
+#include <sys/mman.h>
 
 #if defined(__aarch64__)
 #include <asm/sigcontext.h>
 #endif
+
+#define SCAN_PAGES 16 /* of the system: so many in a row are a scan */
 
 struct fault {
   struct dsm_region *region;
@@ -123,6 +126,25 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
   return level;
 }
 
+/* True if the memory before a page is in use without gaps, so a scan has probably reached the page. */
+SIGNAL_SAFE static bool follows_used_memory(const struct dsm_region *region, uint64_t page) {
+  unsigned char is_resident[SCAN_PAGES];
+  uint64_t offset = page << region->page_shift, bytes = SCAN_PAGES * dsm_worker.os_page;
+  if (offset < bytes || mincore((void *)(region->address + offset - bytes), bytes, is_resident)) return false;
+  for (size_t i = 0; i < SCAN_PAGES; i++) {
+    if (!(is_resident[i] & 1)) return false;
+  }
+  return true;
+}
+
+/* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
+ * faults. */
+SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end) {
+  uint64_t bytes = (end - page) << region->page_shift;
+  if (region->on_disk || bytes < SCAN_PAGES * dsm_worker.os_page || !follows_used_memory(region, page)) return;
+  dsm_populate((void *)(region->address + (page << region->page_shift)), bytes);
+}
+
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */
 SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t page, uint32_t need, bool *marked) {
   uint8_t applied = dsm_page_lock(region, page);
@@ -141,6 +163,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
+  if (level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_HINTS)) prepare_writes(region, page, end);
   return MAPPED;
 }
 

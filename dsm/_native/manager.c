@@ -70,6 +70,7 @@ struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   board->epoll_fd = -1;
   board->paths.links = &board->links;
   prctl(PR_SET_TIMERSLACK, 1); /* the default would double a hold time */
+  dsm_request_short_slices();
   return board;
 }
 

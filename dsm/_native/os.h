@@ -45,6 +45,8 @@ SIGNAL_SAFE void dsm_pause(void);
 /* Called between two polls of a wait that has lasted `waited_ns`.  Yields and returns true, or returns false if the
  * thread should sleep instead: after `spin_ns`, or while it competes with a computing thread. */
 SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns);
+/* Let this thread preempt a computing one when it wakes up.  It does nothing before Linux 6.12. */
+void dsm_request_short_slices(void);
 /* Sleep while `*word` is `value`; the word may be shared with other processes.  -EAGAIN if it has another value,
  * -ETIMEDOUT, -EINTR. */
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);
@@ -67,6 +69,9 @@ SIGNAL_SAFE void dsm_die(const char *message);
 SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace);
 /* Exclude a map from forked children and from core dumps.  A dump would allocate every page of a memory file. */
 SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes);
+/* Enter shared memory into the page tables, for writing too if it is writable.  This costs less than a page fault of
+ * the kernel for each page, but allocates the untouched ones.  It does nothing before Linux 5.14. */
+SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes);
 /* Map the first `bytes` of a shared file, with dsm_exclude.  NULL with errno on failure. */
 void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 

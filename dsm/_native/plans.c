@@ -3,8 +3,9 @@
  * A *step* lasts from one grant of a barrier, lock or other object on this node until the next.  At a grant, C requests
  * the runs of the object's plan that are due.  These are ordinary requests, so a wrong plan can only cost time.
  *
- * The granted threads sleep until the pages have arrived.  That leaves their processors to the managers, and spares
- * them a fault for each run.  They continue earlier if the pages stop arriving (ordering rule 77).
+ * Usually the granted threads compute while the pages arrive.  But once a thread has caught up with a run, the run is
+ * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
+ * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only steps with findings.
@@ -14,6 +15,7 @@
 
 #define WINDOW 32         /* requests in flight */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
+#define URGENT_GRANTS 64
 #define MOST_PIECE_ORDER 6
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
@@ -40,10 +42,9 @@ static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
   return order;
 }
 
-void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t *pages) {
-  if (pages->flags & (PLANNED | FRESH)) return;
-  if (pages->count == 1 && !(pages->flags & SPECULATIVE)) return; /* most likely for a fault, which reports itself */
-  if (is_learning(plans, region)) perform(plans->path, DSM_DO_PROBE, piece_order(pages->count, 4), region, pages);
+void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t *pages, uint64_t window) {
+  if (pages->flags & (PLANNED | FRESH) || !is_learning(plans, region)) return;
+  perform(plans->path, DSM_DO_PROBE, piece_order(window, 4), region, pages);
 }
 
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,
@@ -63,15 +64,25 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
   }
 }
 
+void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
+  const region_t *region = find_region(plans->path, number);
+  if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
+  for (uint32_t i = 0; i < plans->current->run_count; i++) {
+    struct dsm_planned_run *run = &plans->current->runs[i];
+    if (page - run->page >= run->count || due_region(plans, run) != region) continue;
+    run->urgent_until = plans->current->grant + URGENT_GRANTS * run->period;
+  }
+}
+
 static void end_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
   perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
-  for (uint32_t i = 0; plans->is_probing && i < plan->run_count; i++) {
+  for (uint32_t i = 0; i < plan->run_count; i++) {
     struct dsm_planned_run *run = &plan->runs[i];
+    if (!(run->probes & DSM_PROBE_BEGUN)) continue;
     region_t *region = due_region(plans, run);
     const message_t pages = {.page = run->page, .count = (uint32_t)run->count, .flags = run->write ? WRITE : 0};
-    if (!region) continue;
-    perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
+    if (region) perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
     run->probes = 0;
   }
   plans->current = NULL;
@@ -94,18 +105,19 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   /* A program with more objects than places must not pay for a report at each grant. */
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
-  plans->is_probing = false;
+  for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    if (plan->grant % PROBE_INTERVAL == 0) run->probes |= DSM_PROBE_PIECES;
+    plans->is_urgent |= plan->grant < run->urgent_until && due_region(plans, run);
+  }
   plans->next_run = plans->finding_count = 0;
   plans->next_page = 0;
 }
 
-static void probe(struct dsm_plans *plans, region_t *region, const struct dsm_planned_run *run,
-                  const message_t *asked) {
-  if (!run->probes && plans->current->grant % PROBE_INTERVAL >= run->period) return;
-  plans->is_probing = true;
+static void probe(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run, const message_t *asked) {
+  run->probes |= DSM_PROBE_BEGUN;
   perform(plans->path, DSM_DO_PROBE, piece_order(run->count, 8), region, asked);
   /* The planner has seen the ends only as precisely as dsm_plans_watch divides a window of read-ahead. */
-  uint64_t width = run->probes & ~(uint64_t)DSM_PROBE_PIECES ? UINT64_C(1) << piece_order(run->count, 2) : 0;
+  uint64_t width = run->probes & (DSM_PROBE_HEAD | DSM_PROBE_TAIL) ? UINT64_C(1) << piece_order(run->count, 2) : 0;
   /* Reading a few pages too many does little harm, but writing them takes them away from their users. */
   uint32_t order = run->write ? 0 : piece_order(width, 8);
   for (uint64_t page = asked->page; width && page < asked->page + asked->count; page++) {
@@ -125,7 +137,7 @@ static uint32_t in_flight(const struct dsm_short *path) {
 static bool request_runs(struct dsm_plans *plans) {
   struct dsm_short *path = plans->path;
   while (plans->current && plans->next_run < plans->current->run_count) {
-    const struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
+    struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
     if (!region || region->closed || !allows_bulk(path, region) || plans->next_page == run->count) {
       plans->next_run++;
@@ -134,9 +146,10 @@ static bool request_runs(struct dsm_plans *plans) {
     }
     if (path->is_stuck || !has_room(path) || in_flight(path) >= WINDOW) return false;
     uint32_t flags = run->write ? PLANNED | WRITE : PLANNED;
-    message_t asked = dsm_ask_ahead(path, region, run->page + plans->next_page, run->page + run->count, flags, NO_MARK);
-    plans->next_page = asked.page + asked.count - run->page;
-    if (asked.count) probe(plans, region, run, &asked);
+    struct dsm_request *request =
+        dsm_ask_ahead(path, region, run->page + plans->next_page, run->page + run->count, flags);
+    plans->next_page = request ? request->asked.page + request->asked.count - run->page : run->count;
+    if (request && run->probes) probe(plans, region, run, &request->asked);
     dsm_drain(path);
   }
   return !in_flight(path);
@@ -174,8 +187,9 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   if (!plans->grant_count) return 0;
   if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + plans->timeout_ns;
   plans->pages_planned = plans->path->pages_planned;
-  if (!is_complete && now < plans->deadline) return plans->deadline;
+  if (!is_complete && plans->is_urgent && now < plans->deadline) return plans->deadline;
   dsm_plans_resume(plans);
   plans->grant_count = plans->begun_count = 0;
+  plans->is_urgent = false;
   return 0;
 }

@@ -9,11 +9,12 @@
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {
   uint64_t region, page, count, write, period, phase;
-  uint64_t probes; /* for the next time that it fetches pages; C then clears this */
+  uint64_t probes;       /* for the next time that it fetches pages; C then clears this */
+  uint64_t urgent_until; /* before this grant, threads wait for the run, because they would soon fault on it */
 };
 
 /* Bits of `probes`: find out which pieces are used, and exactly where the use begins and ends. */
-enum { DSM_PROBE_PIECES = 1, DSM_PROBE_HEAD = 2, DSM_PROBE_TAIL = 4 };
+enum { DSM_PROBE_PIECES = 1, DSM_PROBE_HEAD = 2, DSM_PROBE_TAIL = 4, DSM_PROBE_BEGUN = 8 };
 
 /* The plan of one synchronization object. */
 struct dsm_plan {
@@ -46,8 +47,8 @@ struct dsm_plans {
   uint64_t timeout_ns;      /* threads wait at most this long for the next planned page */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
-  bool is_probing;
-  uint32_t next_run; /* the first run, and the first page in it, that have not been requested */
+  bool is_urgent;           /* a plan that has begun has an urgent run */
+  uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
   uint32_t grant_count, begun_count, finding_count;
@@ -62,8 +63,11 @@ bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter);
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now);
 /* Resume all threads now. */
 void dsm_plans_resume(struct dsm_plans *plans);
-/* Pages have arrived that no plan requested.  Find out when they are used, if a plan could learn from that. */
-void dsm_plans_watch(struct dsm_plans *plans, struct dsm_short_region *region, const struct dsm_short_message *pages);
+/* Pages of a window of read-ahead have arrived.  Find out when they are used, if a plan could learn from that. */
+void dsm_plans_watch(struct dsm_plans *plans, struct dsm_short_region *region, const struct dsm_short_message *pages,
+                     uint64_t window);
+/* A thread has faulted on a page. */
+void dsm_plans_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
 /* Record a finding of the current step. */
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, uint64_t page, uint64_t count,
                      bool write);

@@ -29,21 +29,22 @@ void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint6
 /* ---- requests ---- */
 
 /* Request pages that have the same state and directory node. */
-static message_t ask(struct dsm_short *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
-                     uint32_t flags, uint64_t mark) {
+static struct dsm_request *ask(struct dsm_short *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
+                               uint32_t flags) {
   if (region->states[page] == SHARED) flags |= HAVE;
   message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, 0};
   transition(path, region, kind == AHEAD ? DSM_ASK_AHEAD : flags & WRITE ? DSM_ASK_WRITE : DSM_ASK_READ, &asked);
   for (uint8_t *note = region->notes + page; count--; note++) {
     *note = (uint8_t)(flags & PLANNED ? *note | DSM_NOTE_PLANNED : *note & ~DSM_NOTE_PLANNED);
   }
-  path->requests[path->request_count++] = (struct dsm_request){asked, mark};
+  struct dsm_request *request = &path->requests[path->request_count++];
+  *request = (struct dsm_request){.asked = asked, .mark = NO_MARK};
   tell(path, region, directory_of(region, page), kind, flags, &asked);
-  return asked;
+  return request;
 }
 
-message_t dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end, uint32_t flags,
-                        uint64_t mark) {
+struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end,
+                                  uint32_t flags) {
   const uint8_t *states = region->states, *notes = region->notes;
   for (; page < end; page++) {
     if (!is_missing(states[page], flags & WRITE) || notes[page] & DSM_NOTE_BUSY) continue;
@@ -51,9 +52,9 @@ message_t dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page,
     uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
     while (stop < limit && states[stop] == states[page] && !(notes[stop] & DSM_NOTE_BUSY)) stop++;
     /* Ownership is never speculative. */
-    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, flags & WRITE ? NO_MARK : mark);
+    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags);
   }
-  return (message_t){.page = end};
+  return NULL;
 }
 
 /* ---- waiting threads ---- */
@@ -66,7 +67,7 @@ void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_f
     return;
   }
   path->waits[path->wait_count++] = *wait;
-  if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0, NO_MARK);
+  if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0);
 }
 
 static bool has_writer(const struct dsm_short *path, const struct dsm_fault_wait *wait) {
@@ -91,7 +92,7 @@ void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t
       REMOVE(path->waits, path->wait_count, wait);
     } else {
       if (is_missing(region->states[page], wait->write)) {
-        ask(path, region, GET, page, 1, has_writer(path, wait) ? WRITE : 0, NO_MARK);
+        ask(path, region, GET, page, 1, has_writer(path, wait) ? WRITE : 0);
       }
       wait++;
     }
@@ -136,7 +137,7 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
 void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_request *request, const message_t *answer) {
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
-  uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK;
+  uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
   close_pages(path, request, answer);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
@@ -153,6 +154,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
       uint32_t avoided = pages.flags & WRITE ? DSM_COUNT_WRITES : DSM_COUNT_READS;
       dsm_count(path, region, avoided, pages.page, pages.count);
     }
+    if (window) perform(path, DSM_DO_WATCH, window, region, &pages);
     perform(path, DSM_DO_RAISE, mark, region, &pages);
   }
   if (region->homes) {

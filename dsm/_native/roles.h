@@ -143,9 +143,9 @@ bool dsm_log(struct dsm_short *path, struct dsm_short_record record);
 void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count);
 /* Wake a faulting thread as soon as this node has its page. */
 void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_fault_wait *wait);
-/* Request the first run of missing pages in [page, end), and return it.  Its count is 0 if there is none. */
-message_t dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end, uint32_t flags,
-                        uint64_t mark);
+/* Request the first run of missing pages in [page, end).  NULL if no page is missing. */
+struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end,
+                                  uint32_t flags);
 /* The request that a DATA, GRANT or DECLINE answers; NULL if it is not exactly what a correct node sends. */
 struct dsm_request *dsm_answered_request(struct dsm_short *path, const region_t *region, uint32_t sender,
                                          const message_t *answer);
@@ -158,7 +158,7 @@ void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t
 /* These take a message of the inbox. */
 enum outcome dsm_serve_request(struct dsm_short *path, region_t *region, message_t *request); /* GET or AHEAD */
 enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t *request);   /* FETCH or INVALIDATE */
-/* Continue the transaction that is waiting for this INVALIDATED or CONFIRM; false if there is none. */
+/* Continue the transaction that is waiting for this INVALIDATED or CONFIRM; false if no transaction is. */
 bool dsm_continue_transaction(struct dsm_short *path, region_t *region, const message_t *answer);
 void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revocation);
 

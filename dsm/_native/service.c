@@ -89,6 +89,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
 static void *serve(void *unused) {
   prctl(PR_SET_NAME, "dsm-service");
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
+  dsm_request_short_slices();
   struct dsm_worker_board *board = dsm_worker.board;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
   bool closed = false;

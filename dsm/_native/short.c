@@ -145,13 +145,16 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
 }
 
 void dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write, uint64_t mark,
-                     uint64_t now) {
+                     uint64_t window, uint64_t now) {
   set_time(path, now);
   region_t *region;
   for (uint64_t end = page + count; page < end && (region = available(path, number, page, 1));) {
     if (!allows_bulk(path, region)) return;
-    message_t asked = dsm_ask_ahead(path, region, page, MIN(end, region->pages), write ? WRITE : 0, mark);
-    page = asked.page + asked.count;
+    struct dsm_request *request = dsm_ask_ahead(path, region, page, MIN(end, region->pages), write ? WRITE : 0);
+    if (!request) return;
+    request->mark = write ? NO_MARK : mark;
+    request->window = window;
+    page = request->asked.page + request->asked.count;
     dsm_drain(path);
   }
 }

@@ -64,6 +64,7 @@ enum {
   DSM_DO_LOWER,      /* to level `argument`, with the token `last_token`; returns true if no worker has more access */
   DSM_DO_WAKE,       /* the waiter `argument` */
   DSM_DO_DISCARD,    /* the frames are obsolete */
+  DSM_DO_WATCH,      /* pass pages of a window of `argument` pages to dsm_plans_watch */
   DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
   DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */
   DSM_DO_END_PROBE,  /* pass the pieces that they have not used to dsm_plans_found */
@@ -84,7 +85,8 @@ struct dsm_short_effect {
 /* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
 struct dsm_request {
   struct dsm_short_message asked;
-  uint64_t mark; /* UINT64_MAX: none */
+  uint64_t mark;   /* UINT64_MAX: none */
+  uint64_t window; /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
 };
 
 struct dsm_fault_wait {
@@ -214,8 +216,8 @@ void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t ti
 /* A worker has made a synchronization call, so the instruction that it faulted on is complete. */
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
 void dsm_short_tick(struct dsm_short *path, uint64_t now);
-/* Request the missing pages of a range, as far as there is room.  The first read of `mark` is logged. */
+/* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged. */
 void dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, bool write, uint64_t mark,
-                     uint64_t now);
+                     uint64_t window, uint64_t now);
 
 #endif

@@ -61,14 +61,13 @@ static void send_message(struct dsm_short_io *io, uint32_t node, const region_t 
   dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
 }
 
-static void raise_level(struct dsm_short_io *io, region_t *region, const message_t *pages, uint64_t mark) {
+static void raise_level(const region_t *region, const message_t *pages, uint64_t mark) {
   uint32_t level = pages->flags & WRITE ? DSM_WRITE : DSM_READ;
   if (pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
     level |= DSM_LEAVES;
   } else if (pages->flags & PLANNED) {
     level |= pages->flags & WRITE ? DSM_PUBLISHED : DSM_LEAVES;
   }
-  dsm_plans_watch(io->plans, region, pages);
   dsm_raise(region->tables, pages->page, pages->count, level, mark);
 }
 
@@ -118,10 +117,11 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
   dsm_path_recorded(&io->hooks);
   switch (effect->kind) {
     case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
-    case DSM_DO_RAISE: raise_level(io, region, message, argument); break;
+    case DSM_DO_RAISE: raise_level(region, message, argument); break;
     case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
     case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
     case DSM_DO_DISCARD: discard(io, region, message); break;
+    case DSM_DO_WATCH: dsm_plans_watch(io->plans, region, message, argument); break;
     case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
     case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
     case DSM_DO_END_PROBE: end_probe(io, region, message); break;
@@ -181,7 +181,11 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
   dsm_path_recorded(hooks);
-  return dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io));
+  if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io))) {
+    return false;
+  }
+  dsm_plans_faulted(io->plans, event->object, event->a); /* an unplanned request has cleared the page's note */
+  return true;
 }
 
 static void on_call(struct dsm_path *hooks, uint32_t worker) {
@@ -224,6 +228,8 @@ static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm
   const region_t *region = awaits(io, sender, header);
   if (!region) return NULL;
   io->payloads++;
+  /* A plan's frames are usually still mapped from its last step. */
+  if (!(region->notes[header->page] & DSM_NOTE_PLANNED)) dsm_populate(frame_of(region, header->page), header->length);
   return frame_of(region, header->page);
 }
 
@@ -231,6 +237,8 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
                        const uint8_t *payload) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (header->family != DSM_FAMILY_COHERENCE) return false;
+  /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
+  if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());
   if (header->kind == DATA && payload) {
     const region_t *region = awaits(io, sender, header);
     off_t at = region ? (off_t)(header->page * region->page_size) : 0;

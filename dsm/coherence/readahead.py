@@ -8,6 +8,7 @@ the proposed pages to request.
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 
 from dsm.coherence.density import Density
 from dsm.coherence.streams import Proposal, Scan, Stride
@@ -31,7 +32,7 @@ _SEARCH_EVERY = 8
 class _Trail:
     """The read faults or the write faults of one worker."""
 
-    __slots__ = ("misses", "pages", "streams")
+    __slots__ = ("calls", "misses", "pages", "streams")
 
     def __init__(self) -> None:
         #: Most recently used first.
@@ -40,6 +41,8 @@ class _Trail:
         self.pages: list[int] = []
         #: Number of such faults since a stream was last found.
         self.misses = 0
+        #: How often the worker had synchronized at its latest fault, if that is known.
+        self.calls = 0
 
 
 class ReadAhead:
@@ -70,13 +73,14 @@ class ReadAhead:
         self._largest = read, write if has_one_writer else read
         self._scan_step = step, 1 if has_one_writer else step
         self._densities = Density(page_size), None if has_one_writer else Density(page_size)
-        self._trails: tuple[dict[int, _Trail], dict[int, _Trail]] = {}, {}
+        self._trails: tuple[dict[int, _Trail], dict[int, _Trail]] = (
+            defaultdict(_Trail),
+            defaultdict(_Trail),
+        )
 
     def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:
         """Record a fault, and return the runs to fetch.  `is_requested`: the page was already in flight."""
-        trail = self._trails[write].get(worker)
-        if trail is None:
-            trail = self._trails[write][worker] = _Trail()
+        trail = self._trails[write][worker]
         streams = trail.streams
         for stream in streams:
             if stream.low <= page <= stream.high and (runs := stream.fault(page, is_requested)) is not None:
@@ -94,10 +98,22 @@ class ReadAhead:
         density = self._densities[write]
         return () if density is None or is_requested else density.fault(page)
 
+    def forget_ended(self, page: int, worker: int, write: bool, calls: int) -> None:
+        """Drop the long scans that a worker's first fault after a synchronization does not continue.
+
+        Their last windows usually reach into the part of another worker, and prefetch plans cover their
+        next passes.  `calls` counts the worker's synchronizations.
+        """
+        trail = self._trails[write][worker]
+        if trail.calls != calls:
+            trail.calls = calls
+            trail.streams[:] = [
+                it for it in trail.streams if not (isinstance(it, Scan) and it.has_ended(page))
+            ]
+
     def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
-        trail = self._trails[False].get(worker)
-        for stream in trail.streams if trail else ():
+        for stream in self._trails[False][worker].streams:
             if isinstance(stream, Scan) and (runs := stream.touched(page)):
                 return runs
         return ()

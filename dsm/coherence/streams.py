@@ -68,9 +68,15 @@ class Scan:
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = page
 
-    def fault(self, page: int, is_requested: bool) -> Proposal:
-        """Follow a fault in [low, high].  `is_requested` is True if the page was already in flight."""
+    def fault(self, page: int, is_requested: bool) -> Proposal | None:
+        """Follow a fault in [low, high]; return None if the worker is moving in the other direction.
+
+        `is_requested` is True if the page was already in flight.
+        """
         at = page * self._sign
+        if len(self._repeated) == 1 and 0 < self._repeated.start - at <= self._step:
+            self._repeated = range(at, at + 1)
+            return None
         is_first_pass = at > self._reached and not self._repeated
         self._reached = max(self._reached, at)
         if self._write and is_first_pass and not is_requested and at < self._end:
@@ -82,7 +88,11 @@ class Scan:
 
     def touched(self, page: int) -> Proposal:
         """Return the next window if `page` is the mark of the last one."""
-        return self.fault(page, True) if page * self._sign == self._start else ()
+        return (self.fault(page, True) or ()) if page * self._sign == self._start else ()
+
+    def has_ended(self, page: int) -> bool:
+        """Return whether this is a long scan that a fault on `page` does not continue."""
+        return self._window >= _LONG_REPEAT and page * self._sign < self._end
 
     def declined(self, page: int) -> None:
         """Start again with a small window if `page` is in the last one."""

@@ -259,7 +259,10 @@ class Handover:
         number = region.number
         if not self._allows_bulk(number):
             region.requester.note_fault(page, worker, write)
-        elif not was_requested and (group := self.plans.take_group(number, page, write)):
+            return
+        if not was_requested:
+            region.read_ahead.forget_ended(page, worker, write, calls)
+        if not was_requested and (group := self.plans.take_group(number, page, write)):
             self._propose(number, [(group.page, group.pages, -1)], write)
         else:
             runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
@@ -274,10 +277,11 @@ class Handover:
     def _request_proposals(self, now: int) -> None:
         proposals, self._proposals = self._proposals, []
         for region, runs, write in proposals:
+            window = sum(count for _, count, _ in runs)
             for page, count, mark in runs:
                 if (start := max(0, page)) < page + count:
                     lib.dsm_short_ahead(
-                        self.native, region, start, page + count - start, write, mark & _NO_MARK, now
+                        self.native, region, start, page + count - start, write, mark & _NO_MARK, window, now
                     )
 
     # -- from C to the engine ----------------------------------------------------------------------------

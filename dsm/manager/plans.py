@@ -15,7 +15,7 @@ from dsm.coherence.planner import Access, AccessSet, Planner
 from dsm.limits import PLAN_TIMEOUT_NS
 
 #: A `struct dsm_finding` and a `struct dsm_planned_run`.
-_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("7Q")
+_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("8Q")
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
 #: A *group* is a run of at least this many pages that one step used.  The latest groups are remembered.
 _LONG_RUN, _MAX_GROUPS = 8, 32
@@ -70,17 +70,17 @@ class PlanTable:
     def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
         """Replace a `struct dsm_plan` whose step has ended.  If the program has changed, probe every run."""
         before = list(_RUN.iter_unpack(ffi.buffer(plan.runs, plan.run_count * _RUN.size)))
-        pending = {row[:-1]: row[-1] for row in before}
-        known = AccessSet.of(Access(*row[:4]) for row in before if row[-1] <= _PIECES)
+        pending = {row[:6]: row[6:] for row in before}
+        known = AccessSet.of(Access(*row[:4]) for row in before if row[6] <= _PIECES)
         rows = []
         for row in planner.runs():
             region, page, pages, write = row[:4]
-            probes = pending.get(row)
+            probes, urgent_until = pending.get(row, (None, 0))
             if probes is None:
                 probes = _PIECES
                 probes |= _HEAD * (Access(region, page, 1, write) not in known)
                 probes |= _TAIL * (Access(region, page + pages - 1, 1, write) not in known)
-            rows.append((*row, probes | _PIECES * has_changed))
+            rows.append((*row, probes | _PIECES * has_changed, urgent_until))
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs

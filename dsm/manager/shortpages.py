@@ -9,7 +9,7 @@ from typing import Any
 from dsm._native import ffi, lib
 from dsm._native.paths import ShortPaths
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Discard, Message
+from dsm.coherence.messages import Discard, Flag, Message
 from dsm.loop import Loop
 from dsm.manager.access import WorkerAccess
 from dsm.manager.frames import RECLAIM_BYTES, Frames
@@ -71,9 +71,10 @@ class ShortPages(Handover):
     def watch(self, data: Message) -> None:
         """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""
         reservations = self.regions.get(data.region)
-        if reservations and not reservations.has_range_calls():
+        is_guess = data.count > 1 or data.flags & Flag.SPECULATIVE  # a fault reports itself
+        if is_guess and reservations and not reservations.has_range_calls():
             pages = {"page": data.page, "count": data.count, "flags": data.flags}
-            lib.dsm_plans_watch(self.plans.native, reservations.native, [pages])
+            lib.dsm_plans_watch(self.plans.native, reservations.native, [pages], data.count)
 
     def _before_wait(self) -> None:
         native = self.native

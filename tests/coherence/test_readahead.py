@@ -73,6 +73,22 @@ def test_a_repeated_scan_learns_where_it_ends(write, pages):
     assert faults <= min(pages // 2, 6)
 
 
+@pytest.mark.parametrize("write", [False, True])
+def test_a_scan_may_return_the_way_it_came(write):
+    walker = Walker(write)
+    walker.walk(range(2000))
+    assert walker.walk(range(1999, -1, -1))[0] <= 50
+
+
+@pytest.mark.parametrize("is_continued", [True, False])
+def test_a_long_scan_ends_with_a_synchronization_unless_the_worker_continues_it(is_continued):
+    walker = Walker(write=True)
+    end = max(walker.walk(range(200))[1]) + 1
+    page = end if is_continued else 200
+    walker.ahead.forget_ended(page, 0, True, calls=1)
+    assert bool(walker.ahead.fault(page, 0, True)) == is_continued
+
+
 @pytest.mark.parametrize("is_same_order", [False, True])
 def test_dense_access_fetches_blocks_in_every_pass(is_same_order):
     walker = Walker()

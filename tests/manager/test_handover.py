@@ -66,8 +66,8 @@ def busy_directory():
 def busy_requester():
     """This node has the first two pages, and has requested the next six."""
     node = Node(directory=1)
-    lib.dsm_short_ahead(node.native, 1, 0, 4, True, 0, 0)
-    lib.dsm_short_ahead(node.native, 1, 4, 4, False, 5, 0)
+    lib.dsm_short_ahead(node.native, 1, 0, 4, True, 0, 4, 0)
+    lib.dsm_short_ahead(node.native, 1, 4, 4, False, 5, 4, 0)
     assert node.offer(1, Message(Kind.DATA, 1, 0, 2, node.sent[0].request, 0, Flag.WRITE))
     return node
 
@@ -115,7 +115,7 @@ def test_idle_pages_of_a_request_pass_the_busy_ones():
 
 def test_the_engine_adopts_a_request_whose_middle_was_answered():
     node = Node(directory=1)
-    lib.dsm_short_ahead(node.native, 1, 0, 8, False, 6, 0)
+    lib.dsm_short_ahead(node.native, 1, 0, 8, False, 6, 8, 0)
 
     def data(page, count):
         return Message(Kind.DATA, 1, page, count, node.sent[0].request, 0, Flag.SPECULATIVE)

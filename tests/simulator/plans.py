@@ -57,6 +57,7 @@ class PlanningNode(ShortNode):
         #: The accesses that the findings repeat.
         self._habits: list[Access] = []
         self.performers |= {
+            lib.DSM_DO_WATCH: self._watch,
             lib.DSM_DO_PROBE: self._check_probe,
             lib.DSM_DO_TAKE_USES: self._report_uses,
             lib.DSM_DO_END_PROBE: self._report_unused,
@@ -87,6 +88,12 @@ class PlanningNode(ShortNode):
         """Return how to offer an event to C, by the handler that the engine would need."""
         return super().offers() | {self._grant: self._grant}
 
+    def _offer_fault(self, what: tuple[Thread, int, int, bool]) -> bool:
+        is_taken = super()._offer_fault(what)
+        if is_taken:
+            lib.dsm_plans_faulted(self.plans, *what[1:3])
+        return is_taken
+
     def _grant(self, worker: int) -> bool:
         random, plans = self.random, self.plans
         if self.is_parked:
@@ -98,6 +105,7 @@ class PlanningNode(ShortNode):
         if number > 1 and plan not in (plans.current, plans.report) and random.random() < 0.5:
             plan.object = number
             self.handover.plans.install(plan, ArbitraryPlanner(self), random.random() < 0.5)
+            plan.runs[0].urgent_until = plan.grant + random.randrange(8)
         for _ in range(random.choice((1, 1, 3))):
             self._grants += 1
             if lib.dsm_plans_grant(plans, number, self._grants):
@@ -125,6 +133,7 @@ class PlanningNode(ShortNode):
             self.native.pages_planned,
         )
         self.losses.tally["pages planned"] += arrived
+        self.losses.tally["threads waiting for urgent runs"] += len(self._withheld)
         for waiter, since in self._withheld.items():
             since = self._withheld[waiter] = now if arrived or since is None else since
             if not now < deadline <= since + PLAN_TIMEOUT_NS:
@@ -151,13 +160,10 @@ class PlanningNode(ShortNode):
             effect.message.region = effect.region.number
         return super()._perform(path, effect)
 
-    def raise_for_c(self, pages: Message, mark: int) -> None:
-        """Let workers map pages, and let C watch their use."""
-        if not pages.flags & (Flag.PLANNED | Flag.FRESH):
-            region = self.handover.regions[pages.region].native
-            run = {"page": pages.page, "count": pages.count, "flags": pages.flags}
-            lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_short_message *", run))
-        super().raise_for_c(pages, mark)
+    def _watch(self, pages: Message, window: int) -> None:
+        region = self.handover.regions[pages.region].native
+        run = {"page": pages.page, "count": pages.count, "flags": pages.flags}
+        lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_short_message *", run), window)
 
     def _check_probe(self, pages: Message, _: int) -> None:
         if not 0 < pages.count <= self.live(pages.region, "a probe").pages - pages.page:

@@ -88,10 +88,11 @@ class ShortNode(SimulatedNode):
         #: Kind of C's effect -> ``perform(message, argument)``.
         self.performers: dict[int, Callable[[Message, int], bool | None]] = {
             lib.DSM_DO_SEND: self._send_for_c,
-            lib.DSM_DO_RAISE: self.raise_for_c,
+            lib.DSM_DO_RAISE: self._raise_for_c,
             lib.DSM_DO_LOWER: self._lower_for_c,
             lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
             lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
+            lib.DSM_DO_WATCH: lambda *_: None,
             lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
             lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
         }
@@ -355,7 +356,7 @@ class ShortNode(SimulatedNode):
                     raise Violation(f"node {self.number}: C answers revocations of p{page} out of order")
         self._do((SendPages if message.kind == Kind.DATA else Send)(node, message))
 
-    def raise_for_c(self, pages: Message, mark: int) -> None:
+    def _raise_for_c(self, pages: Message, mark: int) -> None:
         """Let workers map pages.  C relies on untouched frames being zeros."""
         run = pages.region, pages.page, pages.count
         if pages.flags & Flag.FRESH:

@@ -15,7 +15,12 @@ _DIRECTORY = {
     "C took DATA",
     "C took lowered",
 }
-_PLANS = {"pages planned", "grants withheld for arbitrary plans", "grants withheld for learned plans"}
+_PLANS = {
+    "pages planned",
+    "threads waiting for urgent runs",
+    "grants withheld for arbitrary plans",
+    "grants withheld for learned plans",
+}
 
 
 @pytest.mark.parametrize(
