@@ -225,9 +225,10 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
   bool marked = false;
   enum outcome outcome = MAPPED;
-  /* The manager may have revoked the page again since it answered.  DSM_NONE maps whatever is wanted now; if that is
-   * too little, the instruction faults again. */
-  if (status == 0) outcome = map_page(fault->region, fault->page, DSM_NONE, &marked);
+  if (status == 0) outcome = map_page(fault->region, fault->page, fault->need, &marked);
+  /* The manager has revoked the page again since it answered.  DSM_NONE maps whatever is wanted now, and the
+   * instruction faults again. */
+  if (outcome == NOT_WANTED) outcome = map_page(fault->region, fault->page, DSM_NONE, &marked);
   /* After a restart of the worker, the slot belongs to another thread.  Otherwise free it, but only after the page is
    * mapped: the manager calls dsm_unapplied to learn whether the thread has its page. */
   if (load_ordered(&dsm_worker.generation) == generation) {

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import operator
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
@@ -26,6 +27,8 @@ _MAX_REPORTS = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
 _CONTESTED_PAGES = 4
+#: A single page also counts as contested once this many steps have lacked it.
+_MAX_LACKS = 4
 #: Pages that went unused get another chance after this many grants.
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
@@ -130,6 +133,8 @@ class Planner:
         self._forget_at = 0
         #: Grant -> the accesses that its step lacked.
         self._history: dict[int, AccessSet] = {}
+        #: How many steps have lacked each single page.
+        self._lacks: Counter[Access] = Counter()
         self._reports = 0
         self._pause = _MAX_REPORTS
 
@@ -148,7 +153,8 @@ class Planner:
         Returns
         -------
         list of Access
-            Contested pages: another node takes them away within the step, so no plan can avoid their faults.
+            Contested pages: another node takes them away within the step or at irregular times, so no plan
+            can avoid their faults.
         """
         due = [(period, phase) for period, phase in self.plan if grant % period == phase]
         planned = _NOTHING
@@ -158,14 +164,17 @@ class Planner:
         contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
+            self._lacks.clear()
         for timing in due:
             self._reject(timing, unused | contested)
         self._pace(grant)
         lacked = (used.bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
-        self._add_repeats(grant, lacked)
-        return list(contested)
+        singles = [access for access in self._add_repeats(grant, lacked) if access.pages == 1]
+        if len(singles) <= _CONTESTED_PAGES:  # more of them are scattered accesses
+            self._lacks.update(singles)
+        return [*contested, *(access for access in singles if self._lacks[access] >= _MAX_LACKS)]
 
     def runs(self) -> list[tuple[int, int, int, bool, int, int]]:
         """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
@@ -178,7 +187,8 @@ class Planner:
             after = self.plan[timing] = before & (before - accesses).bridged()
             self._rejected[timing] = self._rejected.get(timing, _NOTHING) | (before - after)
 
-    def _add_repeats(self, grant: int, lacked: AccessSet) -> None:
+    def _add_repeats(self, grant: int, lacked: AccessSet) -> AccessSet:
+        """Plan the accesses that earlier steps lacked too, and return the others."""
         total = len(lacked)
         for period in range(1, MAX_PERIOD + 1):
             timing = period, grant % period
@@ -189,6 +199,7 @@ class Planner:
             if again:
                 self.plan[timing] = (self.plan.get(timing, _NOTHING) | again).bridged()
                 lacked -= again
+        return lacked
 
     def _pace(self, grant: int) -> None:
         """Pause if the reports keep coming, because the program's accesses do not repeat."""

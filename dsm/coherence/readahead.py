@@ -150,7 +150,7 @@ class ReadAhead:
                 steps = [after - before for before, after in itertools.pairwise(hit)]
                 if all(steps) and max(steps) - min(steps) <= 1:
                     step = max(steps, key=abs)
-                    if abs(step) <= self._scan_step[write]:
+                    if abs(step) <= self._scan_step[write] or min(map(abs, steps)) == 1:
                         return Scan(page, step, self._smallest, self._largest[write], write)
                     return Stride(hit, self._largest[write])
         return None

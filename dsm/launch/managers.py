@@ -99,7 +99,7 @@ class LaunchedManager(ChildProcess):
                 stderr=pipe,
                 env=dict(environment),
                 pass_fds=(ready_end, guard_end, *shared),
-                process_group=0,
+                start_new_session=True,
                 preexec_fn=before_exec(),
             )
         except BaseException:
