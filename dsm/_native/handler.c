@@ -27,7 +27,7 @@
 #include <asm/sigcontext.h>
 #endif
 
-#define SCAN_PAGES 16 /* of the system: so many in a row are a scan */
+#define RESIDENT_PAGES 16 /* this many resident OS pages in a row indicate a scan */
 
 struct fault {
   struct dsm_region *region;
@@ -126,23 +126,24 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
   return level;
 }
 
-/* True if the memory before a page is in use without gaps, so a scan has probably reached the page. */
-SIGNAL_SAFE static bool follows_used_memory(const struct dsm_region *region, uint64_t page) {
-  unsigned char is_resident[SCAN_PAGES];
-  uint64_t offset = page << region->page_shift, bytes = SCAN_PAGES * dsm_worker.os_page;
+/* True if the memory before an offset is in use without gaps, so a scan has probably reached the offset. */
+SIGNAL_SAFE static bool follows_used_memory(const struct dsm_region *region, uint64_t offset) {
+  unsigned char is_resident[RESIDENT_PAGES];
+  uint64_t bytes = RESIDENT_PAGES * dsm_worker.os_page;
   if (offset < bytes || mincore((void *)(region->address + offset - bytes), bytes, is_resident)) return false;
-  for (size_t i = 0; i < SCAN_PAGES; i++) {
+  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
     if (!(is_resident[i] & 1)) return false;
   }
   return true;
 }
 
 /* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
- * faults. */
+ * faults, except on the last pages: only real accesses to them show that the scan continues. */
 SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end) {
-  uint64_t bytes = (end - page) << region->page_shift;
-  if (region->on_disk || bytes < SCAN_PAGES * dsm_worker.os_page || !follows_used_memory(region, page)) return;
-  dsm_populate((void *)(region->address + (page << region->page_shift)), bytes);
+  uint64_t offset = page << region->page_shift, bytes = (end - page) << region->page_shift;
+  uint64_t tail = RESIDENT_PAGES * dsm_worker.os_page;
+  if (region->on_disk || bytes <= tail || !follows_used_memory(region, offset)) return;
+  dsm_populate((void *)(region->address + offset), bytes - tail);
 }
 
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */

@@ -13,6 +13,7 @@
 #include "links.h"
 #include "member.h"
 #include "os.h"
+#include "priority.h"
 #include "shared.h"
 #include "shim.h"
 
@@ -48,6 +49,7 @@ struct dsm_board {
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
   uint64_t deferred_until;            /* when to send the deferred messages; 0: nothing is deferred */
+  struct dsm_priority priority;
   struct dsm_links links;
   struct dsm_paths paths;
 };
@@ -70,7 +72,6 @@ struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   board->epoll_fd = -1;
   board->paths.links = &board->links;
   prctl(PR_SET_TIMERSLACK, 1); /* the default would double a hold time */
-  dsm_request_short_slices();
   return board;
 }
 
@@ -79,6 +80,7 @@ void dsm_board_free(struct dsm_board *board) {
   while (board->count) dsm_board_remove(board, board->numbers[0]);
   munmap(board->node, sizeof *board->node);
   dsm_links_clear(&board->links);
+  dsm_priority_restore(&board->priority);
   free(board);
 }
 
@@ -232,15 +234,22 @@ static struct dsm_link *link_of(struct dsm_board *board, int fd) {
 }
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
- * manager.  So the wait polls only after the kinds of work that were recently followed by more. */
-static bool polling_pays(const struct dsm_board *board) { return board->long_pauses[board->last_work] < 2; }
+ * manager.  So the wait polls only after the kinds of work that were recently followed by more.  With a raised
+ * priority, it would not even yield to a worker on the same processor. */
+static bool polling_pays(const struct dsm_board *board) {
+  int processor = sched_getcpu();
+  for (uint32_t i = 0; board->priority.raised_for && i < board->count; i++) {
+    if (load_relaxed(&board->members[board->numbers[i]].board->processor) == processor) return false;
+  }
+  return board->long_pauses[board->last_work] < 2;
+}
 
 static void end_pause(struct dsm_board *board, enum work work) {
   uint8_t *count = &board->long_pauses[board->last_work];
-  if (board->idle_since && dsm_now() - board->idle_since > board->spin_ns) {
-    *count += *count < 3;
-  } else if (board->idle_since) {
-    *count -= *count > 0;
+  if (board->idle_since) {
+    uint64_t pause_ns = dsm_now() - board->idle_since;
+    *count = (uint8_t)(pause_ns > board->spin_ns ? *count + (*count < 3) : *count - (*count > 0));
+    if (board->links.fds) dsm_priority_paused(&board->priority, pause_ns);
   }
   board->idle_since = 0;
   board->last_work = work;

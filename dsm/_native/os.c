@@ -41,7 +41,6 @@ SIGNAL_SAFE void dsm_pause(void) {
  * because it is not asleep.  So after a slow yield, the thread stops polling for a while.  Each new attempt may cost
  * another slice, so the backoff grows as long as the attempts fail. */
 #define SLOW_YIELD_NS 700000 /* the shortest default time slice; a manager needs less for a request */
-#define SHORTEST_SLICE_NS 100000
 #define SHORTEST_BACKOFF_NS (SECOND / 64)
 #define LONGEST_BACKOFF_NS SECOND
 #define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
@@ -50,7 +49,6 @@ THREAD_LOCAL struct {
   uint64_t resume_at;  /* when the last backoff ends */
   uint64_t backoff_ns; /* length of the last backoff */
   uint64_t polled_ns;  /* time in quick yields since then */
-  bool preempts;       /* the thread has short slices, so any yield to a computing thread is slower than sleeping */
 } polling;
 
 SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
@@ -59,7 +57,7 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
   if (before < polling.resume_at) return false;
   sched_yield();
   uint64_t after = dsm_now();
-  if (after - before < (polling.preempts ? SHORTEST_SLICE_NS : SLOW_YIELD_NS)) {
+  if (after - before < SLOW_YIELD_NS) {
     polling.polled_ns += after - before;
     return true;
   }
@@ -71,28 +69,6 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
   polling.polled_ns = 0;
   polling.resume_at = after + polling.backoff_ns;
   return true;
-}
-
-#define RESET_ON_FORK 1
-
-/* The scheduler lets a running thread finish its slice, unless the waking one has a shorter slice (sched_setattr(2)).
- * A thread's share of the processor stays the same. */
-void dsm_request_short_slices(void) {
-  struct {
-    uint32_t size, policy;
-    uint64_t flags;
-    int32_t nice;
-    uint32_t priority;
-    uint64_t slice_ns, deadline_ns, period_ns;
-  } attributes;
-  if (syscall(SYS_sched_getattr, 0, &attributes, sizeof attributes, 0) || attributes.policy != SCHED_OTHER) return;
-  attributes.slice_ns = SHORTEST_SLICE_NS;
-  attributes.flags |= RESET_ON_FORK;
-  if (syscall(SYS_sched_setattr, 0, &attributes, 0) ||
-      syscall(SYS_sched_getattr, 0, &attributes, sizeof attributes, 0)) {
-    return;
-  }
-  polling.preempts = attributes.slice_ns == SHORTEST_SLICE_NS;
 }
 
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns) {

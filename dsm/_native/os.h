@@ -45,8 +45,6 @@ SIGNAL_SAFE void dsm_pause(void);
 /* Called between two polls of a wait that has lasted `waited_ns`.  Yields and returns true, or returns false if the
  * thread should sleep instead: after `spin_ns`, or while it competes with a computing thread. */
 SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns);
-/* Let this thread preempt a computing one when it wakes up.  It does nothing before Linux 6.12. */
-void dsm_request_short_slices(void);
 /* Sleep while `*word` is `value`; the word may be shared with other processes.  -EAGAIN if it has another value,
  * -ETIMEDOUT, -EINTR. */
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);

@@ -1,7 +1,7 @@
 /* Short paths: C code that handles common requests and messages inside dsm_board_wait, without returning to Python.
  *
  * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
- * returns true, or changes nothing and returns false.  If no hook takes an item, the wait offers nothing more and
+ * returns true, or leaves it untouched and returns false.  If no hook takes an item, the wait offers nothing more and
  * returns to Python.  So a hook never overtakes an item that was left for Python.  Only `grant` runs while Python does.
  * Python must be able to handle every item, because any item may come after one that was left.
  *

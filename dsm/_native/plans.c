@@ -15,7 +15,7 @@
 
 #define WINDOW 32         /* requests in flight */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
-#define URGENT_GRANTS 64
+#define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MOST_PIECE_ORDER 6
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
@@ -70,7 +70,7 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
     if (page - run->page >= run->count || due_region(plans, run) != region) continue;
-    run->urgent_until = plans->current->grant + URGENT_GRANTS * run->period;
+    run->urgent_until = plans->current->grant + URGENT_STEPS * run->period;
   }
 }
 

@@ -10,6 +10,7 @@
  *   - Once a second, it installs our signal handlers again if they were replaced, restores poisoned pages for
  *     which there were no memory maps before, and refills the reserve of maps.
  */
+#include "priority.h"
 #include "worker.h"
 
 #include <poll.h>
@@ -89,9 +90,9 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
 static void *serve(void *unused) {
   prctl(PR_SET_NAME, "dsm-service");
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
-  dsm_request_short_slices();
   struct dsm_worker_board *board = dsm_worker.board;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
+  if (dsm_shorten_slice()) spin_ns = 0; /* it would keep the processor from the worker */
   bool closed = false;
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);

@@ -184,7 +184,8 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io))) {
     return false;
   }
-  dsm_plans_faulted(io->plans, event->object, event->a); /* an unplanned request has cleared the page's note */
+  /* By now, the page has lost DSM_NOTE_PLANNED if the fault had to request it. */
+  dsm_plans_faulted(io->plans, event->object, event->a);
   return true;
 }
 

@@ -77,6 +77,7 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   slot->c = abc[2];
   slot->ip = ip;
   slot->thread = cached_thread_id();
+  store_relaxed(&dsm_worker.board->processor, sched_getcpu());
   store_release(&slot->state, DSM_SLOT_POSTED);
 }
 

@@ -24,6 +24,7 @@
  *   libc.c       replacements for functions of libc
  *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
+ *   priority.c   shorter time slices
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
  *

@@ -27,8 +27,10 @@ _MAX_REPORTS = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
 _CONTESTED_PAGES = 4
-#: A single page also counts as contested once this many steps have lacked it.
-_MAX_LACKS = 4
+#: A single page also counts as contested once this many steps have lacked it ...
+_MAX_MISSES = 4
+#: ... unless they lacked more than this many such pages, which indicates scattered accesses.
+_MAX_SINGLES = 4
 #: Pages that went unused get another chance after this many grants.
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
@@ -134,7 +136,7 @@ class Planner:
         #: Grant -> the accesses that its step lacked.
         self._history: dict[int, AccessSet] = {}
         #: How many steps have lacked each single page.
-        self._lacks: Counter[Access] = Counter()
+        self._misses: Counter[Access] = Counter()
         self._reports = 0
         self._pause = _MAX_REPORTS
 
@@ -164,17 +166,14 @@ class Planner:
         contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
-            self._lacks.clear()
+            self._misses.clear()
         for timing in due:
             self._reject(timing, unused | contested)
         self._pace(grant)
         lacked = (used.bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
-        singles = [access for access in self._add_repeats(grant, lacked) if access.pages == 1]
-        if len(singles) <= _CONTESTED_PAGES:  # more of them are scattered accesses
-            self._lacks.update(singles)
-        return [*contested, *(access for access in singles if self._lacks[access] >= _MAX_LACKS)]
+        return [*contested, *self._count_misses(self._add_repeats(grant, lacked))]
 
     def runs(self) -> list[tuple[int, int, int, bool, int, int]]:
         """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
@@ -200,6 +199,15 @@ class Planner:
                 self.plan[timing] = (self.plan.get(timing, _NOTHING) | again).bridged()
                 lacked -= again
         return lacked
+
+    def _count_misses(self, unplanned: AccessSet) -> list[Access]:
+        """Return the single pages that steps keep lacking at irregular times."""
+        for rejected in self._rejected.values():  # they get another chance
+            unplanned -= rejected
+        singles = [access for access in unplanned if access.pages == 1]
+        if len(singles) <= _MAX_SINGLES:
+            self._misses.update(singles)
+        return [access for access in singles if self._misses[access] >= _MAX_MISSES]
 
     def _pace(self, grant: int) -> None:
         """Pause if the reports keep coming, because the program's accesses do not repeat."""

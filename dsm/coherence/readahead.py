@@ -54,7 +54,7 @@ class ReadAhead:
         Size of a page in bytes.
     has_one_writer
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
-        dense blocks nor the pages between their steps.
+        dense blocks nor the pages between their steps, unless some steps are one page long.
     """
 
     __slots__ = ("_densities", "_largest", "_scan_step", "_smallest", "_trails")
@@ -99,7 +99,7 @@ class ReadAhead:
         return () if density is None or is_requested else density.fault(page)
 
     def forget_ended(self, page: int, worker: int, write: bool, calls: int) -> None:
-        """Drop the long scans that a worker's first fault after a synchronization does not continue.
+        """Drop the long scans that are ahead of a worker's first fault after a synchronization.
 
         Their last windows usually reach into the part of another worker, and prefetch plans cover their
         next passes.  `calls` counts the worker's synchronizations.

@@ -91,7 +91,7 @@ class Scan:
         return (self.fault(page, True) or ()) if page * self._sign == self._start else ()
 
     def has_ended(self, page: int) -> bool:
-        """Return whether this is a long scan that a fault on `page` does not continue."""
+        """Return whether this is a long scan and `page` lies before the end of its last window."""
         return self._window >= _LONG_REPEAT and page * self._sign < self._end
 
     def declined(self, page: int) -> None:

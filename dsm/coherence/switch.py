@@ -160,7 +160,9 @@ class RegionSwitch:
             self._unacknowledged[sender] -= 1
             self.advance()
         else:
-            raise WireError(f"node {sender} acknowledged homes of region {report.region}, but got none")
+            raise WireError(
+                f"node {sender} acknowledged a home report for region {report.region}, but none is in flight"
+            )
 
     def _check(self, sender: int, report: HomeReport) -> None:
         table = self.old.table

@@ -18,11 +18,12 @@ def usable_processors() -> list[int]:
     def location(processor: int) -> tuple[int, ...]:
         topology = Path(f"/sys/devices/system/cpu/cpu{processor}/topology")
         try:
-            return *(
+            package, core = (
                 int((topology / name).read_text()) for name in ("physical_package_id", "core_id")
-            ), processor
+            )
         except (OSError, ValueError):
-            return 0, 0, processor
+            package = core = 0
+        return package, core, processor
 
     return sorted(os.sched_getaffinity(0), key=location)
 
@@ -47,4 +48,5 @@ def bind(pid: int, processors: Sequence[int]) -> None:
     """Restrict all threads of a process to these processors, if the system allows it."""
     with contextlib.suppress(OSError):
         for thread in os.listdir(f"/proc/{pid}/task"):
-            os.sched_setaffinity(int(thread), processors)
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread), processors)

@@ -111,9 +111,9 @@ class _ProgramRun:
         self._managers = self._create_group()
         self._losses = NodeLosses(deal_ranks(options.ranks, options.nodes))
         #: Node -> its processors, unless it may use all.
-        self._processors = (
-            {} if options.hosts else binding.deal_processors(binding.usable_processors(), self._losses.ranks)
-        )
+        self._processors: Mapping[int, Sequence[int]] = {}
+        if not options.hosts and os.environ.get("OMP_NUM_THREADS", "1") == "1":
+            self._processors = binding.deal_processors(binding.usable_processors(), self._losses.ranks)
         #: Failed workers whose node may be about to die.
         self._doubtful: list[_AnyWorker] = []
         self._workers: list[_AnyWorker] = []

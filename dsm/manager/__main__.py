@@ -17,7 +17,6 @@ import signal
 import socket
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 if __name__ == "__main__":
     gc.disable()  # until the manager is ready
@@ -35,8 +34,6 @@ from dsm.wire.secret import load_secret
 
 #: Seconds after which a private manager exits if no worker has attached.
 _PRIVATE_WAIT_S = 10.0
-#: The manager's nice value, if it may lower it.
-_NICE = -15
 
 
 def _arguments(argv: list[str]) -> argparse.Namespace:
@@ -186,20 +183,6 @@ def _allow_descriptors() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def _raise_priority() -> None:
-    """Get a larger share of a busy processor, if the system allows it and the user has set no priority.
-
-    With an equal share, a manager that has just sent many pages cannot preempt a computing worker, and the
-    next request waits for up to a timer tick.
-    """
-    if os.getpriority(os.PRIO_PROCESS, 0):
-        return
-    with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, 0, _NICE)
-        if os.getsid(0) == os.getpid():  # the kernel may divide the processors among sessions (sched(7))
-            Path("/proc/self/autogroup").write_text(str(_NICE))
-
-
 def main(argv: list[str]) -> int:
     """Run one manager and return its exit status."""
     options = _arguments(argv)
@@ -240,7 +223,6 @@ def main(argv: list[str]) -> int:
         _drain_after(manager, options.drain_after)
     if options.ranks and owner:
         manager.follow_job(owner, options.host_plan)
-    _raise_priority()
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.freeze()

@@ -260,9 +260,11 @@ class Handover:
         if not self._allows_bulk(number):
             region.requester.note_fault(page, worker, write)
             return
+        group = None
         if not was_requested:
             region.read_ahead.forget_ended(page, worker, write, calls)
-        if not was_requested and (group := self.plans.take_group(number, page, write)):
+            group = self.plans.take_group(number, page, write)
+        if group:
             self._propose(number, [(group.page, group.pages, -1)], write)
         else:
             runs = region.read_ahead.fault(page, worker, write, bool(was_requested))

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import mmap
+
 import numpy as np
 import pytest
+
+from dsm.libc import libc
+from dsm.testing import Cluster
 
 pytestmark = pytest.mark.usefixtures("multiple_writers")
 
@@ -90,3 +95,19 @@ def _read_around_a_pin(node):
 
 def test_a_pinned_page_does_not_delay_the_rest_of_its_block(two):
     assert two.all(_read_around_a_pin) == [8, 8]
+
+
+def _write_borders(node, rows):
+    """Write the first row and both outer columns; return how many bytes of the array have memory."""
+    array = node.array("borders", (rows, 1 << 19))
+    array[0] = 1
+    for row in array:
+        row[0] = row[-1] = 1
+    flags = np.empty(array.nbytes // mmap.PAGESIZE, np.uint8)
+    assert not libc.mincore(array.ctypes.data, array.nbytes, flags.ctypes.data)
+    return np.count_nonzero(flags & 1) * mmap.PAGESIZE
+
+
+def test_sparse_writes_after_a_scan_allocate_little_memory():
+    with Cluster(nodes=1) as cluster:
+        assert cluster.workers[0].call(_write_borders, 64) < 16 << 20

@@ -152,3 +152,9 @@ def test_a_paused_planner_learns_again():
     run(planner, lambda grant: reads(100 * grant), range(1, 200))
     run(planner, lambda _: reads(0), range(200, 600))
     assert list(planned(planner, 600)) == list(reads(0))
+
+
+def test_a_single_page_that_is_lacked_at_irregular_times_is_contested():
+    planner = Planner()
+    found = [planner.learn(grant, reads(5, 1), NOTHING) for grant in (1, 12, 30, 47)]
+    assert found == [[], [], [], [Access(1, 5, 1, False)]]

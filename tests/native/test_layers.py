@@ -21,8 +21,8 @@ LISTED = {
 }  # fmt: skip
 #: ... functions of libc that only make a system call or compute something, ...
 SYSTEM_CALLS = {
-    "madvise", "mincore", "mmap", "mprotect", "mremap", "munmap", "nanosleep", "sched_getscheduler",
-    "sched_yield",
+    "madvise", "mincore", "mmap", "mprotect", "mremap", "munmap", "nanosleep", "sched_getcpu",
+    "sched_getscheduler", "sched_yield",
     "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall",
 }  # fmt: skip
 #: ... and these function pointers (pending.c and samples.c explain why).

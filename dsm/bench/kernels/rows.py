@@ -22,6 +22,8 @@ from dsm.bench.kernels.running import KernelRun, run_shared
 from dsm.bench.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import UsageError
 from dsm.interpreter import module_command, search_path
+from dsm.launch import binding
+from dsm.launch.job import deal_ranks
 from dsm.testing import Cluster
 
 _RANKS = 2
@@ -61,10 +63,14 @@ def _run_with_dsm(name: str, model: str) -> KernelRun:
     """Use a new cluster, so that a run gains nothing from what the managers learned in the previous one."""
     kernel = KERNELS[name]
     with Cluster(nodes=_RANKS, direct_copy=False) as cluster:
-        run: KernelRun = cluster.all(run_shared, name, model, kernel.size, kernel.steps, timeout=_TIMEOUT_S)[
-            0
-        ]
-    return run
+        shares = binding.deal_processors(binding.usable_processors(), deal_ranks(_RANKS, _RANKS))
+        for node, processors in shares.items():  # as under `dsm run`
+            binding.bind(cluster.managers[node].pid, processors)
+            binding.bind(cluster.workers[node].pid, processors)
+        runs: list[KernelRun] = cluster.all(
+            run_shared, name, model, kernel.size, kernel.steps, timeout=_TIMEOUT_S
+        )
+    return runs[0]
 
 
 def find_mpi() -> tuple[str | None, str]:
@@ -82,9 +88,9 @@ def find_mpi() -> tuple[str | None, str]:
 
 
 def _run_with_mpi(mpirun: str, name: str) -> KernelRun:
-    """Run the MPI version under the same conditions as dsm: over TCP on loopback, and not bound to cores."""
+    """Run the MPI version over TCP on loopback, like dsm.  Open MPI binds each rank to a core if it can."""
     fabric = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
-    placement = ["--bind-to", "none", "--oversubscribe", "-n", str(_RANKS)]
+    placement = ["--oversubscribe", "-n", str(_RANKS)]
     root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     kernel = KERNELS[name]
     program = module_command("dsm.bench.kernels.running", name, str(kernel.size), str(kernel.steps))
@@ -98,7 +104,10 @@ def _run_with_mpi(mpirun: str, name: str) -> KernelRun:
         check=False,
     )
     if done.returncode:
-        raise UsageError(f"mpirun ended with status {done.returncode}: {done.stderr.strip()[-500:]}")
+        raise UsageError(
+            f"cannot run the MPI version of {name}: mpirun exited with status {done.returncode}: "
+            f"{done.stderr.strip()[-500:]}"
+        )
     return msgspec.json.decode(done.stdout.splitlines()[-1], type=KernelRun)
 
 

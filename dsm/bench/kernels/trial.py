@@ -1,4 +1,4 @@
-"""What a kernel needs to know about the run that it is part of."""
+"""The parameters, clock and shared objects of one run of a kernel."""
 
 from __future__ import annotations
 

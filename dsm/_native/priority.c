@@ -1,0 +1,85 @@
+/* Lets a manager preempt the workers that compute on its processor.
+ *
+ * The kernel lets a running thread finish its time slice, which takes as long as dozens of messages.  A thread that
+ * wakes up preempts it only if it has a shorter slice, and has not recently used more than its share of the processor
+ * (sched-eevdf in the kernel's documentation).  Any thread may shorten its slice, but a larger share needs a privilege.
+ *
+ * Such a thread also keeps the processor when it yields.  That slows down workers that do nothing but wait for the
+ * manager.  So the priority is raised only while the manager has long pauses, in which the workers probably compute.
+ */
+#include "priority.h"
+#include "os.h"
+
+#include <fcntl.h>
+#include <stdio.h>
+#include <sys/syscall.h>
+
+#define LONG_PAUSE_NS 200000
+#define SHORT_PAUSES 64       /* so many in a row restore the priority */
+#define SHORT_SLICE_NS 100000 /* the kernel's minimum */
+#define RAISED_NICE (-15)
+#define RESET_ON_FORK 1
+
+/* struct sched_attr, which older C libraries lack. */
+struct attributes {
+  uint32_t size, policy;
+  uint64_t flags;
+  int32_t nice;
+  uint32_t priority;
+  uint64_t slice_ns, deadline_ns, period_ns;
+};
+
+/* False unless this thread has the ordinary scheduling policy. */
+static bool get_attributes(struct attributes *out) {
+  return syscall(SYS_sched_getattr, 0, out, sizeof *out, 0) == 0 && out->policy == SCHED_OTHER;
+}
+
+/* Change this thread's slice (0: the default), and its nice value if that is `old_nice`. */
+static bool change(uint64_t slice_ns, int old_nice, int new_nice) {
+  struct attributes attributes;
+  if (!get_attributes(&attributes) || (old_nice != new_nice && attributes.nice != old_nice)) return false;
+  attributes.nice += new_nice - old_nice;
+  attributes.slice_ns = slice_ns;
+  attributes.flags |= RESET_ON_FORK;
+  return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
+}
+
+/* The kernel may divide the processors among sessions first ("autogroup" in sched(7)). */
+static void set_session_nice(int nice) {
+  int fd = getsid(0) == getpid() ? open("/proc/self/autogroup", O_WRONLY | O_CLOEXEC) : -1;
+  if (fd < 0) return;
+  dprintf(fd, "%d", nice);
+  close(fd);
+}
+
+bool dsm_shorten_slice(void) {
+  struct attributes attributes;
+  return change(SHORT_SLICE_NS, 0, 0) && get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
+}
+
+static void raise_priority(struct dsm_priority *priority) {
+  priority->has_nice = change(SHORT_SLICE_NS, 0, RAISED_NICE);
+  if (priority->has_nice) {
+    set_session_nice(RAISED_NICE);
+  } else {
+    dsm_shorten_slice();
+  }
+}
+
+void dsm_priority_restore(struct dsm_priority *priority) {
+  if (!priority->raised_for) return;
+  if (priority->has_nice) set_session_nice(0);
+  if (!priority->has_nice || !change(0, RAISED_NICE, 0)) change(0, 0, 0);
+  *priority = (struct dsm_priority){0};
+}
+
+void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
+  if (pause_ns >= LONG_PAUSE_NS) {
+    if (!priority->raised_for) raise_priority(priority);
+    priority->raised_for = SHORT_PAUSES;
+  } else if (priority->raised_for > 1) {
+    priority->raised_for--;
+  } else {
+    dsm_priority_restore(priority);
+  }
+}

@@ -1,0 +1,20 @@
+/* The priority of the manager's thread.  priority.c explains when it changes. */
+#ifndef DSM_PRIORITY_H
+#define DSM_PRIORITY_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* Starts as zeros. */
+struct dsm_priority {
+  uint32_t raised_for; /* how many further short pauses the priority stays raised */
+  bool has_nice;       /* the nice value was lowered too */
+};
+
+/* The manager has had no work for this long. */
+void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns);
+void dsm_priority_restore(struct dsm_priority *priority);
+/* Let this thread preempt a computing one when it wakes up.  False if the kernel cannot (before Linux 6.12). */
+bool dsm_shorten_slice(void);
+
+#endif
