@@ -238,7 +238,7 @@ static struct dsm_link *link_of(struct dsm_board *board, int fd) {
  * priority, it would not even yield to a worker on the same processor. */
 static bool polling_pays(const struct dsm_board *board) {
   int processor = sched_getcpu();
-  for (uint32_t i = 0; board->priority.raised_for && i < board->count; i++) {
+  for (uint32_t i = 0; board->priority.is_raised && i < board->count; i++) {
     if (load_relaxed(&board->members[board->numbers[i]].board->processor) == processor) return false;
   }
   return board->long_pauses[board->last_work] < 2;

@@ -58,6 +58,7 @@ bool dsm_shorten_slice(void) {
 }
 
 static void raise_priority(struct dsm_priority *priority) {
+  priority->is_raised = true;
   priority->has_nice = change(SHORT_SLICE_NS, 0, RAISED_NICE);
   if (priority->has_nice) {
     set_session_nice(RAISED_NICE);
@@ -67,7 +68,7 @@ static void raise_priority(struct dsm_priority *priority) {
 }
 
 void dsm_priority_restore(struct dsm_priority *priority) {
-  if (!priority->raised_for) return;
+  if (!priority->is_raised) return;
   if (priority->has_nice) set_session_nice(0);
   if (!priority->has_nice || !change(0, RAISED_NICE, 0)) change(0, 0, 0);
   *priority = (struct dsm_priority){0};
@@ -75,11 +76,9 @@ void dsm_priority_restore(struct dsm_priority *priority) {
 
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
   if (pause_ns >= LONG_PAUSE_NS) {
-    if (!priority->raised_for) raise_priority(priority);
-    priority->raised_for = SHORT_PAUSES;
-  } else if (priority->raised_for > 1) {
-    priority->raised_for--;
-  } else {
+    if (priority->countdown && !priority->is_raised) raise_priority(priority); /* a single one may be chance */
+    priority->countdown = SHORT_PAUSES;
+  } else if (priority->countdown && !--priority->countdown) {
     dsm_priority_restore(priority);
   }
 }

@@ -7,8 +7,9 @@
 
 /* Starts as zeros. */
 struct dsm_priority {
-  uint32_t raised_for; /* how many further short pauses the priority stays raised */
-  bool has_nice;       /* the nice value was lowered too */
+  uint32_t countdown; /* short pauses until the latest long one is forgotten */
+  bool is_raised;
+  bool has_nice; /* the nice value was lowered too */
 };
 
 /* The manager has had no work for this long. */
