@@ -122,7 +122,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
-  if (lead == WEAK_LEAD && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
+  if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;

@@ -191,7 +191,7 @@ def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
 # -- counts --------------------------------------------------------------------------------------------------
 
 #: The counters are read after the warm-up, and after each of several windows of steps.
-WARM_UP, WINDOW, WINDOWS = 60, 40, 6
+WARM_UP, WINDOW, WINDOWS = 60, 10, 48
 
 
 def _count_kernel(node, name, size):
@@ -219,8 +219,8 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers):
     events, sent, planned = counts.transpose(1, 0, 2)  # by node and window
     steps = WINDOWS * WINDOW
     assert planned.sum() >= steps
-    # Timers and the calls of `statistics` hand events to Python.  A busy machine has more timers per step.
-    assert events.min(axis=1).max() < WINDOW // 2, events
+    # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
+    assert (events == 0).any(axis=1).all(), events
     if name == "stencil":
         # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps
