@@ -21,6 +21,7 @@ FLOORS = {
     "dsm.compatibility": 0,
     "dsm.interpreter": 0,
     "dsm.proc": 0,
+    "dsm.binding": 0,
     "dsm.capacity": 0,
     "dsm.units": 0,
     "dsm.vector_time": 0,

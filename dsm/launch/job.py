@@ -39,9 +39,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from dsm import log
+from dsm import binding, log
 from dsm.config import host_failure_grace
-from dsm.launch import binding, processes, tracebacks
+from dsm.launch import processes, tracebacks
 from dsm.launch.losses import NodeLosses
 from dsm.launch.managers import READY_S, LaunchedManager, ManagerGroup
 from dsm.launch.processes import STOP_S, LaunchedWorker, worker_environment

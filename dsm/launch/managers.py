@@ -91,6 +91,7 @@ class LaunchedManager(ChildProcess):
         if report_fd is not None:
             command, shared = [*command, "--report-fd", str(report_fd)], [report_fd]
         pipe = subprocess.PIPE if capture else None
+        is_niced = os.nice(0) != 0
         try:
             popen = subprocess.Popen(
                 [*command, "--ready-fd", str(ready_end), "--guard-fd", str(guard_end)],
@@ -99,7 +100,10 @@ class LaunchedManager(ChildProcess):
                 stderr=pipe,
                 env=dict(environment),
                 pass_fds=(ready_end, guard_end, *shared),
-                start_new_session=True,
+                # The kernel may schedule sessions as groups.  In its own, the manager can raise its priority
+                # alone, but would escape the user's `nice`.
+                start_new_session=not is_niced,
+                process_group=0 if is_niced else None,
                 preexec_fn=before_exec(),
             )
         except BaseException:

@@ -408,7 +408,7 @@ class Coordinator:
         self._announcer.drop(MetaKind.REGION_DROP, number, done)
 
     def _announce_step(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
-        # An announcement stops waiting for a dead node just before the other nodes are told of the death.
+        # An announcement stops waiting for a dead node just before the other nodes learn of the death.
         later = partial(self._call_later, 0, done)
         self._announcer.announce(MetaKind.SWITCH, later, meta.NextStep(region, step))
 

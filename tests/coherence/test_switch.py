@@ -33,7 +33,7 @@ WAITER = 7
 
 
 class Nodes:
-    """Three engines, and links that deliver at once unless they are stopped."""
+    """Three engines, and links that deliver immediately unless they are stopped."""
 
     def __init__(self):
         self.engines = [Engine(node, patience=1) for node in range(3)]
@@ -256,7 +256,7 @@ def test_destroying_the_region_ends_an_unfinished_step(nodes):
         (0, [HomeGroup(1, [1, 2], [(PAGES - 1, 2)])], "cannot report"),
         (1, [HomeGroup(1, [1, 2], [(0, 1)])], "cannot report"),
         (0, [HomeGroup(2, [2], [(0, 1)])], "absent pages"),
-        (0, [], "got none"),
+        (0, [], "none is in flight"),
     ],
 )
 def test_invalid_reports_are_refused(nodes, sender, groups, reason):

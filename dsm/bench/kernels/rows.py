@@ -17,13 +17,12 @@ from unittest import mock
 
 import msgspec
 
+from dsm import binding
 from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.running import KernelRun, run_shared
 from dsm.bench.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import UsageError
 from dsm.interpreter import module_command, search_path
-from dsm.launch import binding
-from dsm.launch.job import deal_ranks
 from dsm.testing import Cluster
 
 _RANKS = 2
@@ -63,7 +62,8 @@ def _run_with_dsm(name: str, model: str) -> KernelRun:
     """Use a new cluster, so that a run gains nothing from what the managers learned in the previous one."""
     kernel = KERNELS[name]
     with Cluster(nodes=_RANKS, direct_copy=False) as cluster:
-        shares = binding.deal_processors(binding.usable_processors(), deal_ranks(_RANKS, _RANKS))
+        ranks = [range(rank, rank + 1) for rank in range(_RANKS)]
+        shares = binding.deal_processors(binding.usable_processors(), ranks)
         for node, processors in shares.items():  # as under `dsm run`
             binding.bind(cluster.managers[node].pid, processors)
             binding.bind(cluster.workers[node].pid, processors)

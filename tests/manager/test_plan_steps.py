@@ -1,0 +1,81 @@
+"""The steps of a prefetch plan in C: when threads wait for its pages, and when it probes them."""
+
+from dsm._native import ffi, lib
+from dsm.coherence.engine import Engine
+from dsm.coherence.messages import Flag, Kind, Message
+from dsm.coherence.planner import Access, AccessSet, Planner
+from dsm.limits import ADDRESS_LOW
+from dsm.manager.handover import Handover, message_of
+from dsm.types import RegionInfo, RegionOptions
+
+OBJECT, WAITER, PAGES = 1, 7, 8
+
+
+class Reader:
+    """Node 0, whose plan reads the pages of node 1 at every grant."""
+
+    def __init__(self):
+        options = RegionOptions(nbytes=PAGES * 4096, page_size=4096, home=1)
+        info = RegionInfo(1, options, ADDRESS_LOW, (0, 1))
+        engine = Engine(0)
+        engine.add_region(info)
+        self.handover = Handover(engine)
+        self.handover.add_region(info)
+        self.plans = self.handover.plans.native
+        #: The kinds of C's effects since the latest grant, and its latest message.
+        self.effects, self.sent = [], None
+        self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
+        self.handover.native.perform = self._callback
+        self.handover.hand_over(0)
+        planner = Planner()
+        planner.plan[1, 0] = AccessSet.of([Access(1, 0, PAGES, False)])
+        self.plans.plans[OBJECT].object = OBJECT
+        self.handover.plans.install(self.plans.plans + OBJECT, planner, has_changed=False)
+
+    def _perform(self, _, effect):
+        self.effects.append(effect.kind)
+        if effect.kind == lib.DSM_DO_SEND:
+            self.sent = message_of(effect.message)
+        return True
+
+    def grant(self):
+        self.effects.clear()
+        lib.dsm_plans_grant(self.plans, OBJECT, WAITER)
+        lib.dsm_plans_advance(self.plans, 0)
+
+    def _receive(self, kind, node, flags):
+        message = Message(kind, 1, 0, PAGES, self.sent.request, node, flags)
+        fields = {name: getattr(message, name) for name in message.__struct_fields__}
+        assert lib.dsm_short_receive(self.handover.native, 1, [fields], 0)
+        lib.dsm_plans_advance(self.plans, 0)
+
+    def get_pages(self):
+        self._receive(Kind.DATA, 0, Flag.SPECULATIVE)
+
+    def lose_pages(self):
+        self._receive(Kind.INVALIDATE, 1, 0)
+
+
+def test_threads_wait_for_a_run_only_after_one_has_faulted_on_it():
+    node = Reader()
+    node.grant()
+    assert lib.DSM_DO_RESUME in node.effects
+    lib.dsm_plans_faulted(node.plans, 1, 3)
+    node.get_pages()
+    node.lose_pages()
+    node.grant()
+    assert lib.DSM_DO_RESUME not in node.effects
+    node.get_pages()
+    assert lib.DSM_DO_RESUME in node.effects
+
+
+def test_a_probe_stays_due_while_its_pages_are_present():
+    node = Reader()
+    node.grant()
+    node.get_pages()
+    for _ in range(100):
+        node.grant()
+        assert lib.DSM_DO_PROBE not in node.effects
+    node.lose_pages()
+    node.grant()
+    assert lib.DSM_DO_PROBE in node.effects
