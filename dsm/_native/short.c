@@ -11,6 +11,7 @@
 #include "roles.h"
 
 #define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
+#define SHORT_STEP 4   /* a fault this close to the frontier continues the latest window */
 
 /* ---- the hand-over ---- */
 
@@ -123,6 +124,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
+  if (lead == WEAK_LEAD && key - path->frontier < SHORT_STEP) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
@@ -147,6 +149,7 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
 void dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write, uint64_t mark,
                      uint64_t window, uint64_t now) {
   set_time(path, now);
+  path->frontier = (number << REGION_SHIFT) + page + count;
   region_t *region;
   for (uint64_t end = page + count; page < end && (region = available(path, number, page, 1));) {
     if (!allows_bulk(path, region)) return;

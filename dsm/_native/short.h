@@ -186,6 +186,7 @@ struct dsm_short {
   struct dsm_hold holds[128];
   struct dsm_short_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
   uint32_t record_count, unseen_faults;
+  uint64_t frontier; /* the key of the page after read-ahead's latest proposal */
   struct dsm_short_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */
