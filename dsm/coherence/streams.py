@@ -166,7 +166,9 @@ class Stride:
             return ()
         self._start = max(self._end, step + 1) if is_requested else step + 1
         self._end = self._start + min(step, self._largest)
-        self.low, self.high = sorted((page + sign, (self._position(self._end) + 1) * sign))
+        # After a correction, the pages of an earlier window may still carry the worker beyond this one.
+        furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
+        self.low, self.high = sorted((page + sign, furthest * sign))
         if self._length < _SHORT_STEP and not self._length.is_integer():
             return (_run(sign, at + 1, self._position(self._end)),)
         return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
