@@ -4,8 +4,8 @@
  * wakes up preempts it only if it has a shorter slice, and has not recently used more than its share of the processor
  * (sched-eevdf in the kernel's documentation).  Any thread may shorten its slice, but a larger share needs a privilege.
  *
- * Such a thread also keeps the processor when it yields.  That slows down workers that do nothing but wait for the
- * manager.  So the priority is raised only while the manager has long pauses, in which the workers probably compute.
+ * With a short slice or a larger share, the manager also keeps the processor when it yields.  That slows down workers
+ * that only wait for it.  So it raises its priority only while it has long pauses, in which workers probably compute.
  */
 #include "priority.h"
 #include "os.h"
@@ -34,7 +34,8 @@ static bool get_attributes(struct attributes *out) {
   return syscall(SYS_sched_getattr, 0, out, sizeof *out, 0) == 0 && out->policy == SCHED_OTHER;
 }
 
-/* Change this thread's slice (0: the default), and its nice value if that is `old_nice`. */
+/* Set this thread's slice (0: the default).  If `old_nice` and `new_nice` differ, also change its nice value, but fail
+ * unless the current one is `old_nice`. */
 static bool change(uint64_t slice_ns, int old_nice, int new_nice) {
   struct attributes attributes;
   if (!get_attributes(&attributes) || (old_nice != new_nice && attributes.nice != old_nice)) return false;
@@ -76,7 +77,7 @@ void dsm_priority_restore(struct dsm_priority *priority) {
 
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
   if (pause_ns >= LONG_PAUSE_NS) {
-    if (priority->countdown && !priority->is_raised) raise_priority(priority); /* a single one may be chance */
+    if (priority->countdown && !priority->is_raised) raise_priority(priority); /* one pause may be chance */
     priority->countdown = SHORT_PAUSES;
   } else if (priority->countdown && !--priority->countdown) {
     dsm_priority_restore(priority);

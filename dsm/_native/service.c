@@ -92,7 +92,7 @@ static void *serve(void *unused) {
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
   struct dsm_worker_board *board = dsm_worker.board;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  if (dsm_shorten_slice()) spin_ns = 0; /* it would keep the processor from the worker */
+  if (dsm_shorten_slice()) spin_ns = 0; /* with short slices, polling would delay the worker */
   bool closed = false;
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);

@@ -99,7 +99,7 @@ class ReadAhead:
         return () if density is None or is_requested else density.fault(page)
 
     def forget_ended(self, page: int, worker: int, write: bool, calls: int) -> None:
-        """Drop the long scans that are ahead of a worker's first fault after a synchronization.
+        """At a worker's first fault after a synchronization, drop the long scans that have passed `page`.
 
         Their last windows usually reach into the part of another worker, and prefetch plans cover their
         next passes.  `calls` counts the worker's synchronizations.

@@ -166,7 +166,7 @@ class Stride:
             return ()
         self._start = max(self._end, step + 1) if is_requested else step + 1
         self._end = self._start + min(step, self._largest)
-        # After a correction, the pages of an earlier window may still carry the worker beyond this one.
+        # An earlier window may reach beyond this one, and the next fault then comes after its end.
         furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
         self.low, self.high = sorted((page + sign, furthest * sign))
         if self._length < _SHORT_STEP and not self._length.is_integer():
