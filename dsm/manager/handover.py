@@ -196,7 +196,11 @@ class Handover:
         C gets copies of them where possible, because a reservation would last until the engine runs again.
         """
         times, native = self.engine.hold, self.native
-        held = {key for key in times.held(now) if page_of(key)[0] not in self.engine.fence.regions}
+        fenced = self.engine.fence.regions
+        held = times.held(now) if len(self.engine.regions) > len(fenced) else set()
+        held = {key for key in held if page_of(key)[0] not in fenced}
+        if not (held or self._has_holds or self._held or native.hold_count):
+            return
         copied = held - times.kept() if len(held) + len(times.unapplied) <= _MAX_COPIES else set()
         waiters = [(waiter, key) for waiter, key in times.unapplied.items() if key in copied]
         timed = [(None, key) for key in copied.difference(times.unapplied.values())]
