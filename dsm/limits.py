@@ -86,6 +86,8 @@ UNAPPLIED_MAX_NS = 50_000_000
 
 #: After a grant, a thread waits for the pages of a prefetch plan until none has arrived for this long.
 PLAN_TIMEOUT_NS = 3_000_000
+#: A node defers an early request for at most this long after its threads have last arrived at a barrier.
+PLAN_DEFERRAL_NS = 20_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.
 MIN_STALENESS_NS = 5_000_000

@@ -138,6 +138,7 @@ static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
   struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
   if (!tree || !dsm_tree_gather(tree)) return false;
   tree->stage = DSM_RELEASED;
+  dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
   advance(path, tree);
   return true;
 }

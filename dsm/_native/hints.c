@@ -7,6 +7,9 @@
  */
 #include "worker.h"
 
+#define SHORT_RUN 16
+#define KEPT_RELEASES 8
+
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
   struct dsm_worker_board *board = dsm_worker.board;
   struct dsm_use *use = &board->uses[atomic_fetch_add(&board->uses_posted, 1) % DSM_USES];
@@ -20,9 +23,9 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
   struct dsm_passing *run = dsm_worker.passing, *last = run + load_relaxed(&dsm_worker.passing_count);
   while (run < last && (run->region != region || run->page > end || page > run->end)) run++;
   if (run < last) {
-    *run = (struct dsm_passing){region, page < run->page ? page : run->page, end > run->end ? end : run->end};
+    *run = (struct dsm_passing){region, page < run->page ? page : run->page, end > run->end ? end : run->end, 0};
   } else if (load_relaxed(&dsm_worker.passing_count) < DSM_PASSING_RUNS) {
-    *run = (struct dsm_passing){region, page, end};
+    *run = (struct dsm_passing){region, page, end, 0};
     add_relaxed(&dsm_worker.passing_count, 1);
   }
   store_release(&dsm_worker.passing_locked, 0);
@@ -54,18 +57,33 @@ static void drop_access(struct dsm_region *region, uint64_t page, uint64_t end) 
   }
 }
 
-void dsm_drop_passing(void) {
-  if (!load_relaxed(&dsm_worker.passing_count)) return;
-  sigset_t mask;
-  dsm_block_signals(&mask);
-  if (!atomic_exchange(&dsm_worker.passing_locked, 1)) {
-    for (uint32_t i = atomic_exchange(&dsm_worker.passing_count, 0); i--;) {
-      struct dsm_passing *run = &dsm_worker.passing[i];
-      if (!dsm_region_enter(run->region, DSM_OPEN)) continue;
-      drop_access(run->region, run->page, run->end);
-      dsm_region_leave(run->region);
-    }
-    store_release(&dsm_worker.passing_locked, 0);
+static bool has_access_to_drop(struct dsm_region *region, uint64_t page, uint64_t end) {
+  for (; page < end; page++) {
+    uint8_t applied = load_relaxed(&region->applied[page]);
+    if (suggested(region, page, applied) != (applied & DSM_LEVEL)) return true;
   }
-  dsm_restore_signals(&mask);
+  return false;
+}
+
+/* A short run stays in the list for some releases, because the manager may give it a new hint. */
+void dsm_drop_passing(void) {
+  if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
+  sigset_t mask;
+  bool is_blocked = false;
+  uint32_t kept = 0;
+  for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
+    struct dsm_passing run = dsm_worker.passing[i];
+    if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
+    if (has_access_to_drop(run.region, run.page, run.end)) {
+      if (!is_blocked) dsm_block_signals(&mask);
+      is_blocked = true;
+      drop_access(run.region, run.page, run.end);
+    }
+    dsm_region_leave(run.region);
+    bool is_kept = run.end - run.page <= SHORT_RUN && ++run.releases < KEPT_RELEASES && kept < DSM_PASSING_RUNS / 2;
+    if (is_kept) dsm_worker.passing[kept++] = run;
+  }
+  store_relaxed(&dsm_worker.passing_count, kept);
+  store_release(&dsm_worker.passing_locked, 0);
+  if (is_blocked) dsm_restore_signals(&mask);
 }

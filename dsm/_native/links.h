@@ -48,7 +48,7 @@ struct dsm_paths {
   struct dsm_path *added[DSM_PATHS];
   uint32_t count;
   bool to_python; /* the wait must return, and must call no more hooks */
-  bool has_records, wants_advice, is_busy;
+  bool has_records, wants_advice, is_busy, is_corked;
 };
 
 /* Call the hooks of these names.  The first returns the earliest deadline, or 0. */

@@ -49,6 +49,8 @@ struct dsm_board {
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
   uint64_t deferred_until;            /* when to send the deferred messages; 0: nothing is deferred */
+  uint64_t processors_checked;        /* when `has_own_processors` was last updated */
+  bool has_own_processors;
   struct dsm_priority priority;
   struct dsm_links links;
   struct dsm_paths paths;
@@ -198,6 +200,8 @@ static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_
 }
 
 #define MOST_READY 64
+#define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
+#define RECHECK_NS 50000000
 #define POLL_EVERY 4   /* poll the sockets at least in every fourth pass, even if questions keep coming */
 #define DEFER_NS 30000 /* how long a deferred message waits for another one */
 
@@ -244,6 +248,41 @@ static bool polling_pays(const struct dsm_board *board) {
   return board->long_pauses[board->last_work] < 2;
 }
 
+/* True if a thread of this worker has recently begun to wait, and needs the processor for nothing else. */
+static bool is_waiting(const struct dsm_worker_board *worker, uint64_t now) {
+  uint64_t used = load_relaxed(&worker->used[0]);
+  if (!used || load_relaxed(&worker->commands_posted) != load_relaxed(&worker->commands_done)) return false;
+  for (; used; used &= used - 1) {
+    const struct dsm_slot *slot = &worker->slots[__builtin_ctzll(used)];
+    uint64_t since = load_relaxed(&slot->since);
+    if (load_relaxed(&slot->state) != DSM_SLOT_POSTED || (since && since + WAITING_SPIN_NS < now)) return false;
+  }
+  return true;
+}
+
+/* True if no other node shares this one's processors. */
+static bool has_own_processors(struct dsm_board *board, uint64_t now) {
+  if (now < board->processors_checked + RECHECK_NS) return board->has_own_processors;
+  board->processors_checked = now;
+  board->has_own_processors = false;
+  for (uint32_t node = 0; node < board->links.nodes; node++) {
+    const struct dsm_link *link = board->links.by_node[node];
+    if (!link) continue;
+    board->has_own_processors = dsm_arrives_elsewhere(link->fd);
+    if (!board->has_own_processors) break;
+  }
+  return board->has_own_processors;
+}
+
+/* While all workers wait for other nodes, the manager may keep the processor.  A message then needs no wake-up. */
+static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
+  if (!board->priority.is_raised || !board->spin_ns || now - board->idle_since >= WAITING_SPIN_NS) return false;
+  for (uint32_t i = 0; i < board->count; i++) {
+    if (!is_waiting(board->members[board->numbers[i]].board, now)) return false;
+  }
+  return board->count && has_own_processors(board, now);
+}
+
 static void end_pause(struct dsm_board *board, enum work work) {
   uint8_t *count = &board->long_pauses[board->last_work];
   if (board->idle_since) {
@@ -285,6 +324,7 @@ static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_n
 
 /* Send new output, and the deferred messages if they have waited long enough. */
 static void flush(struct dsm_board *board, bool all) {
+  if (board->paths.is_corked) return;
   dsm_links_flush(&board->links, all || (board->deferred_until && dsm_now() >= board->deferred_until));
   if (!board->links.unflushed) {
     board->deferred_until = 0;
@@ -306,7 +346,8 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
     }
     if (!board->idle_since) board->idle_since = now;
     int64_t sleep_ns = 0;
-    if (!is_first && !(polling_pays(board) && dsm_poll_again(now - board->idle_since, board->spin_ns))) {
+    if (!is_first && !all_are_waiting(board, now) &&
+        !(polling_pays(board) && dsm_poll_again(now - board->idle_since, board->spin_ns))) {
       flush(board, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
       sleep_ns = until == UINT64_MAX ? -1 : until > now ? (int64_t)(until - now) : 0;

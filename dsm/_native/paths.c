@@ -40,6 +40,13 @@ void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm
   }
 }
 
+void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children) {
+  for (uint32_t i = 0; i < path->paths->count; i++) {
+    struct dsm_path *each = path->paths->added[i];
+    if (each->arrival) each->arrival(each, barrier, round, children);
+  }
+}
+
 void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
 
 void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
@@ -62,7 +69,7 @@ static void sort_no_reply_first(struct dsm_event *events, uint32_t count) {
 static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
   bool is_call = event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL;
   for (uint32_t i = 0; is_call && i < paths->count && !paths->to_python; i++) {
-    if (paths->added[i]->call) paths->added[i]->call(paths->added[i], (uint32_t)event->worker);
+    if (paths->added[i]->call) paths->added[i]->call(paths->added[i], event);
   }
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
@@ -140,11 +147,12 @@ bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, 
 
 uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   uint64_t earliest = 0;
-  paths->is_busy = false;
+  paths->is_busy = paths->is_corked = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
     if (deadline && (!earliest || deadline < earliest)) earliest = deadline;
     paths->is_busy |= paths->added[i]->is_busy;
+    paths->is_corked |= paths->added[i]->is_corked;
   }
   return earliest;
 }

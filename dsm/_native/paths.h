@@ -46,13 +46,17 @@ struct dsm_path {
    * again, with NULL as its payload. */
   void *(*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
   /* A worker's synchronization call is about to be offered. */
-  void (*call)(struct dsm_path *path, uint32_t worker);
+  void (*call)(struct dsm_path *path, const struct dsm_event *event);
   /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
    * dsm_resume.  This hook may run while Python does. */
   bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
+  /* All threads of this node have arrived at a round of a barrier, and its message is about to be sent.
+   * `children` is 0 except at the root of the barrier's tree. */
+  void (*arrival)(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
   /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
   uint64_t (*pass)(struct dsm_path *path);
-  bool is_busy; /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
+  bool is_busy;   /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
+  bool is_corked; /* more messages are about to follow, so the wait should send none yet */
   /* Set when the path is added: */
   struct dsm_board *board; /* for dsm_complete */
   struct dsm_paths *paths;
@@ -68,6 +72,8 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
                    bool later);
 /* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
+/* Call the `arrival` hooks. */
+void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
 /* Let Python give advice after this pass. */
 void dsm_path_ask_advice(struct dsm_path *path);
 /* Make Python take the pages back when the wait returns. */

@@ -22,11 +22,25 @@ static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
 }
 
-/* The region of a run that is due, if C may fetch its pages. */
-static region_t *due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
-  if (plans->current->grant % run->period != run->phase) return NULL;
+/* ---- runs ---- */
+
+region_t *dsm_due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run, uint64_t grant) {
+  if (grant % run->period != run->phase) return NULL;
   region_t *region = find_region(plans->path, run->region);
   return region && run->page + run->count <= region->pages && !region->homes ? region : NULL;
+}
+
+static region_t *due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
+  return dsm_due_region(plans, run, plans->current->grant);
+}
+
+struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kind, const region_t *region,
+                                     uint64_t page, uint64_t grant) {
+  const struct dsm_plan *plan = plans->current;
+  for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    if (run->kind == kind && page - run->page < run->count && dsm_due_region(plans, run, grant) == region) return run;
+  }
+  return NULL;
 }
 
 /* ---- findings ---- */
@@ -47,21 +61,34 @@ void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t 
   perform(plans->path, DSM_DO_PROBE, piece_order(window, 4), region, pages);
 }
 
+static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
+  struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
+  if (last && last->kind == found.kind && last->region == found.region && last->write == found.write &&
+      last->page + last->count == found.page) {
+    last->count += found.count;
+  } else if (plans->finding_count < LENGTH(plans->findings) / (found.kind == DSM_FOUND_UNUSED ? 1 : 2)) {
+    plans->findings[plans->finding_count++] = found;
+  }
+}
+
+/* True if the planner could learn nothing from a fault on this page. */
+static bool is_explained(const struct dsm_plans *plans, const region_t *region, uint64_t page, bool write) {
+  uint64_t grant = plans->current->grant;
+  if (plans->early.is_disturbed && dsm_find_run(plans, DSM_RUN_PLANNED, region, page, grant)) return true;
+  if (!is_contested(region, page, write)) return false;
+  return dsm_find_run(plans, DSM_RUN_SHARED, region, page, grant) ||
+         dsm_find_run(plans, DSM_RUN_CONTESTED, region, page, grant);
+}
+
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,
                      bool write) {
   const region_t *region = find_region(plans->path, number);
   if (!region || page >= region->pages || !count || count > region->pages - page) return;
   if (kind == DSM_FOUND_USED) {
     if (!is_learning(plans, region) || region->notes[page] & DSM_NOTE_PLANNED) return;
-    if (count == 1 && is_contested(region, page, write)) return;
+    if (count == 1 && is_explained(plans, region, page, write)) return;
   }
-  struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
-  if (last && last->kind == kind && last->region == number && last->write == write &&
-      last->page + last->count == page) {
-    last->count += count;
-  } else if (plans->finding_count < LENGTH(plans->findings) / (kind == DSM_FOUND_UNUSED ? 1 : 2)) {
-    plans->findings[plans->finding_count++] = (struct dsm_finding){kind, number, page, count, write};
-  }
+  add_finding(plans, (struct dsm_finding){kind, number, page, count, write});
 }
 
 void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
@@ -69,7 +96,7 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
-    if (page - run->page >= run->count || due_region(plans, run) != region) continue;
+    if (run->kind != DSM_RUN_PLANNED || page - run->page >= run->count || due_region(plans, run) != region) continue;
     run->urgent_until = plans->current->grant + URGENT_STEPS * run->period;
   }
 }
@@ -86,6 +113,8 @@ static void end_step(struct dsm_plans *plans) {
     run->probes = 0;
   }
   plans->current = NULL;
+  plans->early.stalled = NULL;
+  plans->early.is_disturbed = false;
   if (plans->finding_count) {
     plans->report = plan;
     perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
@@ -127,9 +156,26 @@ static void probe(struct dsm_plans *plans, region_t *region, struct dsm_planned_
   }
 }
 
+void dsm_begin_run(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run) {
+  for (; run->early_mask; run->early_mask &= run->early_mask - 1) {
+    uint64_t page = run->early_page + (uint64_t)__builtin_ctzll(run->early_mask);
+    if (is_missing(region->states[page], run->write)) {
+      run->has_failed = true;
+      /* A child's request has taken the page, so both nodes write to it. */
+      if (plans->early.children && run->write)
+        add_finding(plans, (struct dsm_finding){DSM_FOUND_USED, run->region, page, 1, true});
+    } else if (run->probes) {
+      probe(plans, region, run, &(message_t){.page = page, .count = 1});
+    }
+  }
+}
+
+/* The requests of the current step that have no answer yet. */
 static uint32_t in_flight(const struct dsm_short *path) {
   uint32_t count = 0;
-  for (uint32_t i = 0; i < path->request_count; i++) count += (path->requests[i].asked.flags & PLANNED) != 0;
+  for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
+    count += request->asked.flags & PLANNED && !is_for_next_round(path, &request->asked);
+  }
   return count;
 }
 
@@ -139,15 +185,16 @@ static bool request_runs(struct dsm_plans *plans) {
   while (plans->current && plans->next_run < plans->current->run_count) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
-    if (!region || region->closed || !allows_bulk(path, region) || plans->next_page == run->count) {
+    if (region) dsm_begin_run(plans, region, run);
+    if (!region || region->closed || !allows_bulk(path, region) || run->kind != DSM_RUN_PLANNED ||
+        plans->next_page == run->count) {
       plans->next_run++;
       plans->next_page = 0;
       continue;
     }
     if (path->is_stuck || !has_room(path) || in_flight(path) >= WINDOW) return false;
-    uint32_t flags = run->write ? PLANNED | WRITE : PLANNED;
-    struct dsm_request *request =
-        dsm_ask_ahead(path, region, run->page + plans->next_page, run->page + run->count, flags);
+    const message_t pages = {.page = run->page + plans->next_page, .flags = run->write ? PLANNED | WRITE : PLANNED};
+    struct dsm_request *request = dsm_ask_ahead(path, region, &pages, run->page + run->count);
     plans->next_page = request ? request->asked.page + request->asked.count - run->page : run->count;
     if (request && run->probes) probe(plans, region, run, &request->asked);
     dsm_drain(path);

@@ -6,11 +6,17 @@
 
 #include "short.h"
 
+/* dsm.coherence.planner.RunKind */
+enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_CONTESTED };
+
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {
   uint64_t region, page, count, write, period, phase;
+  uint64_t kind;
   uint64_t probes;       /* for the next time that it fetches pages; C then clears this */
   uint64_t urgent_until; /* before this grant, threads wait for the run, because they would soon fault on it */
+  uint64_t early_page, early_mask; /* a bit for each page from `early_page` on that was requested before its step */
+  uint64_t has_failed, failures;   /* whether its latest early request has failed, and how many before it */
 };
 
 /* Bits of `probes`: find out which pieces are used, and exactly where the use begins and ends. */
@@ -41,16 +47,44 @@ struct dsm_grant {
   uint64_t waiter;
 };
 
+/* The state of early.c, which starts afresh when this node's threads arrive at a barrier. */
+struct dsm_early {
+  uint64_t round, arrived_at;
+  uint32_t children;     /* of this node, if it is the barrier's root */
+  uint64_t quick_rounds; /* of that barrier in a row */
+  uint64_t longest_ns;   /* of the recent steps */
+  bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
+  uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */
+  bool has_requested;
+  uint64_t gather_until, last_token;
+  struct dsm_planned_run *stalled; /* a thread has faulted on it before the root's turn ... */
+  bool is_stalled;                 /* ... and is still waiting ... */
+  uint64_t stalled_until;          /* ... or has waited until this time */
+};
+
+/* The state of migration.c. */
+struct dsm_migration {
+  uint64_t region, page; /* of the latest write to a single page that was fetched */
+  uint32_t writes;       /* in a row to that page or the one before */
+  bool advances;         /* these writes have moved on to a next page */
+  bool may_request;
+  uint32_t idle_calls, paused_calls;
+  uint64_t called_at, stalled_since, stall_ns;
+};
+
 /* Starts as zeros. */
 struct dsm_plans {
   struct dsm_short *path;
   uint64_t timeout_ns;      /* threads wait at most this long for the next planned page */
+  uint64_t deferral_ns;     /* an early request waits at most this long at its holder */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
+  struct dsm_early early;
+  struct dsm_migration migration;
   uint32_t grant_count, begun_count, finding_count;
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
   struct dsm_finding findings[1024];
@@ -71,6 +105,25 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
 /* Record a finding of the current step. */
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, uint64_t page, uint64_t count,
                      bool write);
+
+/* ---- early requests (early.c) ---- */
+
+/* All threads of this node have arrived at a round of a lent barrier.  `children` is 0 except at the root. */
+void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round, uint32_t children, uint64_t now);
+/* A thread has faulted on a page. */
+void dsm_early_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
+/* Call this after dsm_plans_advance.  If it returns a time, it has more to send: hold back all messages, and call it
+ * again after the next event or at that time. */
+uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now);
+
+/* ---- standing requests (migration.c) ---- */
+
+/* A worker has written to a single page that was fetched. */
+void dsm_migration_wrote(struct dsm_plans *plans, uint64_t region, uint64_t page);
+/* Call this after dsm_short_called. */
+void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now);
+/* Call this after each event. */
+void dsm_migration_advance(struct dsm_plans *plans, uint64_t now);
 
 /* ---- the hooks for the manager's wait (shortio.c) ---- */
 

@@ -12,6 +12,7 @@
 
 #include <fcntl.h>
 #include <stdio.h>
+#include <sys/socket.h>
 #include <sys/syscall.h>
 
 #define LONG_PAUSE_NS 200000
@@ -56,6 +57,13 @@ static void set_session_nice(int nice) {
 bool dsm_shorten_slice(void) {
   struct attributes attributes;
   return change(SHORT_SLICE_NS, 0, 0) && get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
+}
+
+bool dsm_arrives_elsewhere(int socket_fd) {
+  int processor;
+  cpu_set_t own;
+  if (getsockopt(socket_fd, SOL_SOCKET, SO_INCOMING_CPU, &processor, &(socklen_t){sizeof processor})) return false;
+  return processor >= 0 && !sched_getaffinity(0, sizeof own, &own) && !CPU_ISSET(processor, &own);
 }
 
 static void raise_priority(struct dsm_priority *priority) {

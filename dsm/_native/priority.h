@@ -17,5 +17,8 @@ void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns);
 void dsm_priority_restore(struct dsm_priority *priority);
 /* Let this thread preempt a computing one when it wakes up.  False if the kernel cannot (before Linux 6.12). */
 bool dsm_shorten_slice(void);
+/* True if the socket's latest packet was handled on a processor that this thread may not use.  So a sender on this
+ * machine runs elsewhere, as the nodes of `dsm run` do. */
+bool dsm_arrives_elsewhere(int socket_fd);
 
 #endif

@@ -30,9 +30,9 @@ void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint6
 
 /* Request pages that have the same state and directory node. */
 static struct dsm_request *ask(struct dsm_short *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
-                               uint32_t flags) {
+                               uint32_t flags, uint64_t round) {
   if (region->states[page] == SHARED) flags |= HAVE;
-  message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, 0};
+  message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, round};
   transition(path, region, kind == AHEAD ? DSM_ASK_AHEAD : flags & WRITE ? DSM_ASK_WRITE : DSM_ASK_READ, &asked);
   for (uint8_t *note = region->notes + page; count--; note++) {
     *note = (uint8_t)(flags & PLANNED ? *note | DSM_NOTE_PLANNED : *note & ~DSM_NOTE_PLANNED);
@@ -43,16 +43,16 @@ static struct dsm_request *ask(struct dsm_short *path, region_t *region, uint32_
   return request;
 }
 
-struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end,
-                                  uint32_t flags) {
+struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, const message_t *like, uint64_t end) {
   const uint8_t *states = region->states, *notes = region->notes;
-  for (; page < end; page++) {
+  uint32_t flags = like->flags;
+  for (uint64_t page = like->page; page < end; page++) {
     if (!is_missing(states[page], flags & WRITE) || notes[page] & DSM_NOTE_BUSY) continue;
     if (!is_usable(path, directory_of(region, page))) continue;
     uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
     while (stop < limit && states[stop] == states[page] && !(notes[stop] & DSM_NOTE_BUSY)) stop++;
     /* Ownership is never speculative. */
-    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags);
+    return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, like->value);
   }
   return NULL;
 }
@@ -67,7 +67,7 @@ void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_f
     return;
   }
   path->waits[path->wait_count++] = *wait;
-  if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0);
+  if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0, 0);
 }
 
 static bool has_writer(const struct dsm_short *path, const struct dsm_fault_wait *wait) {
@@ -92,7 +92,7 @@ void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t
       REMOVE(path->waits, path->wait_count, wait);
     } else {
       if (is_missing(region->states[page], wait->write)) {
-        ask(path, region, GET, page, 1, has_writer(path, wait) ? WRITE : 0);
+        ask(path, region, GET, page, 1, has_writer(path, wait) ? WRITE : 0, 0);
       }
       wait++;
     }

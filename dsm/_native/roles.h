@@ -1,6 +1,7 @@
 /* Shared by the roles of the short path for pages: the protocol's constants, the page table, and lists of work.
  *
- * Each file calls only those before it: requester.c, serving.c, trails.c, short.c, plans.c, shortio.c.
+ * Each file calls only those before it: requester.c, serving.c, trails.c, short.c, plans.c, early.c, migration.c,
+ * shortio.c.
  */
 #ifndef DSM_ROLES_H
 #define DSM_ROLES_H
@@ -15,10 +16,13 @@ enum { WRITE = 1, HAVE = 2, FRESH = 4, SPECULATIVE = 8, MUST_CONFIRM = 16, PLANN
 enum { INVALID, SHARED, EXCLUSIVE, READING, WRITING, UPGRADING, READING_AHEAD, DOWNGRADING, INVALIDATING };
 enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
+/* The `value` of a request is 0, or lets its holder defer it: until a round of a barrier (early.c), or ... */
+#define STANDING 1 /* ... until its next synchronization call (migration.c) */
 #define NO_MARK UINT64_MAX
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
 #define MIN(a, b) ((a) < (b) ? (a) : (b))
+#define MAX(a, b) ((a) > (b) ? (a) : (b))
 /* Remove an element of a list, and keep the order of the others. */
 #define REMOVE(list, count, element) \
   memmove((element), (element) + 1, (size_t)((list) + --(count) - (element)) * sizeof *(list))
@@ -96,6 +100,11 @@ static inline bool overlap(const message_t *a, const message_t *b) {
   return a->region == b->region && a->page < b->page + b->count && b->page < a->page + a->count;
 }
 
+/* True if this is an early request, and this node's threads have yet to arrive at its round. */
+static inline bool is_for_next_round(const struct dsm_short *path, const message_t *request) {
+  return request->value && request->value == path->next_round;
+}
+
 /* PageTable.transition: change the states of all these pages, or of none. */
 static inline bool transition(const struct dsm_short *path, region_t *region, uint32_t event, const message_t *pages) {
   uint8_t *states = region->states + pages->page;
@@ -129,6 +138,7 @@ static inline void tell(struct dsm_short *path, region_t *region, uint32_t node,
   message_t message = *about;
   message.kind = kind;
   message.flags = flags;
+  if (kind > INVALIDATE && !region->homes) message.value = 0; /* only requests name a round */
   if (node == path->node) {
     path->inbox[path->inbox_count++] = message;
   } else {
@@ -143,9 +153,9 @@ bool dsm_log(struct dsm_short *path, struct dsm_short_record record);
 void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count);
 /* Wake a faulting thread as soon as this node has its page. */
 void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_fault_wait *wait);
-/* Request the first run of missing pages in [page, end).  NULL if no page is missing. */
-struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, uint64_t page, uint64_t end,
-                                  uint32_t flags);
+/* Request the first run of missing pages in [like->page, end), with the flags and value of `like`.  NULL if no page is
+ * missing. */
+struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, const message_t *like, uint64_t end);
 /* The request that a DATA, GRANT or DECLINE answers; NULL if it is not exactly what a correct node sends. */
 struct dsm_request *dsm_answered_request(struct dsm_short *path, const region_t *region, uint32_t sender,
                                          const message_t *answer);
@@ -175,5 +185,19 @@ enum lead dsm_follow_trail(struct dsm_trail *trail, uint64_t key, bool write);
 
 /* Serve the inbox as far as possible. */
 void dsm_drain(struct dsm_short *path);
+
+/* ---- plans.c ---- */
+
+struct dsm_plans;
+struct dsm_plan;
+struct dsm_planned_run;
+
+/* The region of a run that is due at this grant, if C may fetch its pages. */
+region_t *dsm_due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run, uint64_t grant);
+/* The first run of the current plan that has this kind and page, and is due at this grant; otherwise NULL. */
+struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kind, const region_t *region,
+                                     uint64_t page, uint64_t grant);
+/* The step of a run has begun.  Probe the pages that were requested early, and check that they are still here. */
+void dsm_begin_run(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run);
 
 #endif

@@ -190,6 +190,7 @@ static bool is_contended(struct dsm_short *path, region_t *region, const message
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (is_contended(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
+  if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   uint64_t token = ++path->last_token;
   if (perform(path, DSM_DO_LOWER, takes_all(asked) ? DSM_NONE : DSM_READ, region, asked)) {
     end_revocation(path, region, asked);
@@ -210,12 +211,31 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
+static void retry_at(struct dsm_short *path, uint64_t time) {
+  if (!path->deadline || time < path->deadline) path->deadline = time;
+}
+
+/* True if an early or standing request must wait until this node's threads are done with its pages.  It does not wait
+ * past a deadline, or if a thread of any node needs the pages first (ordering rule 78). */
+static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
+  uint64_t until =
+      request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;
+  if (path->now >= until) return false;
+  for (uint64_t page = request->page; page < request->page + request->count; page++) {
+    if (region->states[page] != EXCLUSIVE && (region->states[page] != SHARED || !takes_all(request))) return false;
+  }
+  for (const message_t *other = path->inbox; other < path->inbox + path->inbox_count; other++) {
+    if (overlap(other, request) && other->value != request->value) return false;
+  }
+  retry_at(path, until);
+  return true;
+}
+
 /* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt. */
 static bool is_held(struct dsm_short *path, const message_t *pages) {
   for (const struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->region != pages->region || hold->page - pages->page >= pages->count || hold->until <= path->now) continue;
-    uint64_t retry = hold->is_mapped ? hold->until : path->now + POLL_NS;
-    if (!path->deadline || retry < path->deadline) path->deadline = retry;
+    retry_at(path, hold->is_mapped ? hold->until : path->now + POLL_NS);
     return true;
   }
   return false;
@@ -231,7 +251,7 @@ static bool is_for_engine(const struct dsm_short *path, const region_t *region, 
 
 enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t *request) {
   if (is_for_engine(path, region, request)) return REFUSED;
-  if (follows_revocation(path, request)) return WAITS;
+  if (follows_revocation(path, request) || is_deferred(path, region, request)) return WAITS;
   message_t run = *request;
   const uint8_t *states = region->states + run.page;
   uint32_t alike = 1;

@@ -33,7 +33,7 @@ void dsm_short_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit
 void dsm_short_reset(struct dsm_short *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
   path->hold_count = path->inbox_count = 0;
-  path->deadline = 0;
+  path->deadline = path->defer_until = path->stand_until = 0;
   path->is_stuck = false;
 }
 
@@ -97,6 +97,9 @@ void dsm_short_tick(struct dsm_short *path, uint64_t now) {
 
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
   path->trails[worker].calls++;
+  for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
+    if (request->value == STANDING) request->value = 0;
+  }
   for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->worker == worker && hold->is_mapped) hold->until = 0;
   }
@@ -153,7 +156,8 @@ void dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uin
   region_t *region;
   for (uint64_t end = page + count; page < end && (region = available(path, number, page, 1));) {
     if (!allows_bulk(path, region)) return;
-    struct dsm_request *request = dsm_ask_ahead(path, region, page, MIN(end, region->pages), write ? WRITE : 0);
+    const message_t pages = {.page = page, .flags = write ? WRITE : 0};
+    struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
     if (!request) return;
     request->mark = write ? NO_MARK : mark;
     request->window = window;
@@ -179,8 +183,9 @@ bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now) {
 static bool is_valid_request(const struct dsm_short *path, const region_t *region, uint32_t sender,
                              const message_t *request) {
   uint32_t directory = directory_of(region, request->page), flags = request->flags & ~(uint32_t)PLANNED;
-  if (request->value || !is_peer(path, request->node)) return false;
-  if (region->homes) return request->kind == GET && request->flags <= WRITE && directory == path->node;
+  if (!is_peer(path, request->node)) return false;
+  if (region->homes)
+    return request->kind == GET && request->flags <= WRITE && !request->value && directory == path->node;
   if (request->kind == FETCH) return directory == sender && (flags <= WRITE || flags == SPECULATIVE);
   if (request->kind == INVALIDATE) return directory == sender && !flags;
   if (directory != path->node || request->node != sender) return false;

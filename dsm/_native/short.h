@@ -172,12 +172,15 @@ struct dsm_short {
   /* Both sides continue these numbers: */
   uint32_t last_request;
   uint64_t last_token;
+  uint64_t next_round; /* the round of a barrier at which this node's threads will probably arrive next */
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, bytes_in, bytes_out;
   /* Since dsm_short_reset: */
   uint64_t now;
-  uint64_t deadline; /* when to call dsm_short_tick; 0: never */
-  bool is_stuck;     /* the first message that is not waiting for anything needs the engine */
+  uint64_t deadline;    /* when to call dsm_short_tick; 0: never */
+  uint64_t defer_until; /* until then, early requests for `next_round` wait (early.c) */
+  uint64_t stand_until; /* the same for standing requests (migration.c) */
+  bool is_stuck;        /* the first message that is not waiting for anything needs the engine */
   uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
   struct dsm_request requests[256];
   struct dsm_fault_wait waits[32];

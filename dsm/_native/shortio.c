@@ -107,6 +107,7 @@ static void end_probe(struct dsm_short_io *io, const region_t *region, const mes
 
 static void found_use(void *plans, uint32_t region, uint64_t page, uint32_t count, bool write) {
   dsm_plans_found(plans, DSM_FOUND_USED, region, page, count, write);
+  if (write && count == 1) dsm_migration_wrote(plans, region, page);
 }
 
 static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect *effect) {
@@ -186,12 +187,15 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   }
   /* By now, the page has lost DSM_NOTE_PLANNED if the fault had to request it. */
   dsm_plans_faulted(io->plans, event->object, event->a);
+  dsm_early_faulted(io->plans, event->object, event->a);
   return true;
 }
 
-static void on_call(struct dsm_path *hooks, uint32_t worker) {
+static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  dsm_short_called(io->path, worker, poll_holds(io));
+  uint64_t now = poll_holds(io);
+  dsm_short_called(io->path, call->worker, now);
+  dsm_migration_called(io->plans, dsm_is_among((uint32_t)call->op, DSM_ATOMIC_UPDATES), now);
 }
 
 static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, uint32_t slot) {
@@ -200,13 +204,25 @@ static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, u
   return is_withheld;
 }
 
+static void on_arrival(struct dsm_path *hooks, uint32_t barrier, uint64_t round, uint32_t children) {
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  dsm_early_arrive(io->plans, barrier, round, children, poll_holds(io));
+}
+
+static uint64_t earlier(uint64_t deadline, uint64_t other) {
+  return other && (!deadline || other < deadline) ? other : deadline;
+}
+
 static uint64_t on_pass(struct dsm_path *hooks) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   struct dsm_short *path = io->path;
   if (path->deadline) dsm_short_tick(path, poll_holds(io));
-  uint64_t deadline = dsm_plans_advance(io->plans, dsm_now());
+  uint64_t now = dsm_now(), deadline = dsm_plans_advance(io->plans, now);
+  uint64_t corked_until = dsm_early_advance(io->plans, now);
+  dsm_migration_advance(io->plans, now);
+  hooks->is_corked = corked_until != 0;
   hooks->is_busy = path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
-  return path->deadline && (!deadline || path->deadline < deadline) ? path->deadline : deadline;
+  return earlier(earlier(deadline, corked_until), path->deadline);
 }
 
 /* ---- messages ---- */
@@ -234,6 +250,12 @@ static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm
   return frame_of(region, header->page);
 }
 
+/* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
+static void announce(struct dsm_short_io *io, const message_t *request) {
+  uint32_t hint = request->kind == INVALIDATE || request->flags & WRITE ? DSM_LEAVES : DSM_PUBLISHED;
+  dsm_raise(find_region(io->path, request->region)->tables, request->page, request->count, hint, NO_MARK);
+}
+
 static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
@@ -248,6 +270,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   const message_t message = message_of(header);
   if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
   dsm_path_recorded(hooks);
+  if (is_for_next_round(io->path, &message)) announce(io, &message);
   if (header->kind == DATA) {
     io->payloads -= !payload;
     io->path->pages_in += header->count;
@@ -266,6 +289,7 @@ struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discar
                                 .header = on_header,
                                 .call = on_call,
                                 .grant = on_grant,
+                                .arrival = on_arrival,
                                 .pass = on_pass};
   io->plans = plans;
   io->discards = discards;

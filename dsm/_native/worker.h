@@ -88,10 +88,11 @@ struct dsm_region {
 
 #define DSM_PASSING_RUNS 32
 
-/* Pages with hints that were mapped since the last release. */
+/* Pages with hints that were mapped recently. */
 struct dsm_passing {
   struct dsm_region *region;
   uint64_t page, end;
+  uint32_t releases; /* since then */
 };
 
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h

@@ -123,6 +123,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
+    #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
     #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
     #: `EVICT`, `PROBE` and `KEEPER`: a bit mask that selects pages of the range, or 0 for all.
     value: int = 0

@@ -15,6 +15,8 @@ import operator
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
+from itertools import chain
 from typing import NamedTuple
 
 from dsm.coherence.hold import key_of, page_of
@@ -28,7 +30,7 @@ _MAX_PAUSE = 4096
 #: A page is contested only if it is part of a run of at most this many pages.  Longer runs need read-ahead.
 _CONTESTED_PAGES = 4
 #: A single page also counts as contested once this many steps have lacked it ...
-_MAX_MISSES = 4
+_MAX_MISSES = 6
 #: ... unless they lacked more than this many such pages, which indicates scattered accesses.
 _MAX_SINGLES = 4
 #: Pages that went unused get another chance after this many grants.
@@ -46,6 +48,28 @@ class Access(NamedTuple):
     page: int
     pages: int
     write: bool
+
+
+class RunKind(IntEnum):
+    """How C treats a run of a plan."""
+
+    PLANNED = 0
+    #: Another node writes to the pages in the same step.  At a barrier, the nodes try to take turns.
+    SHARED = 1
+    #: No request can avoid the faults on the pages, so C does not report them.
+    CONTESTED = 2
+
+
+class Run(NamedTuple):
+    """Pages to request at each grant for which ``grant % period == phase``."""
+
+    region: int
+    page: int
+    pages: int
+    write: bool
+    period: int
+    phase: int
+    kind: RunKind
 
 
 def _key(access: Access) -> int:
@@ -122,12 +146,20 @@ class AccessSet:
 _NOTHING = AccessSet()
 
 
+def _add(sets: dict[tuple[int, int], AccessSet], timing: tuple[int, int], accesses: AccessSet) -> None:
+    if accesses:
+        sets[timing] = sets.get(timing, _NOTHING) | accesses
+
+
 class Planner:
     """The plan of one synchronization object on one node."""
 
     def __init__(self) -> None:
         #: (period, phase) -> the accesses to prepare at each grant for which grant % period == phase.
         self.plan: dict[tuple[int, int], AccessSet] = {}
+        #: The same for the runs of the other kinds.
+        self._shared: dict[tuple[int, int], AccessSet] = {}
+        self._contested: dict[tuple[int, int], AccessSet] = {}
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
@@ -166,25 +198,45 @@ class Planner:
         contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
-            self._misses.clear()
+            self._forget_misses()
         for timing in due:
+            self._set_aside(timing, contested, unused)
             self._reject(timing, unused | contested)
         self._pace(grant)
         lacked = (used.bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
-        return [*contested, *self._count_misses(self._add_repeats(grant, lacked))]
+        irregular = self._count_misses(self._add_repeats(grant, lacked))
+        _add(self._contested, (1, 0), irregular)
+        return [*contested, *irregular]
 
-    def runs(self) -> list[tuple[int, int, int, bool, int, int]]:
-        """Return the plan as rows (region, page, pages, write, period, phase), with the writes first."""
-        rows = [(*access, *timing) for timing, accesses in self.plan.items() for access in accesses]
-        return sorted(rows, key=lambda row: not row[3])[:_MAX_RUNS]
+    def runs(self) -> list[Run]:
+        """Return the plan, with the writes first."""
+        runs = [
+            Run(*access, *timing, kind)
+            for kind, part in zip(RunKind, (self.plan, self._shared, self._contested), strict=True)
+            for timing, accesses in part.items()
+            for access in accesses
+        ]
+        return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
+
+    def _set_aside(self, timing: tuple[int, int], contested: AccessSet, unused: AccessSet) -> None:
+        """Keep the contested pages of a timing as runs of the other kinds."""
+        if timing in self._shared:
+            self._shared[timing] -= unused
+        if lost := self.plan[timing].with_reads() & contested:
+            _add(self._shared, timing, lost)
+            self._forget_misses()  # they may become regular once the nodes take turns
+
+    def _forget_misses(self) -> None:
+        self._misses.clear()
+        self._contested.clear()
 
     def _reject(self, timing: tuple[int, int], accesses: AccessSet) -> None:
         before = self.plan[timing]
         if before & accesses:
             after = self.plan[timing] = before & (before - accesses).bridged()
-            self._rejected[timing] = self._rejected.get(timing, _NOTHING) | (before - after)
+            _add(self._rejected, timing, before - after)
 
     def _add_repeats(self, grant: int, lacked: AccessSet) -> AccessSet:
         """Plan the accesses that earlier steps lacked too, and return the others."""
@@ -193,21 +245,26 @@ class Planner:
             timing = period, grant % period
             again = lacked & self._history.get(grant - period, _NOTHING)
             again -= self._rejected.get(timing, _NOTHING)
-            if 2 * len(again) < total:  # a small overlap may be chance, so it must happen twice
+            if again and (2 * len(again) < total or (len(again) == 1 and not self._has_period(period))):
+                # This may be chance, so it must happen twice.
                 again &= self._history.get(grant - 2 * period, _NOTHING)
             if again:
                 self.plan[timing] = (self.plan.get(timing, _NOTHING) | again).bridged()
                 lacked -= again
         return lacked
 
-    def _count_misses(self, unplanned: AccessSet) -> list[Access]:
+    def _has_period(self, period: int) -> bool:
+        rows = chain(self.plan.items(), self._shared.items())
+        return period == 1 or any(accesses and timing[0] == period for timing, accesses in rows)
+
+    def _count_misses(self, unplanned: AccessSet) -> AccessSet:
         """Return the single pages that steps keep lacking at irregular times."""
         for rejected in self._rejected.values():  # they get another chance
             unplanned -= rejected
         singles = [access for access in unplanned if access.pages == 1]
         if len(singles) <= _MAX_SINGLES:
             self._misses.update(singles)
-        return [access for access in singles if self._misses[access] >= _MAX_MISSES]
+        return AccessSet.of(access for access in singles if self._misses[access] >= _MAX_MISSES)
 
     def _pace(self, grant: int) -> None:
         """Pause if the reports keep coming, because the program's accesses do not repeat."""

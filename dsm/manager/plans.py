@@ -11,16 +11,24 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm.coherence.planner import Access, AccessSet, Planner
-from dsm.limits import PLAN_TIMEOUT_NS
+from dsm.coherence.planner import Access, AccessSet, Planner, Run
+from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 
 #: A `struct dsm_finding` and a `struct dsm_planned_run`.
-_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("8Q")
+_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("13Q")
+#: The planner sets this many fields of a run, and C keeps its progress in the others.
+_PLANNED = len(Run._fields)
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
 #: A *group* is a run of at least this many pages that one step used.  The latest groups are remembered.
 _LONG_RUN, _MAX_GROUPS = 8, 32
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
+
+
+def _first_probes(run: Run, known: AccessSet) -> int:
+    """Probe a new run, and its ends exactly unless an earlier run has."""
+    head, tail = (Access(run.region, page, 1, run.write) for page in (run.page, run.page + run.pages - 1))
+    return int(_PIECES | _HEAD * (head not in known) | _TAIL * (tail not in known))
 
 
 class PlanTable:
@@ -36,7 +44,10 @@ class PlanTable:
 
     def __init__(self, path: Any, note: Callable[[int, int, int, int, bool], None]) -> None:
         #: The `struct dsm_plans`.
-        self.native = ffi.new("struct dsm_plans *", {"path": path, "timeout_ns": PLAN_TIMEOUT_NS})
+        self.native = ffi.new(
+            "struct dsm_plans *",
+            {"path": path, "timeout_ns": PLAN_TIMEOUT_NS, "deferral_ns": PLAN_DEFERRAL_NS},
+        )
         self._note = note
         self._findings = memoryview(ffi.buffer(self.native.findings))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
@@ -69,18 +80,13 @@ class PlanTable:
 
     def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
         """Replace a `struct dsm_plan` whose step has ended.  If the program has changed, probe every run."""
-        before = list(_RUN.iter_unpack(ffi.buffer(plan.runs, plan.run_count * _RUN.size)))
-        pending = {row[:6]: row[6:] for row in before}
-        known = AccessSet.of(Access(*row[:4]) for row in before if row[6] <= _PIECES)
+        memory = ffi.buffer(plan.runs, plan.run_count * _RUN.size)
+        before = {Run(*row[:_PLANNED]): row[_PLANNED:] for row in _RUN.iter_unpack(memory)}
+        known = AccessSet.of(Access(*run[:4]) for run, (probes, *_) in before.items() if probes <= _PIECES)
         rows = []
-        for row in planner.runs():
-            region, page, pages, write = row[:4]
-            probes, urgent_until = pending.get(row, (None, 0))
-            if probes is None:
-                probes = _PIECES
-                probes |= _HEAD * (Access(region, page, 1, write) not in known)
-                probes |= _TAIL * (Access(region, page + pages - 1, 1, write) not in known)
-            rows.append((*row, probes | _PIECES * has_changed, urgent_until))
+        for run in planner.runs():
+            probes, *progress = before.get(run) or [_first_probes(run, known)]
+            rows.append((*run, probes | _PIECES * has_changed, *progress))
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsm.coherence.planner import MAX_PERIOD, Access, AccessSet, Planner
+from dsm.coherence.planner import MAX_PERIOD, Access, AccessSet, Planner, RunKind
 
 RUNS = st.lists(
     st.builds(Access, st.integers(1, 2), st.integers(0, 40), st.integers(1, 8), st.booleans()), max_size=8
@@ -27,8 +27,9 @@ def writes(page, pages=10):
     return AccessSet.of([Access(1, page, pages, True)])
 
 
-def planned(planner, grant):
-    return AccessSet.of(Access(*run) for *run, period, phase in planner.runs() if grant % period == phase)
+def planned(planner, grant, kind=RunKind.PLANNED):
+    due = [it for it in planner.runs() if grant % it.period == it.phase]
+    return AccessSet.of(Access(*it[:4]) for it in due if it.kind == kind)
 
 
 def run(planner, needs, grants):
@@ -138,6 +139,14 @@ def test_a_planned_page_that_faults_anyway_is_contested():
     run(planner, lambda _: writes(7, 1), range(1, 5))
     assert planner.learn(5, writes(7, 1), NOTHING) == [Access(1, 7, 1, True)]
     assert not planned(planner, 6)
+    assert list(planned(planner, 6, RunKind.SHARED)) == list(writes(7, 1))
+
+
+def test_a_single_page_is_not_planned_with_a_period_that_appeared_by_chance():
+    planner = Planner()
+    reported = run(planner, lambda grant: writes(7, 1) if grant % 5 in (0, 2) else NOTHING, range(1, 100))
+    assert reported == [2, 5, 7, 10, 12, 15]
+    assert {it.period for it in planner.runs()} == {5}
 
 
 def test_reports_become_rare_if_nothing_repeats():
@@ -156,5 +165,6 @@ def test_a_paused_planner_learns_again():
 
 def test_a_single_page_that_is_lacked_at_irregular_times_is_contested():
     planner = Planner()
-    found = [planner.learn(grant, reads(5, 1), NOTHING) for grant in (1, 12, 30, 47)]
-    assert found == [[], [], [], [Access(1, 5, 1, False)]]
+    found = [planner.learn(grant, reads(5, 1), NOTHING) for grant in (1, 12, 30, 47, 60, 80)]
+    assert found == [[]] * 5 + [[Access(1, 5, 1, False)]]
+    assert list(planned(planner, 81, RunKind.CONTESTED)) == list(reads(5, 1))

@@ -2,7 +2,8 @@
 
 A wrong plan may only cost time, so the usual checks must hold.  Some objects get arbitrary plans.  The others
 get the real planner, which learns from random findings.  The granted threads are imaginary: the node checks
-only that C resumes each of them once, and in time (ordering rule 77).
+only that C resumes each of them once, and in time (ordering rule 77).  So are the arrivals at barriers, whose
+rounds match those of other nodes only by chance (ordering rule 78).
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from typing import Any
 
 from dsm._native import ffi, lib
 from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
-from dsm.coherence.planner import MAX_PERIOD, Access, Planner
+from dsm.coherence.planner import MAX_PERIOD, Access, Planner, Run, RunKind
 from dsm.errors import Status
-from dsm.limits import PLAN_TIMEOUT_NS
+from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 from dsm.types import RegionInfo
 from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
 from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
@@ -34,11 +35,15 @@ class ArbitraryPlanner(Planner):
         super().__init__()
         self._node = node
 
-    def runs(self) -> list[tuple[int, ...]]:
+    def runs(self) -> list[Run]:
         """Return random rows, which may overlap or name pages that do not exist."""
         random = self._node.random
         periods = [random.choice((1, 1, 1, 2, MAX_PERIOD)) for _ in range(random.choice((1, 3, 8, 60)))]
-        return [(*self._node.draw_access(), period, random.randrange(period)) for period in periods]
+        kinds = random.choices(list(RunKind), (6, 3, 1), k=len(periods))
+        return [
+            Run(*self._node.draw_access(), period, random.randrange(period), kind)
+            for period, kind in zip(periods, kinds, strict=True)
+        ]
 
 
 class PlanningNode(ShortNode):
@@ -51,6 +56,8 @@ class PlanningNode(ShortNode):
         self.plans = self.handover.plans.native
         self._grant_chance = self.random.choice((0.05, 0.2, 0.5))
         self._grants = 0
+        self._arrival_chance = self.random.choice((0, 0.5, 0.9))
+        self.plans.deferral_ns //= self.random.choice((10, 100))  # in proportion to the simulated timeouts
         #: Waiter -> when its timeout began: at the first pass after its grant, or with the latest page.
         self._withheld: dict[int, int | None] = {}
         self._pages_planned = 0
@@ -92,6 +99,7 @@ class PlanningNode(ShortNode):
         is_taken = super()._offer_fault(what)
         if is_taken:
             lib.dsm_plans_faulted(self.plans, *what[1:3])
+            lib.dsm_early_faulted(self.plans, *what[1:3])
         return is_taken
 
     def _grant(self, worker: int) -> bool:
@@ -100,7 +108,13 @@ class PlanningNode(ShortNode):
             return True
         if self.is_in_c:
             self.call_c(lib.dsm_short_called, self.native, worker, self._poll_holds())
+            self._end_task()
         number = random.choices(_OBJECTS, (8, 8, 1, 1))[0]
+        if self.is_in_c and plans.current and random.random() < self._arrival_chance:
+            number = plans.current.object
+            self._arrive(number)
+            if random.random() < 0.3:  # other nodes are late
+                return True
         plan = plans.plans + number % len(plans.plans)
         if number > 1 and plan not in (plans.current, plans.report) and random.random() < 0.5:
             plan.object = number
@@ -114,6 +128,32 @@ class PlanningNode(ShortNode):
                 self.losses.tally[f"grants withheld for {kind} plans"] += 1
         return True
 
+    def _end_task(self) -> None:
+        """Make an atomic call, and usually pretend that quick tasks have written to some page."""
+        self.call_c(lib.dsm_migration_called, self.plans, True, self.world.now)
+        if self.random.random() < self._arrival_chance:
+            region, page, _, _ = self.draw_access()
+            self.plans.migration = {"region": region, "page": page, "advances": page % 2, "may_request": True}
+
+    def _arrive(self, barrier: int) -> None:
+        """Arrive at one of two rounds, and usually pretend that quick rounds have led to it."""
+        plans, now, round = self.plans, self.world.now, self.random.randrange(2)
+        if self.random.random() < 0.9:
+            self.native.next_round, self.native.defer_until = barrier << 32 | round, now + 1
+            plans.early.longest_ns = self.random.choice((0, 1 << 40))
+            plans.early.quick_rounds, plans.early.arrived_at = 100, now
+        self.call_c(lib.dsm_early_arrive, plans, barrier, round, self.random.choice((0, 0, 1, 1, 2)), now)
+        self.pass_at(self.call_c(lib.dsm_early_advance, plans, now))
+
+    def _check_deferrals(self) -> None:
+        native = self.native
+        waiting = native.inbox[0 : native.inbox_count]
+        rounds = [it.value for it in waiting if it.value]
+        self.losses.tally["early requests waiting"] += rounds.count(native.next_round)
+        self.losses.tally["standing requests waiting"] += rounds.count(1)
+        if native.deadline > self.world.now + PLAN_DEFERRAL_NS:
+            raise Violation(f"node {self.number}: a request is deferred until {native.deadline}")
+
     def _resume(self, _: Message, waiter: int) -> None:
         if waiter not in self._withheld:
             raise Violation(f"node {self.number}: C resumes waiter {waiter}, which it has not withheld")
@@ -125,7 +165,10 @@ class PlanningNode(ShortNode):
         now = self.world.now
         deadline = self.call_c(lib.dsm_plans_advance, self.plans, now)
         self.pass_at(deadline)
+        self.pass_at(self.call_c(lib.dsm_early_advance, self.plans, now))
+        self.call_c(lib.dsm_migration_advance, self.plans, now)
         self.pass_at(self.native.deadline)
+        self._check_deferrals()
         if self.dead or self.plans.report:  # Python is about to read the report
             return
         arrived, self._pages_planned = (

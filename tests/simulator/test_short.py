@@ -18,6 +18,8 @@ _DIRECTORY = {
 _PLANS = {
     "pages planned",
     "threads waiting for urgent runs",
+    "early requests waiting",
+    "standing requests waiting",
     "grants withheld for arbitrary plans",
     "grants withheld for learned plans",
 }

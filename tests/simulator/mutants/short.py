@@ -121,3 +121,10 @@ def grant_withheld_forever(init, table, *arguments):
 @plans_mutant(77, breaks=PlanTable.resume_threads)
 def grant_withheld_by_engine(resume_threads, table):
     """Granted threads keep waiting while the engine has the pages."""
+
+
+@plans_mutant(78, breaks=PlanTable.__init__)
+def deferred_forever(init, table, *arguments):
+    """An early request waits for its round however long that takes."""
+    init(table, *arguments)
+    table.native.deferral_ns = 1 << 60

@@ -1,0 +1,189 @@
+/* Early requests: a plan's few missing pages travel with the messages of a barrier (docs/internals/plans.md).
+ *
+ * While one barrier completes its rounds quickly, a node requests the pages of a step before the step begins.  The
+ * request names the round that begins the step, and the holder defers it until its own threads have arrived at that
+ * round (serving.c).  To the protocol, that is only a slow network.
+ *
+ *   a child, at its arrival   answers the deferred requests, and requests the next step's pages; this joins ARRIVE
+ *   the root, at its grant    has answered these, and requests the pages of the step after next; this joins PROCEED
+ *
+ * Two nodes write a *shared* run in turn, within one step.  The child goes first.  The root's request for the *last
+ * turn* waits until the child has arrived, which costs nothing if the root has no other work left.
+ *
+ * An early request *fails* if it keeps a thread from working, or if its pages are lost again before they are used.
+ */
+#include "plans.h"
+#include "roles.h"
+
+#define STEADY_ROUNDS 8 /* so many quick rounds in a row allow early requests */
+#define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
+#define LONGEST_RUN 256
+#define MOST_REQUESTS 16
+#define MOST_FAILURES 3     /* after so many in a row, a run is not requested early until the next retry */
+#define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
+#define LAST_RETRY 8192     /* ... to this one */
+#define LAST_WORK_NS 120000 /* a thread that computes for longer after a deferred page should not have waited */
+#define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
+#define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
+
+typedef struct dsm_planned_run run_t;
+
+_Static_assert(MOST_PAGES < 8 * sizeof((run_t *)0)->early_mask, "a bit for each page");
+
+static uint64_t round_key(uint32_t barrier, uint64_t round) { return (uint64_t)barrier << 32 | (uint32_t)round; }
+
+static bool is_root(const struct dsm_plans *plans) { return plans->early.children > 0; }
+
+static bool has_last_turn(const struct dsm_plans *plans, const run_t *run) {
+  return is_root(plans) && run->kind == DSM_RUN_SHARED && run->write;
+}
+
+/* ---- requests ---- */
+
+/* The root must not request a page for the next step that it will need in this one. */
+static bool is_wanted(const struct dsm_plans *plans, const region_t *region, const run_t *run, uint64_t page) {
+  if (!is_missing(region->states[page], run->write)) return false;
+  if (!is_root(plans) || has_last_turn(plans, run)) return true;
+  return !dsm_find_run(plans, DSM_RUN_SHARED, region, page, plans->current->grant);
+}
+
+/* Count the outcome of the run's previous request, and return true if that was one failure too many. */
+static bool gives_up(run_t *run) {
+  if (!run->has_failed && run->failures < MOST_FAILURES) run->failures = 0;
+  if (!run->has_failed) return false;
+  run->has_failed = false;
+  return ++run->failures % MOST_FAILURES == 0;
+}
+
+static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
+  struct dsm_short *path = plans->path;
+  if (region->closed || !allows_bulk(path, region) || run->count > LONGEST_RUN) return;
+  uint64_t first = run->page, end = first + run->count;
+  while (first < end && !is_wanted(plans, region, run, first)) first++;
+  while (first < end && !is_wanted(plans, region, run, end - 1)) end--;
+  if (first == end || end - first > MOST_PAGES || gives_up(run)) return;
+  run->early_mask = 0;
+  run->early_page = first;
+  message_t pages = {.page = first, .flags = run->write ? PLANNED | WRITE : PLANNED};
+  pages.value = is_root(plans) ? path->next_round : plans->early.round;
+  while (!path->is_stuck && has_room(path) && path->request_count < MOST_REQUESTS) {
+    struct dsm_request *request = dsm_ask_ahead(path, region, &pages, end);
+    if (!request) return;
+    run->early_mask |= (BIT(request->asked.count) - 1) << (request->asked.page - first);
+    pages.page = request->asked.page + request->asked.count;
+    dsm_drain(path);
+  }
+}
+
+static void request_next_step(struct dsm_plans *plans) {
+  struct dsm_plan *plan = plans->current;
+  uint32_t round = (uint32_t)plans->early.round;
+  bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
+  for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    if (is_retry) run->failures = run->has_failed = 0;
+    if (run->kind == DSM_RUN_CONTESTED || has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
+    region_t *region = dsm_due_region(plans, run, plan->grant + 1);
+    if (region) request_run(plans, region, run);
+  }
+}
+
+/* Ask for the shared runs that the child has taken.  If the root reads such a run before the child writes to it, that
+ * fails at the start of a step, but may still work when the child's fault takes the run. */
+static void request_last_turns(struct dsm_plans *plans, bool is_start) {
+  struct dsm_plan *plan = plans->current;
+  if (plans->early.children > 1) return; /* a third node could have to wait behind the request */
+  for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    if (!has_last_turn(plans, run) || run->failures >= (is_start ? 1 : 2) * MOST_FAILURES) continue;
+    region_t *region = dsm_due_region(plans, run, plan->grant);
+    if (!region || region->states[run->page] != INVALID) continue;
+    request_run(plans, region, run);
+    if (!is_start) run->early_mask = 0; /* no probe, because the root may have had its turn already */
+    dsm_begin_run(plans, region, run);
+  }
+}
+
+uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now) {
+  const struct dsm_short *path = plans->path;
+  const struct dsm_plan *plan = plans->current;
+  struct dsm_early *early = &plans->early;
+  if (early->is_stalled) early->stalled_until = now;
+  early->is_stalled &= path->wait_count > 0;
+  if (!early->grant || !plan || plan->grant != early->grant || plan->object != early->round >> 32) return 0;
+  if (!early->has_requested) {
+    if (!early->gather_until) early->gather_until = now + GATHER_NS;
+    if (path->revocation_count && now < early->gather_until) return early->gather_until;
+    request_last_turns(plans, true);
+    request_next_step(plans);
+  } else if (path->revocation_count) {
+    return 0;
+  } else if (early->last_token != path->last_token) { /* pages were revoked */
+    request_last_turns(plans, false);
+  }
+  early->has_requested = true;
+  early->last_token = path->last_token;
+  return 0;
+}
+
+/* ---- this node's threads ---- */
+
+void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round, uint32_t children, uint64_t now) {
+  struct dsm_short *path = plans->path;
+  const struct dsm_early last = plans->early;
+  uint64_t step_ns = now - last.arrived_at;
+  bool is_late = path->defer_until && now >= path->defer_until;
+  if (last.stalled && (is_late || now - last.stalled_until > LAST_WORK_NS)) last.stalled->has_failed = true;
+
+  struct dsm_early *early = &plans->early;
+  *early = (struct dsm_early){.round = round_key(barrier, round), .arrived_at = now, .children = children};
+  early->is_disturbed = last.quick_rounds >= STEADY_ROUNDS && now >= path->defer_until;
+  if (early->round == path->next_round && plans->current && plans->current->object == barrier &&
+      step_ns < plans->deferral_ns / 2) {
+    early->quick_rounds = last.quick_rounds + 1;
+    /* A step that waited for a deferral to end must not make the next deferral much longer. */
+    early->longest_ns = MAX(last.longest_ns - last.longest_ns / 16, MIN(step_ns, last.longest_ns + MARGIN_NS / 2));
+  }
+  if (early->quick_rounds >= STEADY_ROUNDS && !early->is_disturbed)
+    early->grant = plans->current->grant + (children > 0);
+  perform(path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before new requests make the pages look planned */
+
+  path->next_round = round_key(barrier, round + 1);
+  path->defer_until = now + MIN(plans->deferral_ns, 3 * early->longest_ns + MARGIN_NS);
+  dsm_short_tick(path, now);
+}
+
+/* The round that the open request for this page names; 0 if there is none. */
+static uint64_t requested_round(const struct dsm_short *path, const region_t *region, uint64_t page) {
+  const message_t faulted = {.region = region->number, .page = page, .count = 1};
+  for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
+    if (overlap(&request->asked, &faulted)) return request->asked.value;
+  }
+  return 0;
+}
+
+/* The run that has requested this page for the next step, or NULL. */
+static run_t *find_requester(const struct dsm_plan *plan, const region_t *region, uint64_t page) {
+  for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    uint64_t index = page - run->early_page;
+    if (run->region == region->number && index < MOST_PAGES && run->early_mask & BIT(index)) return run;
+  }
+  return NULL;
+}
+
+void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
+  const region_t *region = find_region(plans->path, number);
+  const struct dsm_plan *plan = plans->current;
+  struct dsm_early *early = &plans->early;
+  if (!early->grant || !plan || !region || page >= region->pages) return;
+  run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page, plan->grant);
+  uint64_t round = requested_round(plans->path, region, page);
+  run_t *requester = round ? find_requester(plan, region, page) : NULL;
+  if (requester) {
+    requester->has_failed = true;
+  } else if (shared && has_last_turn(plans, shared)) {
+    if (round != plans->path->next_round || early->stalled) return;
+    early->stalled = shared;
+    early->is_stalled = true;
+  } else if (shared && !(region->notes[page] & DSM_NOTE_PLANNED)) {
+    shared->has_failed = true;
+  }
+}

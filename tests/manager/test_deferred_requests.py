@@ -1,0 +1,238 @@
+"""Early and standing requests in C: when a node makes them, and how long their holder defers them."""
+
+from collections import deque
+
+import pytest
+
+from dsm._native import ffi, lib
+from dsm.coherence.engine import Engine
+from dsm.coherence.messages import Kind
+from dsm.coherence.planner import Planner, Run, RunKind
+from dsm.coherence.states import State
+from dsm.limits import ADDRESS_LOW, PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
+from dsm.manager.handover import Handover, message_of
+from dsm.types import RegionInfo, RegionOptions
+
+BARRIER, REGION, STEP_NS = 1, 1, 300_000
+
+
+class FixedPlanner(Planner):
+    def __init__(self, runs):
+        super().__init__()
+        self.runs = lambda: runs
+
+
+class Node:
+    """The C side of a node with one thread, which maps its pages and drops its access immediately."""
+
+    def __init__(self, pair, number, home):
+        self.pair, self.number = pair, number
+        info = RegionInfo(REGION, RegionOptions(8 * 4096, page_size=4096, home=home), ADDRESS_LOW, (0, 1))
+        engine = Engine(number)
+        engine.add_region(info)
+        self.states = engine.regions[REGION].table.state
+        self.handover = Handover(engine)
+        self.handover.add_region(info)
+        self.path, self.plans = self.handover.native, self.handover.plans.native
+        self.path.hold_ns = self.path.unmapped_ns = 0
+        self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
+        self.path.perform = self._callback
+        self.handover.hand_over(0)
+        self.is_waiting = False
+        #: How often the thread had to wait for a request that was not deferred.
+        self.demands = 0
+        self._uses = []
+
+    def _perform(self, _, effect):
+        if effect.kind == lib.DSM_DO_SEND:
+            self.pair.wire.append((self.number, message_of(effect.message)))
+        elif effect.kind == lib.DSM_DO_WAKE:
+            self.is_waiting = False
+        elif effect.kind == lib.DSM_DO_TAKE_USES:
+            while self._uses:
+                lib.dsm_migration_wrote(self.plans, REGION, self._uses.pop(0))
+        return True
+
+    def plan(self, *runs):
+        """Install runs (page, write, period, phase, kind) of single pages."""
+        plan = self.plans.plans + BARRIER
+        plan.object = BARRIER
+        runs = [Run(REGION, page, 1, *rest) for page, *rest in runs]
+        self.handover.plans.install(plan, FixedPlanner(runs), has_changed=False)
+
+    def finish_pass(self):
+        now = self.pair.now
+        lib.dsm_short_tick(self.path, now)
+        self.plans.report = ffi.NULL
+        for advance in lib.dsm_plans_advance, lib.dsm_early_advance, lib.dsm_migration_advance:
+            advance(self.plans, now)
+        self.path.record_count = 0
+        assert not self.path.is_stuck
+
+    def access(self, page, write):
+        """Access a page, and return whether the thread can continue."""
+        self._uses += [page] * write
+        if self.states[page] == State.EXCLUSIVE or (not write and self.states[page] == State.SHARED):
+            return True
+        self.demands += self.states[page] in (State.INVALID, State.SHARED)
+        self.is_waiting = True
+        assert lib.dsm_short_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
+        lib.dsm_early_faulted(self.plans, REGION, page)
+        self.pair.settle()
+        return not self.is_waiting
+
+    def call(self, is_atomic=True):
+        lib.dsm_short_called(self.path, 0, self.pair.now)
+        lib.dsm_migration_called(self.plans, is_atomic, self.pair.now)
+        if is_atomic:
+            self.pair.settle()
+
+    def arrive(self):
+        self.call(is_atomic=False)
+        lib.dsm_early_arrive(self.plans, BARRIER, self.pair.round, self is self.pair.root, self.pair.now)
+        self.pair.settle()
+
+
+class Pair:
+    def __init__(self, home):
+        self.now, self.round, self.wire = 1, 0, deque()
+        self.root, self.child = self.nodes = Node(self, 0, home), Node(self, 1, home)
+        self.sent = []
+
+    def settle(self, after_ns=0):
+        """Let time pass, and deliver all messages."""
+        self.now += after_ns
+        while [node.finish_pass() for node in self.nodes] and self.wire:
+            sender, message = self.wire.popleft()
+            self.sent.append(message.kind)
+            fields = {name: getattr(message, name) for name in message.__struct_fields__}
+            assert lib.dsm_short_receive(self.nodes[1 - sender].path, sender, [fields], self.now)
+
+    def proceed(self):
+        """Complete a round at which both nodes have arrived, and compute for a while."""
+        self.round += 1
+        for node in self.nodes:
+            lib.dsm_plans_grant(node.plans, BARRIER, 1)
+        self.settle()
+        self.settle(STEP_NS)
+
+    def barrier(self):
+        self.child.arrive()
+        self.root.arrive()
+        self.proceed()
+
+
+@pytest.fixture(params=[0, 1], ids=["root's directory", "child's directory"])
+def pair(request):
+    return Pair(request.param)
+
+
+# -- early requests ------------------------------------------------------------------------------------------
+
+
+def exchange(pair, writer, reader, steps=30):
+    """Write page 0 in odd steps and read it on the other node in even ones.  End in an odd step."""
+    writer.plan((0, True, 2, 1, RunKind.PLANNED))
+    reader.plan((0, False, 2, 0, RunKind.PLANNED))
+    for step in range(1, steps):
+        pair.barrier()
+        assert writer.access(0, True) if step % 2 else reader.access(0, False)
+
+
+def test_the_childs_request_waits_until_the_root_arrives(pair):
+    exchange(pair, pair.root, pair.child)
+    pair.child.arrive()
+    assert (pair.root.states[0], pair.child.states[0]) == (State.EXCLUSIVE, State.AHEAD)
+    pair.root.arrive()
+    assert pair.child.states[0] == State.SHARED
+
+
+def test_the_roots_request_is_waiting_when_the_child_arrives(pair):
+    exchange(pair, pair.child, pair.root)
+    assert (pair.root.states[0], pair.child.states[0]) == (State.AHEAD, State.EXCLUSIVE)
+    pair.sent.clear()
+    pair.child.arrive()
+    assert pair.root.states[0] == State.SHARED and pair.sent[0] == Kind.DATA
+
+
+def test_a_deferral_ends_if_the_holder_never_arrives(pair):
+    exchange(pair, pair.child, pair.root)
+    assert not pair.root.access(0, False)
+    assert pair.now < pair.child.path.deadline <= pair.now + PLAN_DEFERRAL_NS
+    pair.settle(pair.child.path.deadline - pair.now)
+    assert not pair.root.is_waiting
+
+
+def test_a_deferral_ends_if_the_holder_needs_the_page(pair):
+    exchange(pair, pair.root, pair.child, steps=31)
+    assert pair.root.states[0] == State.UPGRADING
+    assert pair.child.access(0, True)
+
+
+def test_slow_rounds_get_no_early_requests(pair):
+    exchange(pair, pair.root, pair.child)
+    pair.settle(PLAN_DEFERRAL_NS)
+    pair.child.arrive()
+    assert pair.child.states[0] == State.INVALID
+
+
+def write_in_turn(pair, steps, work_ns):
+    """Both nodes write page 0.  Return in how many steps the root waited for the child's arrival."""
+    for node in pair.nodes:
+        node.plan((0, True, 1, 0, RunKind.SHARED))
+    waits = 0
+    for _ in range(steps):
+        waits += not pair.root.access(0, True)
+        assert pair.child.access(0, True)
+        pair.child.arrive()
+        assert not pair.root.is_waiting
+        pair.settle(work_ns)
+        pair.root.arrive()
+        pair.proceed()
+    return waits
+
+
+def test_two_nodes_take_turns_on_a_shared_page(pair):
+    assert write_in_turn(pair, 100, work_ns=10_000) > 85
+    assert pair.root.demands + pair.child.demands < 25
+
+
+def test_the_root_stops_waiting_for_its_turn_if_it_has_work_left(pair):
+    assert 0 < write_in_turn(pair, 100, work_ns=STEP_NS) <= 6
+
+
+# -- standing requests ---------------------------------------------------------------------------------------
+
+
+def run_tasks(pair, tasks, rows_per_page=10):
+    """The nodes alternate between tasks that write one row each."""
+    for task in range(tasks):
+        node = pair.nodes[task % 2]
+        assert node.access(task // rows_per_page, True)
+        node.call()
+        pair.settle(STEP_NS // 2)
+
+
+def test_a_page_of_results_travels_with_the_atomic_calls(pair):
+    run_tasks(pair, 70)
+    assert pair.root.demands + pair.child.demands < 15
+
+
+def test_idle_nodes_do_not_pass_a_page_around(pair):
+    run_tasks(pair, 25)
+    for _ in range(3):
+        pair.sent.clear()
+        pair.settle(PLAN_TIMEOUT_NS)
+    assert not pair.sent and not pair.root.path.request_count + pair.child.path.request_count
+
+
+def test_a_node_stops_waiting_for_a_much_slower_one(pair):
+    run_tasks(pair, 21, rows_per_page=100)
+    waits = 0
+    for _ in range(100):
+        assert pair.child.access(0, True)
+        waits += not pair.root.access(0, True)
+        pair.settle(3 * STEP_NS)
+        pair.child.call()
+        pair.root.call()
+    assert 0 < waits < 10
