@@ -20,6 +20,7 @@
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16
 #define MOST_FAILURES 3     /* after so many in a row, a run is not requested early until the next retry */
+#define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
 #define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
 #define LAST_RETRY 8192     /* ... to this one */
 #define LAST_WORK_NS 120000 /* a thread that computes for longer after a deferred page should not have waited */
@@ -48,7 +49,7 @@ static bool is_wanted(const struct dsm_plans *plans, const region_t *region, con
 }
 
 /* Count the outcome of the run's previous request, and return true if that was one failure too many. */
-static bool gives_up(run_t *run) {
+static bool count_outcome(run_t *run) {
   if (!run->has_failed && run->failures < MOST_FAILURES) run->failures = 0;
   if (!run->has_failed) return false;
   run->has_failed = false;
@@ -60,8 +61,11 @@ static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
   if (region->closed || !allows_bulk(path, region) || run->count > LONGEST_RUN) return;
   uint64_t first = run->page, end = first + run->count;
   while (first < end && !is_wanted(plans, region, run, first)) first++;
-  while (first < end && !is_wanted(plans, region, run, end - 1)) end--;
-  if (first == end || end - first > MOST_PAGES || gives_up(run)) return;
+  for (uint64_t page = first; page < end; page++) {
+    if (is_missing(region->states[page], run->write) && !is_wanted(plans, region, run, page)) end = page;
+  }
+  while (first < end && !is_missing(region->states[end - 1], run->write)) end--;
+  if (first == end || end - first > MOST_PAGES || count_outcome(run)) return;
   run->early_mask = 0;
   run->early_page = first;
   message_t pages = {.page = first, .flags = run->write ? PLANNED | WRITE : PLANNED};
@@ -81,14 +85,15 @@ static void request_next_step(struct dsm_plans *plans) {
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (is_retry) run->failures = run->has_failed = 0;
-    if (run->kind == DSM_RUN_CONTESTED || has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
+    if (run->kind == DSM_RUN_IRREGULAR || has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
     region_t *region = dsm_due_region(plans, run, plan->grant + 1);
     if (region) request_run(plans, region, run);
   }
 }
 
 /* Ask for the shared runs that the child has taken.  If the root reads such a run before the child writes to it, that
- * fails at the start of a step, but may still work when the child's fault takes the run. */
+ * fails at the start of a step, but may still work when the child's fault takes the run.  So that
+ * gets as many attempts again. */
 static void request_last_turns(struct dsm_plans *plans, bool is_start) {
   struct dsm_plan *plan = plans->current;
   if (plans->early.children > 1) return; /* a third node could have to wait behind the request */
@@ -110,13 +115,14 @@ uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now) {
   early->is_stalled &= path->wait_count > 0;
   if (!early->grant || !plan || plan->grant != early->grant || plan->object != early->round >> 32) return 0;
   if (!early->has_requested) {
+    if (is_root(plans) && plans->next_run < plan->run_count) return 0; /* the current step goes first */
     if (!early->gather_until) early->gather_until = now + GATHER_NS;
     if (path->revocation_count && now < early->gather_until) return early->gather_until;
     request_last_turns(plans, true);
     request_next_step(plans);
   } else if (path->revocation_count) {
     return 0;
-  } else if (early->last_token != path->last_token) { /* pages were revoked */
+  } else if (early->last_token != path->last_token && early->losses++ < MOST_LOSSES) { /* pages were revoked */
     request_last_turns(plans, false);
   }
   early->has_requested = true;
@@ -151,7 +157,7 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   dsm_short_tick(path, now);
 }
 
-/* The round that the open request for this page names; 0 if there is none. */
+/* The round that the open request for this page names; 0 without such a request. */
 static uint64_t requested_round(const struct dsm_short *path, const region_t *region, uint64_t page) {
   const message_t faulted = {.region = region->number, .page = page, .count = 1};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
@@ -161,7 +167,7 @@ static uint64_t requested_round(const struct dsm_short *path, const region_t *re
 }
 
 /* The run that has requested this page for the next step, or NULL. */
-static run_t *find_requester(const struct dsm_plan *plan, const region_t *region, uint64_t page) {
+static run_t *find_early_run(const struct dsm_plan *plan, const region_t *region, uint64_t page) {
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     uint64_t index = page - run->early_page;
     if (run->region == region->number && index < MOST_PAGES && run->early_mask & BIT(index)) return run;
@@ -176,9 +182,9 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!early->grant || !plan || !region || page >= region->pages) return;
   run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page, plan->grant);
   uint64_t round = requested_round(plans->path, region, page);
-  run_t *requester = round ? find_requester(plan, region, page) : NULL;
-  if (requester) {
-    requester->has_failed = true;
+  run_t *asked = round ? find_early_run(plan, region, page) : NULL;
+  if (asked) {
+    asked->has_failed = true;
   } else if (shared && has_last_turn(plans, shared)) {
     if (round != plans->path->next_round || early->stalled) return;
     early->stalled = shared;

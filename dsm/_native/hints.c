@@ -65,7 +65,8 @@ static bool has_access_to_drop(struct dsm_region *region, uint64_t page, uint64_
   return false;
 }
 
-/* A short run stays in the list for some releases, because the manager may give it a new hint. */
+/* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
+ * blocked only to lock pages: a handler that faults before that skips the list, and can enter the region too. */
 void dsm_drop_passing(void) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   sigset_t mask;

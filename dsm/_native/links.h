@@ -29,7 +29,7 @@ struct dsm_links {
 void dsm_links_clear(struct dsm_links *links);
 /* Keep a message for a node without a link. */
 void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_header *header, const void *payload);
-/* Send new output, including the deferred messages if `all` is set. */
+/* Send new output, including the delayed messages if `all` is set. */
 void dsm_links_flush(struct dsm_links *links, bool all);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);

@@ -48,7 +48,7 @@ struct dsm_board {
   enum work last_work;
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
-  uint64_t deferred_until;            /* when to send the deferred messages; 0: nothing is deferred */
+  uint64_t delayed_until;             /* when to send the delayed messages; 0: nothing is delayed */
   uint64_t processors_checked;        /* when `has_own_processors` was last updated */
   bool has_own_processors;
   struct dsm_priority priority;
@@ -203,7 +203,7 @@ static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
 #define RECHECK_NS 50000000
 #define POLL_EVERY 4   /* poll the sockets at least in every fourth pass, even if questions keep coming */
-#define DEFER_NS 30000 /* how long a deferred message waits for another one */
+#define DELAY_NS 30000 /* how long a delayed message waits for another one */
 
 /* The bell is edge-triggered.  Each write to it is an edge, so it need not be read, which saves a system call. */
 static int use_epoll(struct dsm_board *board, int epoll_fd) {
@@ -239,7 +239,7 @@ static struct dsm_link *link_of(struct dsm_board *board, int fd) {
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
  * manager.  So the wait polls only after the kinds of work that were recently followed by more.  With a raised
- * priority, it would not even yield to a worker on the same processor. */
+ * priority, it would not even yield to a worker on the same processor.  all_are_waiting is the exception. */
 static bool polling_pays(const struct dsm_board *board) {
   int processor = sched_getcpu();
   for (uint32_t i = 0; board->priority.is_raised && i < board->count; i++) {
@@ -248,7 +248,8 @@ static bool polling_pays(const struct dsm_board *board) {
   return board->long_pauses[board->last_work] < 2;
 }
 
-/* True if a thread of this worker has recently begun to wait, and needs the processor for nothing else. */
+/* True if this worker has no commands to run, and its first slots all have threads that have recently begun to wait.
+ * Its other threads may still compute. */
 static bool is_waiting(const struct dsm_worker_board *worker, uint64_t now) {
   uint64_t used = load_relaxed(&worker->used[0]);
   if (!used || load_relaxed(&worker->commands_posted) != load_relaxed(&worker->commands_done)) return false;
@@ -322,14 +323,14 @@ static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_n
   return (int)found;
 }
 
-/* Send new output, and the deferred messages if they have waited long enough. */
+/* Send new output, and the delayed messages if they have waited long enough. */
 static void flush(struct dsm_board *board, bool all) {
   if (board->paths.is_corked) return;
-  dsm_links_flush(&board->links, all || (board->deferred_until && dsm_now() >= board->deferred_until));
+  dsm_links_flush(&board->links, all || (board->delayed_until && dsm_now() >= board->delayed_until));
   if (!board->links.unflushed) {
-    board->deferred_until = 0;
-  } else if (!board->deferred_until) {
-    board->deferred_until = dsm_now() + DEFER_NS;
+    board->delayed_until = 0;
+  } else if (!board->delayed_until) {
+    board->delayed_until = dsm_now() + DELAY_NS;
   }
 }
 
@@ -360,7 +361,7 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
 int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait) {
   wait->wants_advice = board->paths.wants_advice = false;
   int result = serve_until_end(board, wait);
-  dsm_links_flush(&board->links, false); /* deferred messages may still leave together with Python's */
+  dsm_links_flush(&board->links, false); /* delayed messages may still leave together with Python's */
   wait->has_records = board->paths.has_records;
   board->paths.has_records &= wait->wants_advice;
   board->paths.to_python = false;

@@ -58,6 +58,7 @@ void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   const struct dsm_short *path = plans->path;
   if (migration->stalled_since) migration->stall_ns += now - migration->stalled_since;
   migration->stalled_since = is_active(migration) && path->wait_count ? now : 0;
+  if (now - migration->called_at > plans->timeout_ns) migration->may_request = false;
   if (!migration->may_request || path->revocation_count) return;
   region_t *region = find_region(path, migration->region);
   if (!region || region->closed || !allows_bulk(path, region) || migration->page >= region->pages) return;

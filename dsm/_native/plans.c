@@ -1,7 +1,8 @@
 /* Carries out prefetch plans (docs/internals/plans.md).
  *
  * A *step* lasts from one grant of a barrier, lock or other object on this node until the next.  At a grant, C requests
- * the runs of the object's plan that are due.  These are ordinary requests, so a wrong plan can only cost time.
+ * the runs of the object's plan that are due, unless early.c has done so.  These are ordinary requests, so a wrong plan
+ * can only cost time.
  *
  * Usually the granted threads compute while the pages arrive.  But once a thread has caught up with a run, the run is
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
@@ -77,7 +78,7 @@ static bool is_explained(const struct dsm_plans *plans, const region_t *region, 
   if (plans->early.is_disturbed && dsm_find_run(plans, DSM_RUN_PLANNED, region, page, grant)) return true;
   if (!is_contested(region, page, write)) return false;
   return dsm_find_run(plans, DSM_RUN_SHARED, region, page, grant) ||
-         dsm_find_run(plans, DSM_RUN_CONTESTED, region, page, grant);
+         dsm_find_run(plans, DSM_RUN_IRREGULAR, region, page, grant);
 }
 
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,

@@ -7,7 +7,7 @@
 #include "short.h"
 
 /* dsm.coherence.planner.RunKind */
-enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_CONTESTED };
+enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_IRREGULAR };
 
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {
@@ -56,7 +56,7 @@ struct dsm_early {
   bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */
   bool has_requested;
-  uint64_t gather_until, last_token;
+  uint64_t gather_until, last_token, losses;
   struct dsm_planned_run *stalled; /* a thread has faulted on it before the root's turn ... */
   bool is_stalled;                 /* ... and is still waiting ... */
   uint64_t stalled_until;          /* ... or has waited until this time */

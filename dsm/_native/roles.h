@@ -16,8 +16,9 @@ enum { WRITE = 1, HAVE = 2, FRESH = 4, SPECULATIVE = 8, MUST_CONFIRM = 16, PLANN
 enum { INVALID, SHARED, EXCLUSIVE, READING, WRITING, UPGRADING, READING_AHEAD, DOWNGRADING, INVALIDATING };
 enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
-/* The `value` of a request is 0, or lets its holder defer it: until a round of a barrier (early.c), or ... */
-#define STANDING 1 /* ... until its next synchronization call (migration.c) */
+/* A request's `value` is 0, a barrier's round (early.c) or STANDING (migration.c).  The holder may defer the last two.
+ */
+#define STANDING 1
 #define NO_MARK UINT64_MAX
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
@@ -34,7 +35,7 @@ typedef struct dsm_short_region region_t;
 enum outcome {
   DONE,
   ADVANCED, /* its first pages were served and removed from it */
-  WAITS,    /* for a transaction, a revocation or a hold time */
+  WAITS,    /* for a transaction, a revocation, a hold time or a deferral */
   REFUSED,  /* it needs the engine */
 };
 

@@ -216,7 +216,7 @@ static void retry_at(struct dsm_short *path, uint64_t time) {
 }
 
 /* True if an early or standing request must wait until this node's threads are done with its pages.  It does not wait
- * past a deadline, or if a thread of any node needs the pages first (ordering rule 78). */
+ * past a deadline, or if this node or another request here needs the pages first (ordering rule 78). */
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
   uint64_t until =
       request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;

@@ -1,5 +1,6 @@
 /* Connects the short path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
- * short.c and plans.c, and performs their effects.  dsm/manager/pages.py does the same for the engine.
+ * short.c, plans.c, early.c and migration.c, and performs their effects.  dsm/manager/pages.py does the same for the
+ * engine.
  */
 #include "paths.h"
 #include "plans.h"
@@ -194,6 +195,8 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
 static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   uint64_t now = poll_holds(io);
+  /* A thread that waits for another object will not arrive soon, and may even be waiting for the requester. */
+  if (dsm_is_among((uint32_t)call->op, DSM_WAITING_CALLS)) io->path->defer_until = 0;
   dsm_short_called(io->path, call->worker, now);
   dsm_migration_called(io->plans, dsm_is_among((uint32_t)call->op, DSM_ATOMIC_UPDATES), now);
 }
@@ -253,7 +256,9 @@ static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
 static void announce(struct dsm_short_io *io, const message_t *request) {
   uint32_t hint = request->kind == INVALIDATE || request->flags & WRITE ? DSM_LEAVES : DSM_PUBLISHED;
-  dsm_raise(find_region(io->path, request->region)->tables, request->page, request->count, hint, NO_MARK);
+  const region_t *region = find_region(io->path, request->region);
+  if (permits(region->states[request->page], false))
+    dsm_raise(region->tables, request->page, request->count, hint, NO_MARK);
 }
 
 static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header,

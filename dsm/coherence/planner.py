@@ -57,7 +57,7 @@ class RunKind(IntEnum):
     #: Another node writes to the pages in the same step.  At a barrier, the nodes try to take turns.
     SHARED = 1
     #: No request can avoid the faults on the pages, so C does not report them.
-    CONTESTED = 2
+    IRREGULAR = 2
 
 
 class Run(NamedTuple):
@@ -159,7 +159,7 @@ class Planner:
         self.plan: dict[tuple[int, int], AccessSet] = {}
         #: The same for the runs of the other kinds.
         self._shared: dict[tuple[int, int], AccessSet] = {}
-        self._contested: dict[tuple[int, int], AccessSet] = {}
+        self._irregular: dict[tuple[int, int], AccessSet] = {}
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
@@ -207,14 +207,14 @@ class Planner:
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
         irregular = self._count_misses(self._add_repeats(grant, lacked))
-        _add(self._contested, (1, 0), irregular)
+        _add(self._irregular, (1, 0), irregular)
         return [*contested, *irregular]
 
     def runs(self) -> list[Run]:
         """Return the plan, with the writes first."""
         runs = [
             Run(*access, *timing, kind)
-            for kind, part in zip(RunKind, (self.plan, self._shared, self._contested), strict=True)
+            for kind, part in zip(RunKind, (self.plan, self._shared, self._irregular), strict=True)
             for timing, accesses in part.items()
             for access in accesses
         ]
@@ -230,7 +230,7 @@ class Planner:
 
     def _forget_misses(self) -> None:
         self._misses.clear()
-        self._contested.clear()
+        self._irregular.clear()
 
     def _reject(self, timing: tuple[int, int], accesses: AccessSet) -> None:
         before = self.plan[timing]

@@ -14,7 +14,16 @@ from dsm.bench.kernels.running import run_shared
 from dsm.config import fast_path
 from dsm.testing import Cluster
 from helpers.matrix import repeats
-from helpers.planned_programs import exchange, increment, litmus, pages_planned, periodic, peterson
+from helpers.planned_programs import (
+    exchange,
+    increment,
+    litmus,
+    pages_planned,
+    periodic,
+    peterson,
+    sum_in_turn,
+    take_tasks,
+)
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
@@ -66,6 +75,17 @@ def test_large_pages_are_planned(two, page_size):
 def test_pages_move_with_a_lock(cluster):
     with planning(cluster.workers):
         assert set(cluster.all(increment, "locked", 12)) == {12 * len(cluster.workers)}
+
+
+@pytest.mark.parametrize("has_flag", [False, True], ids=["plain", "with a flag"])
+def test_sums_through_a_shared_page_are_exact(cluster, has_flag):
+    with planning(cluster.workers):
+        cluster.all(sum_in_turn, f"sums {has_flag}", repeats(200), has_flag)
+
+
+def test_a_page_of_results_keeps_every_row(two):
+    with planning(two.workers):
+        assert all(two.all(take_tasks, "tasks", 2000))
 
 
 def test_petersons_lock_excludes(cluster):

@@ -167,4 +167,4 @@ def test_a_single_page_that_is_lacked_at_irregular_times_is_contested():
     planner = Planner()
     found = [planner.learn(grant, reads(5, 1), NOTHING) for grant in (1, 12, 30, 47, 60, 80)]
     assert found == [[]] * 5 + [[Access(1, 5, 1, False)]]
-    assert list(planned(planner, 81, RunKind.CONTESTED)) == list(reads(5, 1))
+    assert list(planned(planner, 81, RunKind.IRREGULAR)) == list(reads(5, 1))

@@ -138,3 +138,28 @@ def peterson(node, name, rounds):
         node.barrier(f"{name} barrier")
         assert cells[total] == cells[count]
     return int(cells[total])
+
+
+def sum_in_turn(node, name, steps, has_flag):
+    """Add up one value from each rank through a shared page.  With a flag, rank 0 must write first."""
+    parts = node.array(name, node.size + 1, "i8")
+    for step in range(1, steps + 1):
+        if has_flag and step > steps // 2:  # by now, rank 0 has learned to wait for the others
+            if node.rank == 0:
+                parts[-1] = step
+            while parts[-1] != step:
+                os.sched_yield()
+        parts[node.rank] = step * (node.rank + 1)
+        node.barrier(name)
+        assert parts[:-1].sum() == step * node.size * (node.size + 1) // 2
+        node.barrier(name)
+
+
+def take_tasks(node, name, tasks):
+    """Write one short row for each task from a counter, and return whether all rows are right."""
+    rows, counter = node.array(name, (tasks, 50), "i8"), node.atomic(name)
+    node.barrier(f"{name} barrier")
+    while (task := counter.fetch_add(1)) < tasks:
+        rows[task] += np.full(50_000, task + 1)[:50]
+    node.barrier(f"{name} barrier")
+    return bool((np.arange(1, tasks + 1) == rows.T).all())

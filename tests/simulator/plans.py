@@ -133,7 +133,9 @@ class PlanningNode(ShortNode):
         self.call_c(lib.dsm_migration_called, self.plans, True, self.world.now)
         if self.random.random() < self._arrival_chance:
             region, page, _, _ = self.draw_access()
-            self.plans.migration = {"region": region, "page": page, "advances": page % 2, "may_request": True}
+            migration = self.plans.migration
+            migration.region, migration.page, migration.advances = region, page, page % 2
+            migration.may_request = True
 
     def _arrive(self, barrier: int) -> None:
         """Arrive at one of two rounds, and usually pretend that quick rounds have led to it."""
