@@ -128,6 +128,8 @@ class HoldTimes:
                 self._hold_until(page, time)
 
     def _hold_until(self, page: int, time: int) -> None:
-        """Hold a page until `time`, unless it is being held for another waiting instruction."""
+        """Hold a page until `time`, unless another thread has yet to map it or is keeping it."""
+        if page in self.unapplied.values():
+            return
         if not self._kept or not any(page in pages for pages in self._kept.values()):
             self._until[page] = time

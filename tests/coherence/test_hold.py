@@ -90,3 +90,13 @@ def test_a_dead_worker_holds_nothing():
     hold.forget(lambda waiter: waiter == 1, now=1)
     assert hold.until(LOW, 1, now=2) == 0
     assert not hold.unapplied
+
+
+def test_a_page_stays_held_until_all_woken_threads_have_mapped_it():
+    hold = HoldTimes()
+    for waiter in 1, 2:
+        hold.granted(waiter, LOW, 0)
+    hold.applied(1, 10)
+    assert hold.until(LOW, 1, 10) == UNAPPLIED_MAX_NS
+    hold.applied(2, 20)
+    assert hold.until(LOW, 1, 20) == 20 + HOLD_NS

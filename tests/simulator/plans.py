@@ -167,16 +167,14 @@ class PlanningNode(ShortNode):
         now = self.world.now
         deadline = self.call_c(lib.dsm_plans_advance, self.plans, now)
         self.pass_at(deadline)
+        pages_planned = self.native.pages_planned  # the plan learns of later pages in the next pass
         self.pass_at(self.call_c(lib.dsm_early_advance, self.plans, now))
         self.call_c(lib.dsm_migration_advance, self.plans, now)
         self.pass_at(self.native.deadline)
         self._check_deferrals()
         if self.dead or self.plans.report:  # Python is about to read the report
             return
-        arrived, self._pages_planned = (
-            self.native.pages_planned - self._pages_planned,
-            self.native.pages_planned,
-        )
+        arrived, self._pages_planned = pages_planned - self._pages_planned, pages_planned
         self.losses.tally["pages planned"] += arrived
         self.losses.tally["threads waiting for urgent runs"] += len(self._withheld)
         for waiter, since in self._withheld.items():
