@@ -35,10 +35,10 @@ def _ping(node, name, turns):
     """Let both nodes write page 1 in turn, and no other page."""
     array = node.array(name, (4, ITEMS), "i8")
     for turn in range(turns):
-        node.barrier()
+        node.barrier(f"{name} {turn}")  # a barrier that repeats would get a plan, which may move the page too
         if turn % 2 == node.rank:
             array[1, node.rank] = turn
-    node.barrier()
+    node.barrier(f"{name} end")
 
 
 def _table(node, name, nodes="all", part=slice(None)):
@@ -107,9 +107,7 @@ def test_a_page_that_two_nodes_write_has_many_invalidations(two):
     table = two.workers[0].call(_table, "ping")
     hot = table[table["version"] > 5]
     assert hot["page"].tolist() == [1, 1] and hot["node"].tolist() == [0, 1]
-    # A plan soon fetches the page before the write, so it may also do that after the last barrier.
-    assert hot["version"].tolist() in ([10, 10], [11, 10])
-    assert hot["faults_write"].min() >= 9  # a planned page that arrives through Python is not counted
+    assert hot["version"].tolist() == hot["faults_write"].tolist() == [10, 10]
     assert not table[table["page"] != 1]["version"].any()
 
 
