@@ -45,7 +45,7 @@ static bool has_last_turn(const struct dsm_plans *plans, const run_t *run) {
 static bool is_wanted(const struct dsm_plans *plans, const region_t *region, const run_t *run, uint64_t page) {
   if (!is_missing(region->states[page], run->write)) return false;
   if (!is_root(plans) || has_last_turn(plans, run)) return true;
-  return !dsm_find_run(plans, DSM_RUN_SHARED, region, page, plans->current->grant);
+  return !dsm_find_run(plans, DSM_RUN_SHARED, region, page);
 }
 
 /* Count the outcome of the run's previous request, and return true if that was one failure too many. */
@@ -91,9 +91,8 @@ static void request_next_step(struct dsm_plans *plans) {
   }
 }
 
-/* Ask for the shared runs that the child has taken.  If the root reads such a run before the child writes to it, that
- * fails at the start of a step, but may still work when the child's fault takes the run.  So that
- * gets as many attempts again. */
+/* Ask for the shared runs that the child has taken.  At the start of a step, this fails if the root reads a run before
+ * the child writes to it.  Asking after the child's fault may still work, so that has twice as many attempts. */
 static void request_last_turns(struct dsm_plans *plans, bool is_start) {
   struct dsm_plan *plan = plans->current;
   if (plans->early.children > 1) return; /* a third node could have to wait behind the request */
@@ -180,7 +179,7 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   const struct dsm_plan *plan = plans->current;
   struct dsm_early *early = &plans->early;
   if (!early->grant || !plan || !region || page >= region->pages) return;
-  run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page, plan->grant);
+  run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page);
   uint64_t round = requested_round(plans->path, region, page);
   run_t *asked = round ? find_early_run(plan, region, page) : NULL;
   if (asked) {

@@ -76,4 +76,7 @@ void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 /* For ranges of a file as small as this, a page fault costs less than asking the kernel which parts are holes. */
 #define DSM_FEW_BYTES (UINT64_C(16) << 10)
 
+/* The earlier of two deadlines, where 0 means never. */
+static inline uint64_t dsm_earlier(uint64_t a, uint64_t b) { return !a || (b && b < a) ? b : a; }
+
 #endif

@@ -150,7 +150,7 @@ uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   paths->is_busy = paths->is_corked = false;
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
-    if (deadline && (!earliest || deadline < earliest)) earliest = deadline;
+    earliest = dsm_earlier(earliest, deadline);
     paths->is_busy |= paths->added[i]->is_busy;
     paths->is_corked |= paths->added[i]->is_corked;
   }

@@ -36,10 +36,10 @@ static region_t *due_region(const struct dsm_plans *plans, const struct dsm_plan
 }
 
 struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kind, const region_t *region,
-                                     uint64_t page, uint64_t grant) {
+                                     uint64_t page) {
   const struct dsm_plan *plan = plans->current;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (run->kind == kind && page - run->page < run->count && dsm_due_region(plans, run, grant) == region) return run;
+    if (run->kind == kind && page - run->page < run->count && due_region(plans, run) == region) return run;
   }
   return NULL;
 }
@@ -74,11 +74,9 @@ static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
 
 /* True if the planner could learn nothing from a fault on this page. */
 static bool is_explained(const struct dsm_plans *plans, const region_t *region, uint64_t page, bool write) {
-  uint64_t grant = plans->current->grant;
-  if (plans->early.is_disturbed && dsm_find_run(plans, DSM_RUN_PLANNED, region, page, grant)) return true;
+  if (plans->early.is_disturbed && dsm_find_run(plans, DSM_RUN_PLANNED, region, page)) return true;
   if (!is_contested(region, page, write)) return false;
-  return dsm_find_run(plans, DSM_RUN_SHARED, region, page, grant) ||
-         dsm_find_run(plans, DSM_RUN_IRREGULAR, region, page, grant);
+  return dsm_find_run(plans, DSM_RUN_SHARED, region, page) || dsm_find_run(plans, DSM_RUN_IRREGULAR, region, page);
 }
 
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, uint64_t page, uint64_t count,

@@ -16,8 +16,7 @@ enum { WRITE = 1, HAVE = 2, FRESH = 4, SPECULATIVE = 8, MUST_CONFIRM = 16, PLANN
 enum { INVALID, SHARED, EXCLUSIVE, READING, WRITING, UPGRADING, READING_AHEAD, DOWNGRADING, INVALIDATING };
 enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
-/* A request's `value` is 0, a barrier's round (early.c) or STANDING (migration.c).  The holder may defer the last two.
- */
+/* A request's `value` is 0, or lets the holder defer it: a barrier's round (early.c) or STANDING (migration.c). */
 #define STANDING 1
 #define NO_MARK UINT64_MAX
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
@@ -195,9 +194,9 @@ struct dsm_planned_run;
 
 /* The region of a run that is due at this grant, if C may fetch its pages. */
 region_t *dsm_due_region(const struct dsm_plans *plans, const struct dsm_planned_run *run, uint64_t grant);
-/* The first run of the current plan that has this kind and page, and is due at this grant; otherwise NULL. */
+/* The first run of the current plan that has this kind and page, and is due in this step; otherwise NULL. */
 struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kind, const region_t *region,
-                                     uint64_t page, uint64_t grant);
+                                     uint64_t page);
 /* The step of a run has begun.  Probe the pages that were requested early, and check that they are still here. */
 void dsm_begin_run(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run);
 

@@ -211,10 +211,6 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-static void retry_at(struct dsm_short *path, uint64_t time) {
-  if (!path->deadline || time < path->deadline) path->deadline = time;
-}
-
 /* True if an early or standing request must wait until this node's threads are done with its pages.  It does not wait
  * past a deadline, or if this node or another request here needs the pages first (ordering rule 78). */
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
@@ -227,7 +223,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   for (const message_t *other = path->inbox; other < path->inbox + path->inbox_count; other++) {
     if (overlap(other, request) && other->value != request->value) return false;
   }
-  retry_at(path, until);
+  path->deadline = dsm_earlier(path->deadline, until);
   return true;
 }
 
@@ -235,7 +231,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
 static bool is_held(struct dsm_short *path, const message_t *pages) {
   for (const struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->region != pages->region || hold->page - pages->page >= pages->count || hold->until <= path->now) continue;
-    retry_at(path, hold->is_mapped ? hold->until : path->now + POLL_NS);
+    path->deadline = dsm_earlier(path->deadline, hold->is_mapped ? hold->until : path->now + POLL_NS);
     return true;
   }
   return false;

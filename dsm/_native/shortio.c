@@ -212,10 +212,6 @@ static void on_arrival(struct dsm_path *hooks, uint32_t barrier, uint64_t round,
   dsm_early_arrive(io->plans, barrier, round, children, poll_holds(io));
 }
 
-static uint64_t earlier(uint64_t deadline, uint64_t other) {
-  return other && (!deadline || other < deadline) ? other : deadline;
-}
-
 static uint64_t on_pass(struct dsm_path *hooks) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   struct dsm_short *path = io->path;
@@ -225,7 +221,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   dsm_migration_advance(io->plans, now);
   hooks->is_corked = corked_until != 0;
   hooks->is_busy = path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
-  return earlier(earlier(deadline, corked_until), path->deadline);
+  return dsm_earlier(dsm_earlier(deadline, corked_until), path->deadline);
 }
 
 /* ---- messages ---- */

@@ -157,7 +157,7 @@ class Planner:
     def __init__(self) -> None:
         #: (period, phase) -> the accesses to prepare at each grant for which grant % period == phase.
         self.plan: dict[tuple[int, int], AccessSet] = {}
-        #: The same for the runs of the other kinds.
+        #: The same for shared and irregular runs.
         self._shared: dict[tuple[int, int], AccessSet] = {}
         self._irregular: dict[tuple[int, int], AccessSet] = {}
         #: Before this grant, C reports only unused pages.
@@ -221,7 +221,7 @@ class Planner:
         return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
 
     def _set_aside(self, timing: tuple[int, int], contested: AccessSet, unused: AccessSet) -> None:
-        """Keep the contested pages of a timing as runs of the other kinds."""
+        """Turn the contested pages of a timing into shared runs, and drop the unused ones."""
         if timing in self._shared:
             self._shared[timing] -= unused
         if lost := self.plan[timing].with_reads() & contested:
