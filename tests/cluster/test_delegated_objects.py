@@ -6,6 +6,7 @@ import random
 import signal
 import sys
 import time
+from unittest.mock import patch
 
 import pytest
 
@@ -68,7 +69,9 @@ def share_units(node, name, steps):
         semaphore.release()
 
 
+@patch("dsm.worker.synchronization.locks._PATIENCE_NS", 10**10)
 def take_turns(node, name, steps):
+    """With the usual patience, a holder that is descheduled would send the waiters to Python's queue."""
     lock = node.lock(name)
     for _ in range(steps):
         node.barrier()
