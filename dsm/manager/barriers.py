@@ -179,7 +179,8 @@ class LentBarriers:
         root = self._open.get(number)
         indices = iter(root.indices() if root else ())
         last = {node: tuple(islice(indices, plan.quota)) for node, plan in plans.items()}
-        self._states[number].end_loan(root.rounds if root else 0, last)
+        is_outdated = any(plan.is_fenced != self._needs_fence for plan in plans.values())
+        self._states[number].end_loan(root.rounds if root else 0, last, keeps_streak=is_outdated)
         self._unconfirmed[number] = set(plans)
         for node in plans.keys() - {self._node}:
             self._send(node, SyncKind.PLAN, number, 0, 0, self._loans[number], 0, b"")

@@ -371,8 +371,10 @@ class Handover:
             region = self.engine.regions[asked.region]
             if isinstance(region, SequentialRegion):
                 region.holder.lower(Revocation(asked))
-            else:  # the home starts again
+            else:
+                assert isinstance(region, ReleaseRegion)
                 region.table.state[asked.page] = State.EXCLUSIVE
+                region.home.lower(asked.page, 1)
                 self.engine.inbox.append(asked)
             self.engine.changed.add(asked.region)
 

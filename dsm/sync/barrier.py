@@ -201,9 +201,14 @@ class BarrierState(SyncState):
             return []
         return [(*member, Parties(self._kinds[member])) for member in self._regulars]
 
-    def end_loan(self, rounds: int, indices: dict[int, tuple[int, ...]]) -> None:
-        """Record how many rounds a loan completed, and the arrival indices on each node in the last one."""
-        self._lent_rounds, self._lent_indices, self._streak = rounds, indices, 0
+    def end_loan(self, rounds: int, indices: dict[int, tuple[int, ...]], keeps_streak: bool) -> None:
+        """Record how many rounds a loan completed, and the arrival indices on each node in the last one.
+
+        `keeps_streak` is True if the parties did not cause the end, so their next round earns a new loan.
+        """
+        self._lent_rounds, self._lent_indices = rounds, indices
+        if not keeps_streak:
+            self._streak = 0
 
     def _lent_index(self, node: int, round: int | None, position: int) -> int | None:
         """Return the index of a resubmitted thread whose round is already complete (ordering rule 60)."""

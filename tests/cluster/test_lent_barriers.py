@@ -192,6 +192,19 @@ def test_a_lent_barrier_adapts_to_a_release_region_and_to_replicas():
         assert not any(part.lent for part in group.status())
 
 
+def meet_around_a_release_region(node):
+    meet(node, "renewed", 2, BARRIER_STREAK + 1)
+    node.array("needs notices", 1, consistency="release")
+    meet(node, "renewed", 2, BARRIER_STREAK - 1)
+
+
+def test_a_loan_that_a_release_region_has_ended_is_renewed_at_once():
+    with Cluster(nodes=2) as cluster:
+        cluster.all(meet_around_a_release_region)
+        parts = ask_status(cluster.managers[0].socket).nodes
+        assert any(it.name == "renewed" for part in parts for it in part.lent)
+
+
 def test_deaths_break_lent_barriers():
     with Cluster(nodes=2, workers=2) as cluster:
         for ranks, victim in ((0, 1), cluster.workers[1]), ((0, 2), cluster.managers[1]):

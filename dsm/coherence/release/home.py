@@ -4,7 +4,8 @@ The home's own bit is never set in a copyset.  At the home of a page, INVALID me
 no node has touched it, so there is nothing to send.  EXCLUSIVE with an empty copyset means that it is
 *private*: this node's workers write to it without being tracked.  The first request from another node
 therefore waits until all workers have lost write access (ordering rule 8).  After that, the first write in
-each interval faults, so the home notices the write without a twin.
+each interval faults, so the home notices the write without a twin.  If both nodes are writing to the page,
+the workers keep their access instead, and the page counts as written.
 
 Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
 read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
@@ -37,6 +38,7 @@ from dsm.coherence.messages import (
 )
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.homes import Phase
+from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import NONE, Pages, count_of, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
@@ -46,7 +48,7 @@ _INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), i
 _INVALIDATING = int(State.INVALIDATING)
 _PENDING = frozenset(int(state) for state in PENDING)
 _IS_PENDING = np.array([state in PENDING for state in State])
-_HOME, _FRESH = int(Flag.HOME), int(Flag.FRESH)
+_HOME, _FRESH, _WRITE = int(Flag.HOME), int(Flag.FRESH), int(Flag.WRITE)
 _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
     int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
 )
@@ -64,9 +66,12 @@ def _part_of(message: Message, page: int, count: int) -> Message:
 class Home:
     """This node in its role as the home of pages in one region."""
 
-    __slots__ = ("lowering", "queue", "region", "requester", "writer")
+    __slots__ = ("_patterns", "lowering", "queue", "region", "requester", "writer")
 
-    def __init__(self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer) -> None:
+    def __init__(
+        self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer, patterns: AccessPatterns
+    ) -> None:
+        self._patterns = patterns
         self.region = region
         self.requester = requester
         self.writer = writer
@@ -154,10 +159,13 @@ class Home:
                 self._split_run(message, page, count, pinned)
                 return
             if pinned.all():
-                self._serve_pinned(message, page, count)
+                self._serve_writable(message, page, count)
                 return
         if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
             copysets = table.copysets.word[page : page + count]
+            if self._is_written_by_both(message, page, count) and not any(copysets):
+                self._serve_writable(message, page, count)
+                return
             if message.flags & _HOME or not any(copysets):
                 self.lower(page, count)
                 self._enqueue(message, page, count)
@@ -170,12 +178,16 @@ class Home:
             return
         self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
 
+    def _is_written_by_both(self, message: Message, page: int, count: int) -> bool:
+        """Whether a revocation would probably only make this node's workers fault on a run again."""
+        return message.flags == _WRITE and count > 1 and self._patterns.is_being_written(page, count)
+
     def _split_run(self, message: Message, page: int, count: int, alike: npt.NDArray[np.bool_]) -> None:
         cut = int(np.flatnonzero(alike != alike[0])[0])
         self._serve_run(message, page, cut)
         self._serve_run(message, page + cut, count - cut)
 
-    def _serve_pinned(self, message: Message, page: int, count: int) -> None:
+    def _serve_writable(self, message: Message, page: int, count: int) -> None:
         """Send pages that stay writable, and track them.  Their home cannot move until the pin ends."""
         if message.flags & _HOME:
             self._enqueue(message, page, count)

@@ -6,8 +6,8 @@
 * Writing: pages that changed in the last interval become writable together on the first write to one of them.
   If no worker writes to some of these pages, the next release finds them unchanged.  They then cause no write
   notice and leave the group.
-* Writing for the first time: ascending write faults form a stream, whose window doubles like that of
-  read-ahead.  All workers of a node share the streams, because they may take turns faulting.  Other
+* Writing for the first time: ascending write faults form a stream, whose window grows fourfold with each
+  fault.  All workers of a node share the streams, because they may take turns faulting.  Other
   write faults are left to `dsm.coherence.readahead`.
 
 All predictions bridge short gaps.  A worker that writes some columns of a matrix skips pages in every row,
@@ -37,6 +37,8 @@ _WRITE_MEMORY = 4
 _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
 #: Number of faults needed to start a stream with gaps.  Fewer would often be close together by chance.
 _GAPPED_FAULTS = 4
+#: A stream continues behind pages that were writable already, unless they exceed this many of its windows.
+_CROSSED_GROUPS = 4
 
 
 class _WriteStream:
@@ -58,6 +60,8 @@ class AccessPatterns:
         "_max_refetch",
         "_min_window",
         "_since_opened",
+        "_stamp",
+        "_stamps",
         "_streams",
         "gap",
         "region",
@@ -76,6 +80,9 @@ class AccessPatterns:
         self.written = np.zeros(region.table.pages, np.uint8)
         #: The same for the time since each page became writable, which may span several comparisons.
         self._since_opened = np.zeros(region.table.pages, np.uint8)
+        #: The open interval, counted from 1 to 255, and the interval in which each page last became writable.
+        self._stamp = 1
+        self._stamps = np.zeros(region.table.pages, np.uint8)
         self._max_refetch = max(1, BULK_WINDOW_BYTES // page_size)
         self._max_group = max(1, READ_AHEAD_MAX_BYTES // page_size)
         self._min_window = max(1, READ_AHEAD_MIN_BYTES // page_size)
@@ -134,14 +141,18 @@ class AccessPatterns:
 
     # -- writing -------------------------------------------------------------------------------------------
 
-    def write_group(self, page: int) -> tuple[int, int]:
-        """Return the range (first, end) whose SHARED pages become writable together with `page`."""
+    def write_group(self, page: int, most: int = 0) -> tuple[int, int]:
+        """Return the range (first, end) whose SHARED pages become writable together with `page`.
+
+        It may have `most` pages on each side, if that is more than a window of read-ahead.
+        """
         if not self.written[page]:
             return page, page + 1
-        first = max(0, page - self._max_group)
+        reach = max(self._max_group, min(most, self._max_refetch))
+        first = max(0, page - reach)
         long_gap = bytes(self.gap + 1)
         before = self.written[first:page].tobytes().rpartition(long_gap)[2].lstrip(b"\0")
-        behind = self.written[page : page + self._max_group].tobytes().partition(long_gap)[0].rstrip(b"\0")
+        behind = self.written[page : page + reach].tobytes().partition(long_gap)[0].rstrip(b"\0")
         return page - len(before), page + len(behind)
 
     def write_window(self, page: int, is_requested: bool) -> tuple[int, int] | None:
@@ -155,6 +166,9 @@ class AccessPatterns:
             low = stream.start - stream.window if is_requested else stream.end
             if low <= page <= stream.end + self.gap:
                 break
+            if self._has_crossed(stream, page):
+                stream.end = page
+                break
         else:
             self._streams = [_WriteStream(page), *streams[: _STREAMS - 1]]
             return None
@@ -167,18 +181,36 @@ class AccessPatterns:
         if page > first and not stream.window and stream.faults < _GAPPED_FAULTS:
             stream.start, stream.end = page, page + 1
             return page, page
-        stream.window = min(max(self._min_window, 2 * stream.window, 4 * (page - first)), self._max_group)
+        stream.window = min(max(self._min_window, 4 * stream.window, 4 * (page - first)), self._max_group)
         stream.start = max(first, page + 1)
         stream.end = min(stream.start + stream.window, self.region.table.pages)
         return first, stream.end
 
-    def end_streams(self) -> None:
+    def _has_crossed(self, stream: _WriteStream, page: int) -> bool:
+        """Return whether a stream has probably reached `page` across pages that were writable already.
+
+        A stream of private pages ends there, or it would claim the untouched part of another node.
+        """
+        table = self.region.table
+        is_near = stream.window and stream.end < page <= stream.end + _CROSSED_GROUPS * self._max_group
+        if not is_near or table.present_end(stream.end, page, True) < page:
+            return False
+        window = np.arange(stream.start, stream.end)
+        return bool(table.copysets.words[window].any() or not self.region.placement.mine(window).all())
+
+    def end_interval(self) -> None:
         """Forget the write streams, because a release revokes the access to their windows."""
         self._streams.clear()
+        self._stamp = self._stamp % 255 + 1
 
     def opened(self, span: slice) -> None:
         """Record that pages have become writable."""
         self._since_opened[span] = 0
+        self._stamps[span] = self._stamp
+
+    def is_being_written(self, page: int, count: int) -> bool:
+        """Return whether these pages have probably all become writable in the open interval."""
+        return not bytes(self._stamps.data[page : page + count]).strip(bytes([self._stamp]))
 
     def compared(self, pages: Pages, changed: Pages) -> None:
         """Record which of the writable `pages` differed from their twins."""

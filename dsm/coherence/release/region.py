@@ -83,7 +83,7 @@ class ReleaseRegion(ReleaseBase):
         patterns = AccessPatterns(self, info.options.page_size)
         self.writer = Writer(self, patterns, self._diff_stored)
         self.requester = ReleaseRequester(self, self.writer, patterns)
-        self.home = Home(self, self.requester, self.writer)
+        self.home = Home(self, self.requester, self.writer, patterns)
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions

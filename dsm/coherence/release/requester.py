@@ -192,7 +192,7 @@ class ReleaseRequester(Requester):
     def _open_group(self, page: int) -> None:
         """Make a SHARED page writable together with its write group, or ask for their homes."""
         table = self.region.table
-        first, end = self._patterns.write_group(page)
+        first, end = self._patterns.write_group(page, self._writer.batch_pages // 2)
         for low, count in self._writer.wanted_homes(page, first, end):
             self.pull(low, count)
         if table.state[page] != _SHARED:
@@ -244,6 +244,8 @@ class ReleaseRequester(Requester):
         table.transition("claim" if writable else "receive", start, count)
         if write and region.replica:
             self._writer.made_writable(start, count)
+        elif write:
+            self._patterns.opened(slice(start, start + count))
         region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
         while region.take_mark(start, count) >= 0:  # these pages were not read ahead
             pass

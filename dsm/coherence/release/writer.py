@@ -210,7 +210,7 @@ class Writer:
 
         Once `is_busy` is False again, the interval's writes have reached their homes.
         """
-        self._patterns.end_streams()
+        self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
         if not self._written:
             return NONE
