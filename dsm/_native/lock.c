@@ -43,8 +43,8 @@ static bool acquire_cell(uint32_t number, uint64_t held, uint64_t timeout_ns) {
 
 /* Once the manager is dead, the home may give the lock to another node.  Once it has removed this worker, it would not
  * notice the worker's death. */
-static bool is_attached(void) {
-  dsm_check_manager();
+static bool is_attached(bool has_just_answered) {
+  if (!has_just_answered) dsm_check_manager();
   return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);
 }
 
@@ -52,14 +52,15 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   if (!dsm_worker_runs()) return -ESRCH;
   uint64_t held = held_word(number, token), result;
   if (held && acquire_cell(number, held, (uint64_t)timeout_ns)) {
-    if (is_attached()) return 0;
+    if (is_attached(false)) return 0;
     release_cell(number, held);
   }
   if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
+  uint64_t start = dsm_now();
   int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, 0, 0);
   uint32_t status;
   if (call < 0 || dsm_call_wait((uint32_t)call, timeout_ns, &status, &result) != 1) return call;
-  if (status != 0 || !is_attached()) return call;
+  if (status != 0 || !is_attached(dsm_now() - start < (uint64_t)timeout_ns)) return call;
   dsm_call_end((uint32_t)call);
   return 0;
 }

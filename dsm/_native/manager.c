@@ -38,8 +38,12 @@ struct dsm_board {
   uint32_t doorbell_seen;
   uint32_t interval; /* counts the workers' synchronization calls */
   bool unfinished;   /* the last collection ran out of room */
-  uint32_t unpolled; /* passes since the sockets were last polled */
-  uint32_t first;    /* the worker with which the next collection begins */
+  uint32_t unpolled; /* passes since all sockets were last polled */
+  struct {
+    int fd;
+    bool is_steady; /* it was also the one before */
+  } last_ready;     /* the latest socket that was ready */
+  uint32_t first;   /* the worker with which the next collection begins */
   uint32_t count;
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct dsm_member members[DSM_WORKERS];
@@ -202,7 +206,7 @@ static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_
 #define MOST_READY 64
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
 #define RECHECK_NS 50000000
-#define POLL_EVERY 4   /* poll the sockets at least in every fourth pass, even if questions keep coming */
+#define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
 #define DELAY_NS 30000 /* how long a delayed message waits for another one */
 
 /* The bell is edge-triggered.  Each write to it is an edge, so it need not be read, which saves a system call. */
@@ -235,6 +239,32 @@ static int poll_ready(struct dsm_board *board, struct epoll_event *ready, uint32
 
 static struct dsm_link *link_of(struct dsm_board *board, int fd) {
   return (uint32_t)fd < board->links.fds ? board->links.by_fd[fd] : NULL;
+}
+
+/* Receive from the links that are ready.  Returns the number of sockets or a negative errno. */
+static int transfer_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, int64_t sleep_ns) {
+  board->unpolled = 0;
+  int count = poll_ready(board, ready, room, sleep_ns);
+  for (int i = 0; i < count; i++) {
+    struct dsm_link *link = link_of(board, ready[i].data.fd);
+    if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
+    board->last_ready.is_steady = board->last_ready.fd == ready[i].data.fd;
+    board->last_ready.fd = ready[i].data.fd;
+  }
+  return count;
+}
+
+/* The link that will probably bring the next message, or NULL. */
+static struct dsm_link *likely_link(struct dsm_board *board) {
+  struct dsm_link *link = board->last_ready.is_steady ? link_of(board, board->last_ready.fd) : NULL;
+  return link && link->node >= 0 && !link->blocked ? link : NULL;
+}
+
+/* Like transfer_ready for one link.  A message then needs one system call instead of two. */
+static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
+  uint64_t before = link->bytes_in;
+  *ready = (struct epoll_event){.events = dsm_link_transfer(link, EPOLLIN), .data.fd = link->fd};
+  return link->bytes_in != before || link->ended;
 }
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
@@ -296,18 +326,15 @@ static void end_pause(struct dsm_board *board, enum work work) {
 }
 
 /* Gather events and messages once, and offer them to the short paths.  Returns the number of events for Python. */
-static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_ns) {
+static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_ns, bool is_polling) {
   struct epoll_event ready[MOST_READY];
   int count = 0;
   uint32_t found = collect(board, wait->events, wait->max_events);
-  if (!found || ++board->unpolled == POLL_EVERY) { /* usually, no system call delays a fault */
-    board->unpolled = 0;
-    count = poll_ready(board, ready, wait->max_ready, found ? 0 : sleep_ns);
+  bool is_due = ++board->unpolled == POLL_EVERY;
+  if (!found || is_due) { /* usually, no system call delays a fault */
+    struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(board) : NULL;
+    count = likely ? transfer_from(likely, ready) : transfer_ready(board, ready, wait->max_ready, found ? 0 : sleep_ns);
     if (count < 0 && !found) return count;
-    for (int i = 0; i < count; i++) {
-      struct dsm_link *link = link_of(board, ready[i].data.fd);
-      if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
-    }
     found += collect(board, wait->events + 8 * (size_t)found, wait->max_events - found);
   }
   if (found || count > 0) end_pause(board, found ? GOT_EVENT : GOT_MESSAGE);
@@ -337,23 +364,25 @@ static void flush(struct dsm_board *board, bool all) {
 static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
   struct dsm_paths *paths = &board->paths;
   for (bool is_first = true;; is_first = false) {
-    uint64_t deadline = dsm_offer_pass(paths), now = dsm_now();
-    uint64_t end = paths->is_busy ? board->late_end : board->end;
-    if (paths->to_python || (!is_first && now >= end)) return 0;
+    uint64_t deadline = dsm_offer_pass(paths);
+    if (paths->to_python) return 0;
     flush(board, false);
+    uint64_t now = dsm_now(), end = paths->is_busy ? board->late_end : board->end;
+    if (!is_first && now >= end) return 0;
     if (paths->wants_advice) {
       wait->wants_advice = true;
       return 0;
     }
     if (!board->idle_since) board->idle_since = now;
     int64_t sleep_ns = 0;
-    if (!is_first && !all_are_waiting(board, now) &&
-        !(polling_pays(board) && dsm_poll_again(now - board->idle_since, board->spin_ns))) {
+    bool is_polling = !is_first && (all_are_waiting(board, now) ||
+                                    (polling_pays(board) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
+    if (!is_first && !is_polling) {
       flush(board, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
       sleep_ns = until == UINT64_MAX ? -1 : until > now ? (int64_t)(until - now) : 0;
     }
-    int found = serve(board, wait, sleep_ns);
+    int found = serve(board, wait, sleep_ns, is_polling);
     if (found < 0 || paths->to_python) return found;
   }
 }

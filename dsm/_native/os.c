@@ -51,12 +51,11 @@ THREAD_LOCAL struct {
   uint64_t polled_ns;  /* time in quick yields since then */
 } polling;
 
-SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns) {
-  if (waited_ns >= spin_ns) return false;
-  uint64_t before = dsm_now();
-  if (before < polling.resume_at) return false;
+SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until) {
+  uint64_t before = *now;
+  if (before >= until || before < polling.resume_at) return false;
   sched_yield();
-  uint64_t after = dsm_now();
+  uint64_t after = *now = dsm_now();
   if (after - before < SLOW_YIELD_NS) {
     polling.polled_ns += after - before;
     return true;

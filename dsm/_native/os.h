@@ -42,9 +42,9 @@ SIGNAL_SAFE uint64_t dsm_now(void); /* CLOCK_MONOTONIC in ns */
 SIGNAL_SAFE uint64_t dsm_thread_id(void);
 /* Called while spinning on a lock: let its holder run. */
 SIGNAL_SAFE void dsm_pause(void);
-/* Called between two polls of a wait that has lasted `waited_ns`.  Yields and returns true, or returns false if the
- * thread should sleep instead: after `spin_ns`, or while it competes with a computing thread. */
-SIGNAL_SAFE bool dsm_poll_again(uint64_t waited_ns, uint64_t spin_ns);
+/* Called between two polls of a wait.  Yields, updates the time `*now` and returns true, or returns false if the thread
+ * should sleep instead: from the time `until` on, or while it competes with a computing thread. */
+SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until);
 /* Sleep while `*word` is `value`; the word may be shared with other processes.  -EAGAIN if it has another value,
  * -ETIMEDOUT, -EINTR. */
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns);

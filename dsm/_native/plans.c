@@ -211,6 +211,14 @@ bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter) 
   return is_withheld;
 }
 
+bool dsm_plans_skip(struct dsm_plans *plans, uint32_t object) {
+  struct dsm_plan *plan = place_of(plans, object);
+  if (plan->object != object || plan->run_count || plans->grant_count || plans->finding_count) return false;
+  plan->grant++;
+  plans->current = plan;
+  return true;
+}
+
 void dsm_plans_resume(struct dsm_plans *plans) {
   for (struct dsm_grant *grant = plans->grants; grant < plans->grants + plans->grant_count; grant++) {
     if (grant->is_withheld) perform(plans->path, DSM_DO_RESUME, grant->waiter, NULL, NULL);

@@ -16,6 +16,7 @@
 #include <sys/syscall.h>
 
 #define LONG_PAUSE_NS 200000
+#define LONG_PAUSES 4         /* so many raise the priority; fewer also precede a burst of calls */
 #define SHORT_PAUSES 64       /* so many in a row restore the priority */
 #define SHORT_SLICE_NS 100000 /* the kernel's minimum */
 #define RAISED_NICE (-15)
@@ -85,7 +86,8 @@ void dsm_priority_restore(struct dsm_priority *priority) {
 
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
   if (pause_ns >= LONG_PAUSE_NS) {
-    if (priority->countdown && !priority->is_raised) raise_priority(priority); /* one pause may be chance */
+    if (!priority->countdown) priority->long_pauses = 0;
+    if (!priority->is_raised && ++priority->long_pauses == LONG_PAUSES) raise_priority(priority);
     priority->countdown = SHORT_PAUSES;
   } else if (priority->countdown && !--priority->countdown) {
     dsm_priority_restore(priority);

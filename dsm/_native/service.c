@@ -108,9 +108,9 @@ static void *serve(void *unused) {
       dsm_chain_check();
       dsm_poison_retry();
       dsm_maps_reserve();
-      last_upkeep = dsm_now();
+      now = last_upkeep = dsm_now();
     }
-    if (!load_relaxed(&dsm_worker.service_realtime) && dsm_poll_again(now - last_work, spin_ns)) continue;
+    if (!load_relaxed(&dsm_worker.service_realtime) && dsm_poll_again(&now, last_work + spin_ns)) continue;
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;

@@ -12,6 +12,7 @@
 #define SLOT_BITS 16 /* of a waiter, as in pages.py */
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
+#define QUIET_STEPS 32
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -23,7 +24,8 @@ struct dsm_short_io {
   struct dsm_short *path;
   struct dsm_plans *plans;
   struct dsm_discards *discards;
-  uint32_t payloads; /* long ones that are arriving */
+  uint32_t payloads;    /* long ones that are arriving */
+  uint32_t quiet_steps; /* in a row without a plan, a fault or a message */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -32,6 +34,10 @@ struct dsm_short_io {
 static uint8_t *frame_of(const region_t *region, uint64_t page) {
   return (uint8_t *)region->frames + page * region->page_size;
 }
+
+/* While workers only synchronize, the hooks skip everything that predicts accesses.  After a context switch, even code
+ * that finds nothing to do would add 5 % to a barrier. */
+static bool is_dormant(const struct dsm_short_io *io) { return io->quiet_steps >= QUIET_STEPS && !io->hooks.is_busy; }
 
 /* ---- effects ---- */
 
@@ -177,6 +183,8 @@ static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
 
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  if (event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL) return false;
+  io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
   bool write = event->op == DSM_OP_FAULT_WRITE;
@@ -194,6 +202,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
 
 static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  if (is_dormant(io)) return;
   uint64_t now = poll_holds(io);
   /* A thread that waits for another object will not arrive soon, and may even be waiting for the requester. */
   if (dsm_is_among((uint32_t)call->op, DSM_WAITING_CALLS)) io->path->defer_until = 0;
@@ -202,19 +211,23 @@ static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
 }
 
 static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, uint32_t slot) {
-  bool is_withheld = dsm_plans_grant(((struct dsm_short_io *)hooks)->plans, object, worker << SLOT_BITS | slot);
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  if (is_dormant(io) && dsm_plans_skip(io->plans, object)) return false;
+  bool is_withheld = dsm_plans_grant(io->plans, object, worker << SLOT_BITS | slot);
+  io->quiet_steps = is_withheld || is_dormant(io) ? 0 : io->quiet_steps + (io->plans->grant_count == 1);
   if (is_withheld) dsm_path_recorded(hooks);
   return is_withheld;
 }
 
 static void on_arrival(struct dsm_path *hooks, uint32_t barrier, uint64_t round, uint32_t children) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  dsm_early_arrive(io->plans, barrier, round, children, poll_holds(io));
+  if (!is_dormant(io)) dsm_early_arrive(io->plans, barrier, round, children, poll_holds(io));
 }
 
 static uint64_t on_pass(struct dsm_path *hooks) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   struct dsm_short *path = io->path;
+  if (is_dormant(io) && !io->plans->grant_count) return 0;
   if (path->deadline) dsm_short_tick(path, poll_holds(io));
   uint64_t now = dsm_now(), deadline = dsm_plans_advance(io->plans, now);
   uint64_t corked_until = dsm_early_advance(io->plans, now);
@@ -261,6 +274,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
                        const uint8_t *payload) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (header->family != DSM_FAMILY_COHERENCE) return false;
+  io->quiet_steps = 0;
   /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
   if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());
   if (header->kind == DATA && payload) {

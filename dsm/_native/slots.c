@@ -196,8 +196,11 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
     dsm_block_signals(&mask);
     atomic_fetch_add(pollers, 1);
   }
-  for (uint64_t waited = 0; !has_ended && dsm_poll_again(waited, spin_ns); waited = dsm_now() - start) {
-    if (stands_in) stand_in_for_service();
+  for (uint64_t now = start; !has_ended && dsm_poll_again(&now, start + spin_ns);) {
+    if (stands_in && dsm_has_commands()) {
+      stand_in_for_service();
+      now = dsm_now();
+    }
     has_ended = is_over(slot, generation, status, result);
   }
   if (stands_in) {

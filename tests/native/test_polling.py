@@ -26,7 +26,7 @@ void reset(void) { memset(&polling, 0, sizeof polling); }
 int polls(int after_ns, int takes_ns, int waited_ns, int spin_ns) {
   clock_ns += after_ns;
   yield_ns = takes_ns;
-  return dsm_poll_again(waited_ns, spin_ns);
+  return dsm_poll_again(&(uint64_t){clock_ns}, clock_ns - waited_ns + spin_ns);
 }
 """
 
