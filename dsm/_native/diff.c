@@ -294,6 +294,8 @@ static inline bool selected(struct selection *selection, uint64_t page) {
 #ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23
 #endif
+#define FAULT_AROUND_BYTES 65536 /* by default, the kernel maps this much of a file at a read fault */
+
 /* Allocate frames [page, end) and map them in this process.  That takes 2 us a page, while a store into a hole takes 6
  * us.  A failure does no harm. */
 static void prepare(uint64_t frames, int frames_fd, uint32_t page_shift, uint64_t page, uint64_t end) {
@@ -301,8 +303,13 @@ static void prepare(uint64_t frames, int frames_fd, uint32_t page_shift, uint64_
   if (bytes <= DSM_FEW_BYTES) return;
   off_t hole = lseek(frames_fd, (off_t)at, SEEK_HOLE);
   if (hole < 0) return;
-  if ((uint64_t)hole < at + bytes && fallocate(frames_fd, FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)bytes) != 0) return;
-  madvise((void *)(frames + at), bytes, MADV_POPULATE_WRITE);
+  if ((uint64_t)hole >= at + bytes) {
+    /* Most such frames are mapped already, and madvise would still visit each of them. */
+    for (uint64_t offset = 0; offset < bytes; offset += FAULT_AROUND_BYTES)
+      (void)*(volatile char *)(frames + at + offset);
+  } else if (fallocate(frames_fd, FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)bytes) == 0) {
+    madvise((void *)(frames + at), bytes, MADV_POPULATE_WRITE);
+  }
 }
 
 /* Prepare the frames to which this process has not stored before. */

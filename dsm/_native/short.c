@@ -149,21 +149,23 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
   return true;
 }
 
-void dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write, uint64_t mark,
-                     uint64_t window, uint64_t now) {
+uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write,
+                         uint64_t mark, uint64_t window, uint64_t now) {
   set_time(path, now);
   path->frontier = (number << REGION_SHIFT) + page + count;
   region_t *region;
-  for (uint64_t end = page + count; page < end && (region = available(path, number, page, 1));) {
-    if (!allows_bulk(path, region)) return;
+  uint64_t end = page + count;
+  while (page < end && (region = available(path, number, page, 1))) {
+    if (!allows_bulk(path, region)) break;
     const message_t pages = {.page = page, .flags = write ? WRITE : 0};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
-    if (!request) return;
+    if (!request) break;
     request->mark = write ? NO_MARK : mark;
     request->window = window;
     page = request->asked.page + request->asked.count;
     dsm_drain(path);
   }
+  return path->is_stuck ? end - page : 0;
 }
 
 bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now) {

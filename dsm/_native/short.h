@@ -220,8 +220,9 @@ void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t ti
 /* A worker has made a synchronization call, so the instruction that it faulted on is complete. */
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
 void dsm_short_tick(struct dsm_short *path, uint64_t now);
-/* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged. */
-void dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, bool write, uint64_t mark,
-                     uint64_t window, uint64_t now);
+/* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged.
+ * Returns how many pages at the end were left out because the engine has to run first. */
+uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, bool write,
+                         uint64_t mark, uint64_t window, uint64_t now);
 
 #endif

@@ -285,10 +285,13 @@ class Handover:
         for region, runs, write in proposals:
             window = sum(count for _, count, _ in runs)
             for page, count, mark in runs:
-                if (start := max(0, page)) < page + count:
-                    lib.dsm_short_ahead(
-                        self.native, region, start, page + count - start, write, mark & _NO_MARK, window, now
+                start, end = max(0, page), page + count
+                if start < end and (
+                    left := lib.dsm_short_ahead(
+                        self.native, region, start, end - start, write, mark & _NO_MARK, window, now
                     )
+                ):
+                    self._propose(region, [(end - left, left, mark)], write)
 
     # -- from C to the engine ----------------------------------------------------------------------------
 

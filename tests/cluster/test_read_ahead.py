@@ -111,3 +111,14 @@ def _write_borders(node, rows):
 def test_sparse_writes_after_a_scan_allocate_little_memory():
     with Cluster(nodes=1) as cluster:
         assert cluster.workers[0].call(_write_borders, 64) < 16 << 20
+
+
+def _sum_filled(node):
+    before = node.statistics().faults_read
+    assert node.array("filled", (16384, 512), fill=1.0).sum() == 16384 * 512
+    return node.statistics().faults_read - before
+
+
+def test_a_scan_of_untouched_pages_with_a_fill_value_needs_few_faults(two):
+    """The engine fills these pages, so it interrupts the short path in the middle of each window."""
+    assert two.workers[0].call(_sum_filled) < 16384 / 100
