@@ -23,7 +23,6 @@
 #include "simd.h"
 
 #include <fcntl.h>
-#include <sys/mman.h>
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
@@ -291,9 +290,6 @@ static inline bool selected(struct selection *selection, uint64_t page) {
   return selection->rows < selection->end && selection->rows[0] <= page;
 }
 
-#ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23
-#endif
 #define FAULT_AROUND_BYTES 65536 /* by default, the kernel maps this much of a file at a read fault */
 
 /* Allocate frames [page, end) and map them in this process.  That takes 2 us a page, while a store into a hole takes 6
@@ -308,7 +304,7 @@ static void prepare(uint64_t frames, int frames_fd, uint32_t page_shift, uint64_
     for (uint64_t offset = 0; offset < bytes; offset += FAULT_AROUND_BYTES)
       (void)*(volatile char *)(frames + at + offset);
   } else if (fallocate(frames_fd, FALLOC_FL_KEEP_SIZE, (off_t)at, (off_t)bytes) == 0) {
-    madvise((void *)(frames + at), bytes, MADV_POPULATE_WRITE);
+    dsm_populate((void *)(frames + at), bytes, true);
   }
 }
 

@@ -126,24 +126,18 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
   return level;
 }
 
-/* True if the memory before an offset is in use without gaps, so a scan has probably reached the offset. */
-SIGNAL_SAFE static bool follows_used_memory(const struct dsm_region *region, uint64_t offset) {
-  unsigned char is_resident[RESIDENT_PAGES];
-  uint64_t bytes = RESIDENT_PAGES * dsm_worker.os_page;
-  if (offset < bytes || mincore((void *)(region->address + offset - bytes), bytes, is_resident)) return false;
-  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
-    if (!(is_resident[i] & 1)) return false;
-  }
-  return true;
-}
-
 /* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
  * faults, except on the last pages: only real accesses to them show that the scan continues. */
 SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t offset = page << region->page_shift, bytes = (end - page) << region->page_shift;
   uint64_t tail = RESIDENT_PAGES * dsm_worker.os_page;
-  if (region->on_disk || bytes <= tail || !follows_used_memory(region, offset)) return;
-  dsm_populate((void *)(region->address + offset), bytes - tail);
+  if (region->on_disk || bytes <= tail || offset < tail) return;
+  unsigned char is_resident[RESIDENT_PAGES + 1];
+  if (mincore((void *)(region->address + offset - tail), tail + dsm_worker.os_page, is_resident)) return;
+  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
+    if (!(is_resident[i] & 1)) return; /* a scan would have left no gaps */
+  }
+  dsm_populate((void *)(region->address + offset), bytes - tail, !(is_resident[RESIDENT_PAGES] & 1));
 }
 
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */

@@ -13,6 +13,7 @@
 
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22
+#define MADV_POPULATE_WRITE 23
 #endif
 
 #define SECOND UINT64_C(1000000000)
@@ -131,8 +132,10 @@ SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes) {
   madvise(map, bytes, MADV_DONTDUMP);
 }
 
-/* MADV_POPULATE_WRITE would map one page at a time. */
-SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes) { madvise(start, bytes, MADV_POPULATE_READ); }
+/* Reading maps many existing pages in each step.  Writing maps one, but makes its first store cheaper. */
+SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes, bool is_untouched) {
+  madvise(start, bytes, is_untouched ? MADV_POPULATE_WRITE : MADV_POPULATE_READ);
+}
 
 void *dsm_map_file(int fd, uint64_t bytes, bool writable) {
   struct stat file;

@@ -268,9 +268,6 @@ int dsm_region_close(uint32_t number) {
 
 /* ---- mapping pages as wanted ---- */
 
-#ifndef MADV_POPULATE_READ
-#define MADV_POPULATE_READ 22
-#endif
 #define POPULATE_MIN_PAGES 16 /* shorter runs of OS pages are not worth the system calls */
 
 /* Fill the kernel's page table for writable frames, so that their first stores do not trap one by one.  Untouched
@@ -286,7 +283,7 @@ static void populate(struct dsm_region *region, uint64_t page, uint64_t end) {
     if (mincore((void *)at, count * size, resident) != 0) return;
     for (uint64_t low = 0, high = 0; low < count; low = ++high) {
       while (high < count && (resident[high] & 1)) high++;
-      if (high > low) madvise((void *)(at + low * size), (high - low) * size, MADV_POPULATE_READ);
+      if (high > low) dsm_populate((void *)(at + low * size), (high - low) * size, false);
     }
     at += count * size;
     left -= count;

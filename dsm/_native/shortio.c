@@ -258,7 +258,9 @@ static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm
   if (!region) return NULL;
   io->payloads++;
   /* A plan's frames are usually still mapped from its last step. */
-  if (!(region->notes[header->page] & DSM_NOTE_PLANNED)) dsm_populate(frame_of(region, header->page), header->length);
+  if (!(region->notes[header->page] & DSM_NOTE_PLANNED)) {
+    dsm_populate(frame_of(region, header->page), header->length, !region->counters[DSM_COUNT_VERSIONS][header->page]);
+  }
   return frame_of(region, header->page);
 }
 
