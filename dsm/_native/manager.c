@@ -41,7 +41,7 @@ struct dsm_board {
   uint32_t unpolled; /* passes since all sockets were last polled */
   struct {
     int fd;
-    bool is_steady; /* it was also the one before */
+    bool is_steady; /* epoll has reported it twice in a row */
   } last_ready;     /* the latest socket that was ready */
   uint32_t first;   /* the worker with which the next collection begins */
   uint32_t count;

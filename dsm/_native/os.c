@@ -132,7 +132,7 @@ SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes) {
   madvise(map, bytes, MADV_DONTDUMP);
 }
 
-/* Reading maps many existing pages in each step.  Writing maps one, but makes its first store cheaper. */
+/* MADV_POPULATE_READ maps many existing pages per fault.  MADV_POPULATE_WRITE maps one, but also sets its dirty bit. */
 SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes, bool is_untouched) {
   madvise(start, bytes, is_untouched ? MADV_POPULATE_WRITE : MADV_POPULATE_READ);
 }

@@ -5,6 +5,8 @@
 
 /* ---- for hooks ---- */
 
+bool dsm_is_call(const struct dsm_event *event) { return event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL; }
+
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) {
   const struct dsm_links *links = path->paths->links;
   return node < links->nodes && links->by_node[node];
@@ -67,8 +69,7 @@ static void sort_no_reply_first(struct dsm_event *events, uint32_t count) {
 }
 
 static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
-  bool is_call = event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL;
-  for (uint32_t i = 0; is_call && i < paths->count && !paths->to_python; i++) {
+  for (uint32_t i = 0; dsm_is_call(event) && i < paths->count && !paths->to_python; i++) {
     if (paths->added[i]->call) paths->added[i]->call(paths->added[i], event);
   }
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {

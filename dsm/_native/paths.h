@@ -62,6 +62,8 @@ struct dsm_path {
   struct dsm_paths *paths;
 };
 
+/* True unless the event is about pages. */
+bool dsm_is_call(const struct dsm_event *event);
 /* True if this node has a link to `node`. */
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
 /* Send a message after all that C or Python has sent to `node` so far.  This fills in magic, version and epoch, and

@@ -93,7 +93,8 @@ struct dsm_plans {
 
 /* An object was granted to a waiting thread.  True if the thread must wait for DSM_DO_RESUME. */
 bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter);
-/* Like dsm_plans_grant for a step without findings, if the object's plan is empty.  Otherwise return false. */
+/* Like dsm_plans_grant for a step without findings, if the object's plan is empty.  Otherwise return false.
+ * Each thread counts as a step, which only ends the planner's pauses sooner. */
 bool dsm_plans_skip(struct dsm_plans *plans, uint32_t object);
 /* Do what is due, unless Python has yet to read a report.  Returns when to call this again; 0: after any event. */
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now);

@@ -16,7 +16,7 @@
 #include <sys/syscall.h>
 
 #define LONG_PAUSE_NS 200000
-#define LONG_PAUSES 4         /* so many raise the priority; fewer also precede a burst of calls */
+#define LONG_PAUSES 4         /* this many raise the priority; fewer also occur before a burst of calls */
 #define SHORT_PAUSES 64       /* so many in a row restore the priority */
 #define SHORT_SLICE_NS 100000 /* the kernel's minimum */
 #define RAISED_NICE (-15)

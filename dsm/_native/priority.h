@@ -8,7 +8,7 @@
 /* Starts as zeros. */
 struct dsm_priority {
   uint32_t countdown;   /* short pauses until the latest long one is forgotten */
-  uint32_t long_pauses; /* that are not forgotten, until the priority is raised */
+  uint32_t long_pauses; /* since `countdown` was last 0 */
   bool is_raised;
   bool has_nice; /* the nice value was lowered too */
 };

@@ -35,9 +35,15 @@ static uint8_t *frame_of(const region_t *region, uint64_t page) {
   return (uint8_t *)region->frames + page * region->page_size;
 }
 
+static bool has_work(const struct dsm_short *path) {
+  return path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
+}
+
 /* While workers only synchronize, the hooks skip everything that predicts accesses.  After a context switch, even code
  * that finds nothing to do would add 5 % to a barrier. */
-static bool is_dormant(const struct dsm_short_io *io) { return io->quiet_steps >= QUIET_STEPS && !io->hooks.is_busy; }
+static bool is_dormant(const struct dsm_short_io *io) {
+  return io->quiet_steps >= QUIET_STEPS && !io->hooks.is_busy && !has_work(io->path);
+}
 
 /* ---- effects ---- */
 
@@ -183,7 +189,7 @@ static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
 
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  if (event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL) return false;
+  if (dsm_is_call(event)) return false;
   io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
@@ -202,7 +208,10 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
 
 static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  if (is_dormant(io)) return;
+  if (is_dormant(io)) {
+    io->path->trails[call->worker].calls++;
+    return;
+  }
   uint64_t now = poll_holds(io);
   /* A thread that waits for another object will not arrive soon, and may even be waiting for the requester. */
   if (dsm_is_among((uint32_t)call->op, DSM_WAITING_CALLS)) io->path->defer_until = 0;
@@ -212,10 +221,17 @@ static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
 
 static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, uint32_t slot) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  if (is_dormant(io) && dsm_plans_skip(io->plans, object)) return false;
+  if (is_dormant(io)) {
+    if (dsm_plans_skip(io->plans, object)) return false;
+    io->quiet_steps = 0;
+  }
   bool is_withheld = dsm_plans_grant(io->plans, object, worker << SLOT_BITS | slot);
-  io->quiet_steps = is_withheld || is_dormant(io) ? 0 : io->quiet_steps + (io->plans->grant_count == 1);
-  if (is_withheld) dsm_path_recorded(hooks);
+  if (is_withheld) {
+    io->quiet_steps = 0;
+    dsm_path_recorded(hooks);
+  } else if (io->plans->grant_count == 1) { /* further grants belong to the same step */
+    io->quiet_steps++;
+  }
   return is_withheld;
 }
 
@@ -233,7 +249,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   uint64_t corked_until = dsm_early_advance(io->plans, now);
   dsm_migration_advance(io->plans, now);
   hooks->is_corked = corked_until != 0;
-  hooks->is_busy = path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
+  hooks->is_busy = has_work(path);
   return dsm_earlier(dsm_earlier(deadline, corked_until), path->deadline);
 }
 

@@ -177,13 +177,15 @@ SIGNAL_SAFE static bool is_over(struct dsm_slot *slot, uint32_t generation, uint
   return true;
 }
 
-SIGNAL_SAFE static void stand_in_for_service(void) {
-  if (!dsm_has_commands()) return;
+/* Returns false if there was nothing to do. */
+SIGNAL_SAFE static bool stand_in_for_service(void) {
+  if (!dsm_has_commands()) return false;
   if (dsm_try_commands()) {
     dsm_ring();
   } else {
     dsm_nudge(dsm_worker.board, dsm_worker.options.nudge_fd);
   }
+  return true;
 }
 
 /* Poll for the answer.  If commands are likely, also run them (commands.c). */
@@ -197,10 +199,7 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
     atomic_fetch_add(pollers, 1);
   }
   for (uint64_t now = start; !has_ended && dsm_poll_again(&now, start + spin_ns);) {
-    if (stands_in && dsm_has_commands()) {
-      stand_in_for_service();
-      now = dsm_now();
-    }
+    if (stands_in && stand_in_for_service()) now = dsm_now();
     has_ended = is_over(slot, generation, status, result);
   }
   if (stands_in) {

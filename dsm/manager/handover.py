@@ -151,7 +151,7 @@ class Handover:
         self._held: set[int] = set()
         self._has_holds = False
         #: The runs that read-ahead has proposed and C has yet to request: region, runs, write.
-        self._proposals: list[tuple[int, Proposal, bool]] = []
+        self._proposals: list[tuple[int, Proposal, bool, int]] = []
 
     def add_region(self, info: RegionInfo) -> Reservations | None:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
@@ -278,20 +278,20 @@ class Handover:
 
     def _propose(self, region: int, runs: Proposal, write: bool) -> None:
         if runs:
-            self._proposals.append((region, runs, write))
+            self._proposals.append((region, runs, write, sum(count for _, count, _ in runs)))
 
     def _request_proposals(self, now: int) -> None:
         proposals, self._proposals = self._proposals, []
-        for region, runs, write in proposals:
-            window = sum(count for _, count, _ in runs)
+        for region, runs, write, window in proposals:
             for page, count, mark in runs:
                 start, end = max(0, page), page + count
-                if start < end and (
-                    left := lib.dsm_short_ahead(
-                        self.native, region, start, end - start, write, mark & _NO_MARK, window, now
-                    )
-                ):
-                    self._propose(region, [(end - left, left, mark)], write)
+                if start >= end:
+                    continue
+                left = lib.dsm_short_ahead(
+                    self.native, region, start, end - start, write, mark & _NO_MARK, window, now
+                )
+                if left:  # the engine must run first, so continue at the next hand-over
+                    self._proposals.append((region, [(end - left, left, mark)], write, window))
 
     # -- from C to the engine ----------------------------------------------------------------------------
 

@@ -71,7 +71,7 @@ def share_units(node, name, steps):
 
 @patch("dsm.worker.synchronization.locks._PATIENCE_NS", 10**10)
 def take_turns(node, name, steps):
-    """With the usual patience, a holder that is descheduled would send the waiters to Python's queue."""
+    """After the usual 1 ms, a holder that is descheduled would send the waiters to Python's queue."""
     lock = node.lock(name)
     for _ in range(steps):
         node.barrier()

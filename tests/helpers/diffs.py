@@ -61,7 +61,7 @@ class Plain:
             "-shared",
             "-fPIC",
         ]
-        sources = [str(NATIVE / name) for name in ("diff.c",)]
+        sources = [str(NATIVE / name) for name in ("diff.c", "os.c")]
         subprocess.run(["gcc", *flags, "-shared", "-fPIC", *sources, "-o", str(library)], check=True)
         self.library = ctypes.CDLL(str(library))
         self.library.dsm_diff.restype = ctypes.c_int64

@@ -70,6 +70,7 @@ KNOWN_SEEDS = {
     ("short", "unfinished-pin-ignored"): 9,
     ("short", "dead-node-asked"): 2,
     ("short_release", "copy-not-noted"): 20,
+    ("plans", "deferred-forever"): 569,
     ("plans", "revocation-overtakes"): 29,
     ("metadata", "support-assumed"): 3,
     ("pages", "commit-stamped-late"): 8,

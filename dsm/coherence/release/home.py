@@ -4,8 +4,7 @@ The home's own bit is never set in a copyset.  At the home of a page, INVALID me
 no node has touched it, so there is nothing to send.  EXCLUSIVE with an empty copyset means that it is
 *private*: this node's workers write to it without being tracked.  The first request from another node
 therefore waits until all workers have lost write access (ordering rule 8).  After that, the first write in
-each interval faults, so the home notices the write without a twin.  If both nodes are writing to the page,
-the workers keep their access instead, and the page counts as written.
+each interval faults, so the home notices the write without a twin.
 
 Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
 read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
@@ -159,13 +158,10 @@ class Home:
                 self._split_run(message, page, count, pinned)
                 return
             if pinned.all():
-                self._serve_writable(message, page, count)
+                self._serve_pinned(message, page, count)
                 return
         if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
             copysets = table.copysets.word[page : page + count]
-            if self._is_written_by_both(message, page, count) and not any(copysets):
-                self._serve_writable(message, page, count)
-                return
             if message.flags & _HOME or not any(copysets):
                 self.lower(page, count)
                 self._enqueue(message, page, count)
@@ -178,16 +174,12 @@ class Home:
             return
         self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
 
-    def _is_written_by_both(self, message: Message, page: int, count: int) -> bool:
-        """Whether a revocation would probably only make this node's workers fault on a run again."""
-        return message.flags == _WRITE and count > 1 and self._patterns.is_being_written(page, count)
-
     def _split_run(self, message: Message, page: int, count: int, alike: npt.NDArray[np.bool_]) -> None:
         cut = int(np.flatnonzero(alike != alike[0])[0])
         self._serve_run(message, page, cut)
         self._serve_run(message, page + cut, count - cut)
 
-    def _serve_writable(self, message: Message, page: int, count: int) -> None:
+    def _serve_pinned(self, message: Message, page: int, count: int) -> None:
         """Send pages that stay writable, and track them.  Their home cannot move until the pin ends."""
         if message.flags & _HOME:
             self._enqueue(message, page, count)
@@ -210,8 +202,16 @@ class Home:
         pages = np.arange(page, page + count)
         self.writer.send_diffs(self.writer.twinned(pages), in_round=False)
         self.region.table.transition("downgraded", page, count)
+        is_shared = self._is_written_by_both(page, count)
         self.resume(pages)
+        if is_shared:  # make twins now, or this node's workers would fault on the pages again
+            self.requester.ask_ahead(page, count, True)
         self.requester.serve_waiters(page, count)
+
+    def _is_written_by_both(self, page: int, count: int) -> bool:
+        """True if another node is waiting to write to a run that this node has probably not finished."""
+        has_writer = any(message.flags == _WRITE for message in self.queue.get(page, ()))
+        return has_writer and count > 1 and self._patterns.is_being_written(page, count)
 
     def _enqueue(self, message: Message, page: int, count: int) -> None:
         self.queue.setdefault(page, []).append(_part_of(message, page, count))

@@ -144,7 +144,8 @@ class AccessPatterns:
     def write_group(self, page: int, most: int = 0) -> tuple[int, int]:
         """Return the range (first, end) whose SHARED pages become writable together with `page`.
 
-        It may have `most` pages on each side, if that is more than a window of read-ahead.
+        It has up to `most` pages on each side.  That limit is at least a window of read-ahead, and at most a
+        bulk window.
         """
         if not self.written[page]:
             return page, page + 1
