@@ -42,7 +42,7 @@ static bool acquire_cell(uint32_t number, uint64_t held, uint64_t timeout_ns) {
 }
 
 /* Once the manager is dead, the home may give the lock to another node.  Once it has removed this worker, it would not
- * notice the worker's death.  A manager that has just answered was alive, which saves a system call. */
+ * notice the worker's death.  A manager that has just answered is alive, so it needs no check. */
 static bool is_attached(bool has_just_answered) {
   if (!has_just_answered) dsm_check_manager();
   return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);

@@ -42,8 +42,8 @@ SIGNAL_SAFE uint64_t dsm_now(void); /* CLOCK_MONOTONIC in ns */
 SIGNAL_SAFE uint64_t dsm_thread_id(void);
 /* Called while spinning on a lock: let its holder run. */
 SIGNAL_SAFE void dsm_pause(void);
-/* Called between two polls of a wait.  Yields, updates the time `*now` and returns true, or returns false if the thread
- * should sleep instead: from the time `until` on, or while it competes with a computing thread. */
+/* Called between two polls of a wait.  Yields, updates `*now` and returns true.  Returns false if the thread should
+ * sleep instead, because `until` has passed or it competes with a computing thread. */
 SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until);
 /* Sleep while `*word` is `value`; the word may be shared with other processes.  -EAGAIN if it has another value,
  * -ETIMEDOUT, -EINTR. */
@@ -68,8 +68,8 @@ SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace);
 /* Exclude a map from forked children and from core dumps.  A dump would allocate every page of a memory file. */
 SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes);
 /* Enter shared memory into the page tables, for writing too if it is writable.  This costs less than a page fault of
- * the kernel for each page, but allocates the untouched ones.  `is_untouched` is a guess.  This does nothing before
- * Linux 5.14. */
+ * the kernel for each page, but allocates the untouched ones.  A wrong `is_untouched` costs only time.  This does
+ * nothing before Linux 5.14. */
 SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes, bool is_untouched);
 /* Map the first `bytes` of a shared file, with dsm_exclude.  NULL with errno on failure. */
 void *dsm_map_file(int fd, uint64_t bytes, bool writable);

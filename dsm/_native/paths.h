@@ -62,7 +62,7 @@ struct dsm_path {
   struct dsm_paths *paths;
 };
 
-/* True unless the event is about pages. */
+/* True for a call from Python and for the report of a full meeting. */
 bool dsm_is_call(const struct dsm_event *event);
 /* True if this node has a link to `node`. */
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);

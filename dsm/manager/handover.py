@@ -150,7 +150,7 @@ class Handover:
         #: Keys of the pages that are reserved for their hold time.
         self._held: set[int] = set()
         self._has_holds = False
-        #: The runs that read-ahead has proposed and C has yet to request: region, runs, write.
+        #: Read-ahead for C to request, as (region, runs, write, pages in the whole window).
         self._proposals: list[tuple[int, Proposal, bool, int]] = []
 
     def add_region(self, info: RegionInfo) -> Reservations | None:

@@ -37,7 +37,7 @@ _WRITE_MEMORY = 4
 _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
 #: Number of faults needed to start a stream with gaps.  Fewer would often be close together by chance.
 _GAPPED_FAULTS = 4
-#: A stream continues behind pages that were writable already, unless they exceed this many of its windows.
+#: A stream can cross pages that are already writable, up to this many times its largest window.
 _CROSSED_GROUPS = 4
 
 
@@ -144,8 +144,8 @@ class AccessPatterns:
     def write_group(self, page: int, most: int = 0) -> tuple[int, int]:
         """Return the range (first, end) whose SHARED pages become writable together with `page`.
 
-        It has up to `most` pages on each side.  That limit is at least a window of read-ahead, and at most a
-        bulk window.
+        The range extends at most `most` pages each way.  `most` is first raised to a window of read-ahead, or
+        cut to a bulk window.
         """
         if not self.written[page]:
             return page, page + 1
@@ -200,7 +200,7 @@ class AccessPatterns:
         return bool(table.copysets.words[window].any() or not self.region.placement.mine(window).all())
 
     def end_interval(self) -> None:
-        """Forget the write streams, because a release revokes the access to their windows."""
+        """Start a new interval without write streams, because a release revokes access to their windows."""
         self._streams.clear()
         self._stamp = self._stamp % 255 + 1
 
