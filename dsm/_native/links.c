@@ -10,7 +10,7 @@
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
  * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest
- * there.
+ * there.  Only a payload for unallocated frames passes through the buffer, on its way into their file.
  */
 #include "links.h"
 #include "os.h"
@@ -289,9 +289,19 @@ void dsm_links_flush(struct dsm_links *links, bool all) {
 
 /* ---- receiving ---- */
 
+/* Copy the next bytes of the long payload from the buffer to its sink. */
+static void store(const struct dsm_link *link, const uint8_t *data, uint32_t bytes) {
+  uint32_t at = link->length - link->missing;
+  if (!link->sink) return;
+  if (link->sink_fd >= 0 && pwrite(link->sink_fd, data, bytes, (off_t)(link->sink_offset + at)) == bytes) return;
+  memcpy(link->sink + at, data, bytes);
+}
+
 static ssize_t read_to_sink(struct dsm_link *link) {
-  if (!link->sink) {
-    return recv(link->fd, link->buffer, link->missing < link->capacity ? link->missing : link->capacity, 0);
+  if (!link->sink || link->sink_fd >= 0) {
+    ssize_t count = recv(link->fd, link->buffer, link->missing < link->capacity ? link->missing : link->capacity, 0);
+    if (count > 0) store(link, link->buffer, (uint32_t)count);
+    return count;
   }
   struct iovec vector[2] = {{link->sink + (link->length - link->missing), link->missing},
                             {link->buffer, AFTER_SINK_BYTES}};
@@ -367,11 +377,17 @@ void dsm_link_begin(struct dsm_link *link, uint32_t length) {
   link->sink = NULL;
 }
 
-void dsm_link_sink(struct dsm_link *link, char *payload) {
-  link->sink = payload;
+void dsm_link_set_sink(struct dsm_link *link, struct dsm_sink sink) {
+  link->sink = sink.memory;
+  link->sink_fd = sink.fd;
+  link->sink_offset = sink.offset;
   if (!link->missing) return; /* the buffer already holds later messages */
   uint32_t held = link->end - link->start;
-  if (payload) memcpy(payload + (link->length - link->missing), link->buffer + link->start, held);
+  store(link, link->buffer + link->start, held);
   link->missing -= held;
   link->start = link->end;
+}
+
+void dsm_link_sink(struct dsm_link *link, char *payload) {
+  dsm_link_set_sink(link, (struct dsm_sink){.memory = payload, .fd = -1});
 }

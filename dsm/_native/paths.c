@@ -101,12 +101,13 @@ static bool offer_message(struct dsm_paths *paths, const struct dsm_link *link, 
 static void offer_header(struct dsm_paths *paths, struct dsm_link *link, const struct dsm_header *header) {
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
-    void *sink = path->header ? path->header(path, (uint32_t)link->node, header) : NULL;
-    if (!sink) continue;
+    if (!path->header) continue;
+    struct dsm_sink sink = path->header(path, (uint32_t)link->node, header);
+    if (!sink.memory) continue;
     link->receiver = path;
     memcpy(link->arriving, header, sizeof *header);
     dsm_link_begin(link, header->length);
-    dsm_link_sink(link, sink);
+    dsm_link_set_sink(link, sink);
     return;
   }
 }

@@ -35,6 +35,13 @@ struct dsm_event {
   uint64_t worker, slot, op, object, a, b, c, ip;
 };
 
+/* Where a long payload belongs. */
+struct dsm_sink {
+  void *memory; /* NULL: the hook does not take the payload */
+  int fd;       /* -1, or the file that `memory` maps.  Writing to it saves the page faults of unallocated memory. */
+  uint64_t offset;
+};
+
 /* A short path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
   /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
@@ -42,9 +49,9 @@ struct dsm_path {
   /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
-  /* A long payload has begun to arrive.  Return memory for it, or NULL.  When it is complete, `message` gets the header
-   * again, with NULL as its payload. */
-  void *(*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
+  /* A long payload has begun to arrive.  When it is complete, `message` gets the header again, with NULL as its
+   * payload. */
+  struct dsm_sink (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
   /* A worker's synchronization call is about to be offered. */
   void (*call)(struct dsm_path *path, const struct dsm_event *event);
   /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until

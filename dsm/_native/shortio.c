@@ -268,16 +268,16 @@ static const region_t *awaits(struct dsm_short_io *io, uint32_t sender, const st
   return region && header->length == message.count * region->page_size ? region : NULL;
 }
 
-static void *on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
+static struct dsm_sink on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   const region_t *region = awaits(io, sender, header);
-  if (!region) return NULL;
+  if (!region) return (struct dsm_sink){.memory = NULL};
   io->payloads++;
-  /* A plan's frames are usually still mapped from its last step. */
-  if (!(region->notes[header->page] & DSM_NOTE_PLANNED)) {
-    dsm_populate(frame_of(region, header->page), header->length, !region->counters[DSM_COUNT_VERSIONS][header->page]);
-  }
-  return frame_of(region, header->page);
+  struct dsm_sink sink = {frame_of(region, header->page), -1, header->page * region->page_size};
+  if (region->notes[header->page] & DSM_NOTE_PLANNED) return sink; /* usually still mapped from the plan's last step */
+  if (!region->counters[DSM_COUNT_VERSIONS][header->page]) sink.fd = region->frames_fd;
+  if (sink.fd < 0) dsm_populate(sink.memory, header->length, false);
+  return sink;
 }
 
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */

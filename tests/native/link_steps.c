@@ -23,6 +23,8 @@ static uint32_t starts[MESSAGES + 1], messages_seen, calls_seen, calls_posted, t
 static uint32_t payloads_taken, payloads_adopted, advised;
 static uint64_t alarm_time;
 static char *sink;
+static int file_fd; /* the paths receive into this file, or into its map */
+static char *file_map;
 
 static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
 static uint32_t some_size(void) { return below(8) ? below(below(2) ? 3 : 200) : below(LONGEST + 1); }
@@ -51,16 +53,16 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   if (!take(path, true, header->request)) return false;
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
   dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
-  if (!payload) {
-    payloads_taken++;
-    free(sink);
-  }
+  payloads_taken += !payload;
   return true;
 }
 
-static void *on_header(struct dsm_path *path, uint32_t sender, const struct dsm_header *header) {
+static struct dsm_sink on_header(struct dsm_path *path, uint32_t sender, const struct dsm_header *header) {
   assert(sender == PEER && header->request == messages_seen && header->length > DSM_INLINE_BYTES);
-  return below(2) ? NULL : (sink = malloc(header->length));
+  uint32_t offset = below(LONGEST);
+  sink = below(2) ? NULL : file_map + offset;
+  const int descriptors[] = {-1, file_fd, file_fd, INT32_MAX}; /* writing to the last one fails */
+  return (struct dsm_sink){sink, descriptors[below(4)], offset};
 }
 
 static uint64_t on_pass(struct dsm_path *path) {
@@ -105,7 +107,7 @@ static bool handle(struct dsm_link *link, uint32_t news) {
   assert(!(news & DSM_LINK_ENDED));
   if (news & DSM_LINK_RECEIVED) {
     deliver(link, sink);
-    free(sink);
+    if ((uintptr_t)sink - (uintptr_t)file_map >= LONGEST) free(sink);
   }
   for (uint32_t at = link->first; news & DSM_LINK_MESSAGES && at < link->start;) {
     assert(!memcmp(link->buffer + at, stream + starts[messages_seen], HEADER));
@@ -152,6 +154,8 @@ int main(int argc, char **argv) {
   assert(!dsm_board_add_path(board, &first) && !dsm_board_add_path(board, &second));
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
   dsm_links_set_epoch(links, EPOCH);
+  file_fd = memory_file(2 * LONGEST);
+  file_map = dsm_map_file(file_fd, 2 * LONGEST, true);
   uint64_t events[16];
   uint32_t ready[2];
   struct dsm_wait wait = {.events = events, .ready = ready, .max_events = 2, .max_ready = 1};
