@@ -51,7 +51,7 @@ struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, cons
     if (!is_usable(path, directory_of(region, page))) continue;
     uint64_t stop = page + 1, limit = MIN(end, request_end(region, page));
     while (stop < limit && states[stop] == states[page] && !(notes[stop] & DSM_NOTE_BUSY)) stop++;
-    /* Ownership is never speculative. */
+    /* Only a transaction can take pages from their owner. */
     return ask(path, region, flags & WRITE ? GET : AHEAD, page, stop - page, flags, like->value);
   }
   return NULL;
@@ -147,7 +147,9 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->stamps && pages.flags & WRITE) memset(region->stamps + pages.page, current_stamp(region), pages.count);
+    if (region->stamps && pages.flags & WRITE && (pages.count == 1 || pages.flags & PLANNED)) {
+      memset(region->stamps + pages.page, current_stamp(region), pages.count);
+    }
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       /* A plan must not hide false sharing from the page table. */

@@ -122,7 +122,7 @@ static enum outcome serve_as_directory(struct dsm_short *path, region_t *region,
   } else if (!is_ahead) {
     if (owner == run.node && !(run.flags & HAVE && copyset & BIT(owner))) return REFUSED; /* an impossible request */
     begin_transaction(path, region, &run);
-  } else if (is_busy || owner == run.node || copyset & BIT(run.node)) {
+  } else if (is_busy || owner == run.node || copyset & BIT(run.node) || run.flags & FRESH) {
     tell(path, region, run.node, DECLINE, 0, &run);
   } else {
     enter_copy(region, &run, false);
@@ -182,7 +182,7 @@ static bool is_contended(struct dsm_short *path, region_t *region, const message
   if (region->contention_interval != *region->interval) region->contention = 0;
   region->contention_interval = *region->interval;
   struct dsm_short_record record = {.kind = DSM_DID_CONTEST, .region = region->number};
-  bool is_conflict = region->stamps[asked->page] == current_stamp(region);
+  bool is_conflict = memchr(region->stamps + asked->page, current_stamp(region), asked->count);
   region->contention += is_conflict ? region->conflict_weight : asked->count == 1;
   return region->contention >= region->contention_limit && dsm_log(path, record);
 }

@@ -11,7 +11,7 @@
 #include "roles.h"
 
 #define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
-#define SHORT_STEP 4   /* a fault this close to the frontier continues the latest window */
+#define SHORT_STEP 4   /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
 
@@ -108,6 +108,13 @@ void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
 
 /* ---- this node's workers ---- */
 
+static bool is_near_window(const struct dsm_short *path, uint64_t key) {
+  for (const struct dsm_window *window = path->windows; window < path->windows + LENGTH(path->windows); window++) {
+    if (key - (window->key + window->count) < SHORT_STEP || window->key - 1 - key < SHORT_STEP) return true;
+  }
+  return false;
+}
+
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now) {
   set_time(path, now);
@@ -127,7 +134,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
-  if (lead == WEAK_LEAD && key - path->frontier < SHORT_STEP) lead = STRONG_LEAD;
+  if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
@@ -149,18 +156,19 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
   return true;
 }
 
-uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, bool write,
+uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, uint32_t flags,
                          uint64_t mark, uint64_t window, uint64_t now) {
   set_time(path, now);
-  path->frontier = (number << REGION_SHIFT) + page + count;
+  memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
+  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count};
   region_t *region;
   uint64_t end = page + count;
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;
-    const message_t pages = {.page = page, .flags = write ? WRITE : 0};
+    const message_t pages = {.page = page, .flags = flags};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
     if (!request) break;
-    request->mark = write ? NO_MARK : mark;
+    request->mark = flags ? NO_MARK : mark;
     request->window = window;
     page = request->asked.page + request->asked.count;
     dsm_drain(path);
@@ -191,7 +199,7 @@ static bool is_valid_request(const struct dsm_short *path, const region_t *regio
   if (request->kind == FETCH) return directory == sender && (flags <= WRITE || flags == SPECULATIVE);
   if (request->kind == INVALIDATE) return directory == sender && !flags;
   if (directory != path->node || request->node != sender) return false;
-  return !flags || (request->kind == GET && (flags == WRITE || flags == (WRITE | HAVE)));
+  return !flags || (request->kind == GET ? flags == WRITE || flags == (WRITE | HAVE) : flags == FRESH);
 }
 
 region_t *dsm_short_accepts(struct dsm_short *path, uint32_t sender, const message_t *message) {

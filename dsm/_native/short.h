@@ -189,7 +189,9 @@ struct dsm_short {
   struct dsm_hold holds[128];
   struct dsm_short_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
   uint32_t record_count, unseen_faults;
-  uint64_t frontier; /* the key of the page after read-ahead's latest proposal */
+  struct dsm_window {
+    uint64_t key, count;
+  } windows[4]; /* read-ahead's latest proposals, newest first */
   struct dsm_short_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */
@@ -221,8 +223,9 @@ void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t ti
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
 void dsm_short_tick(struct dsm_short *path, uint64_t now);
 /* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged.
- * Returns how many pages at the end were left out because the engine has to run first. */
-uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, bool write,
+ * `flags` is 0, WRITE or FRESH.  Returns how many pages at the end were left out because the engine has to run first.
+ */
+uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, uint32_t flags,
                          uint64_t mark, uint64_t window, uint64_t now);
 
 #endif

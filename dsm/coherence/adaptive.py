@@ -8,7 +8,8 @@ multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel,
 too many of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
-  synchronized.  Such pages are falsely shared.
+  synchronized.  Such pages are falsely shared.  Pages from read-ahead do not count, because the workers may
+  never have written to them.
 * A request for a single page is part of a scattered write, which no read-ahead can combine with others.
 """
 
@@ -30,7 +31,7 @@ from dsm.coherence.transactions import Revocation
 from dsm.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.types import RegionInfo, RegionOptions
 
-_WRITE, _INVALIDATE = int(Flag.WRITE), int(Kind.INVALIDATE)
+_WRITE, _PLANNED, _INVALIDATE = int(Flag.WRITE), int(Flag.PLANNED), int(Kind.INVALIDATE)
 
 
 def can_start_single(options: RegionOptions) -> bool:
@@ -85,9 +86,10 @@ class AdaptiveRequester(Requester):
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages, and stamp them if they become writable."""
+        """Let workers use pages, and stamp those that a fault, plan or prefetch requested for writing."""
         region = self.region
-        if message.flags & _WRITE:
+        is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
+        if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
         super().install(message)
         if region.is_frozen:
@@ -163,7 +165,8 @@ class AdaptiveRegion(SequentialRegion):
         interval = self.engine.interval[0]
         if interval != self.contention_interval:
             self.contention_interval, self.contention = interval, 0
-        self.contention += CONFLICT_WEIGHT if self.stamps[page] == self.current_stamp else count == 1
+        is_conflict = self.current_stamp in self.stamps[page : page + count]
+        self.contention += CONFLICT_WEIGHT if is_conflict else count == 1
         if self.contention >= self.contention_limit:
             self.want_switch()
 

@@ -47,7 +47,7 @@ class Kind(IntEnum):
     GRANT = 7
     #: R to D: I have installed the pages (answers `DATA` with the flag `CONFIRM`).
     CONFIRM = 8
-    #: D to R: these pages are busy (answers `AHEAD`).
+    #: D to R: these pages are busy, or not untouched as `FRESH` asked (answers `AHEAD`).
     DECLINE = 9
     #: D to R: O died before you confirmed.  Abandon this request unless you have installed its pages.
     #: Answered by `ABSENT`, or by the `CONFIRM` that is already in flight.
@@ -96,7 +96,7 @@ class Flag(IntFlag):
     #: The requester has a copy of these pages.
     HAVE = 2
     #: The pages are untouched, so the receiver fills its frames itself.  In a `FETCH`: send the pages from
-    #: an archive.
+    #: an archive.  In an `AHEAD`: a hint to decline all but untouched pages.
     FRESH = 4
     #: Belongs to an `AHEAD`.  The data is not confirmed, and is void if an invalidation overtakes it.
     SPECULATIVE = 8

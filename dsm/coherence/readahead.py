@@ -139,7 +139,7 @@ class ReadAhead:
         if len(pages) > _HISTORY:
             del pages[0]
         if is_adjacent:
-            return Scan(page, 1, self._smallest, self._largest[write], write)
+            return self._scan(page, 1, write)
         trail.misses += 1
         if trail.misses > 2 * _HISTORY and trail.misses % _SEARCH_EVERY:
             return None
@@ -151,6 +151,10 @@ class ReadAhead:
                 if all(steps) and max(steps) - min(steps) <= 1:
                     step = max(steps, key=abs)
                     if abs(step) <= self._scan_step[write] or min(map(abs, steps)) == 1:
-                        return Scan(page, step, self._smallest, self._largest[write], write)
+                        return self._scan(page, step, write)
                     return Stride(hit, self._largest[write])
         return None
+
+    def _scan(self, page: int, step: int, write: bool) -> Scan:
+        """Begin a scan.  Untouched pages have no holder, so writes to them may use the windows of reads."""
+        return Scan(page, step, self._smallest, self._largest[write], write, self._largest[False])

@@ -20,7 +20,7 @@ from dsm.coherence.base import Handlers, RegionBase
 from dsm.coherence.bulk import BulkRequests
 from dsm.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Wake
 from dsm.coherence.states import PENDING, READABLE, State
-from dsm.coherence.streams import Proposal
+from dsm.coherence.streams import ONLY_FRESH, Proposal
 from dsm.errors import Status
 
 # Plain integers: arithmetic with members of an IntEnum or IntFlag costs up to a microsecond.
@@ -194,9 +194,12 @@ class Requester:
         end = start + count
         if not region.engine.has_room(region.number, start, count, write):
             return
+        if mark == ONLY_FRESH and region.has_one_writer:
+            for page, pages in table.missing_runs(start, end, False):
+                self.post(_AHEAD, "ask-ahead", page, pages, _FRESH)
+            return
         if write:
-            # Ownership is never speculative, so send ordinary requests, although no thread is waiting for
-            # them.
+            # Only a transaction can take pages from their owner, so these are ordinary requests.
             for page, pages in table.missing_runs(start, end, True):
                 self.ask(page, pages, True)
             return

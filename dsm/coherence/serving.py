@@ -35,7 +35,7 @@ from dsm.limits import UNAPPLIED_MAX_NS
 _WRITE, _HAVE, _SPECULATIVE, _CONFIRM_FLAG = (
     int(flag) for flag in (Flag.WRITE, Flag.HAVE, Flag.SPECULATIVE, Flag.CONFIRM)
 )
-_PLANNED = int(Flag.PLANNED)
+_FRESH, _PLANNED = int(Flag.FRESH), int(Flag.PLANNED)
 _FRESH_GRANT = int(Flag.WRITE | Flag.FRESH)
 _GRANT, _DECLINE, _LOST, _VOID = int(Kind.GRANT), int(Kind.DECLINE), int(Kind.LOST), int(Kind.VOID)
 _FETCH, _INVALIDATE, _INVALIDATED = int(Kind.FETCH), int(Kind.INVALIDATE), int(Kind.INVALIDATED)
@@ -119,7 +119,7 @@ class Directory:
         for page, count in self.uniform_runs(message.page, message.count):
             owner = table.owner[page]
             has_it = owner == node + 1 or (owner and table.copysets.of(page) & bit)
-            if page in self.busy or has_it or owner >= LOST:
+            if page in self.busy or has_it or owner >= LOST or (owner and message.flags & _FRESH):
                 answer = Message(_DECLINE, region.number, page, count, message.request, node)
                 region.send(node, answer)
             elif owner == 0:

@@ -17,6 +17,8 @@ from typing import TypeAlias
 #: Runs to fetch, as (page, count, mark).  The first use of the page `mark` must be reported; -1 for none.
 #: A run may extend beyond either end of the region.
 Proposal: TypeAlias = Sequence[tuple[int, int, int]]
+#: Replaces the mark of a run for writing that must take only the pages that no node has touched.
+ONLY_FRESH = -2
 
 #: In a long scan, a window may exceed its usual limit by this factor, once the scan has covered this many
 #: such windows.
@@ -51,16 +53,25 @@ class Scan:
         Limits on the size of a window, in pages.
     write
         True for a stream of write faults.
+    largest_fresh
+        If this exceeds `largest`, it replaces that limit as long as the scan finds only untouched pages.
     """
 
-    def __init__(self, page: int, step: int, smallest: int, largest: int, write: bool) -> None:
+    def __init__(
+        self, page: int, step: int, smallest: int, largest: int, write: bool, largest_fresh: int
+    ) -> None:
         self._sign = 1 if step > 0 else -1
         self._step = abs(step)
         self._smallest, self._largest = smallest * self._step, largest
         self._write = write
+        self._largest_fresh = largest_fresh
         #: The last window is [start, end).  Its first use opens the next one.
         self._origin = self._start = self._end = page * self._sign
         self._window = 0
+        #: True if the last window was for untouched pages only.
+        self._is_fresh = False
+        #: Such a window has met other pages, so the next one must begin at this position or later.
+        self._fresh_from = self._origin
         #: The furthest position that the worker is known to have used.
         self._reached = self._start
         #: The positions that the worker has covered again since it last jumped back.
@@ -79,6 +90,14 @@ class Scan:
             return None
         is_first_pass = at > self._reached and not self._repeated
         self._reached = max(self._reached, at)
+        if self._is_fresh and at < self._end:
+            if is_requested:
+                return ()
+            self._fresh_from = at + _LONG_SCAN_FACTOR * (at - self._origin)
+            if at > self._start:  # the untouched pages have ended, probably where another worker began
+                self._window = 0
+            if is_first_pass:
+                return self._advance(at + 1)
         if self._write and is_first_pass and not is_requested and at < self._end:
             # The window skipped these pages, because they were in flight for reading, as in `a += 1`.
             return (_run(self._sign, at + 1, self._end),)
@@ -96,20 +115,23 @@ class Scan:
 
     def declined(self, page: int) -> None:
         """Start again with a small window if `page` is in the last one."""
-        if self._start <= page * self._sign < self._end:
+        if self._start <= page * self._sign < self._end and not self._is_fresh:
             self._window = 0
 
     def _advance(self, start: int) -> Proposal:
         sign = self._sign
         earned = (start - self._origin) // _LONG_SCAN_FACTOR
-        largest = min(max(self._largest, earned), _LONG_SCAN_FACTOR * self._largest)
+        has_outgrown = self._largest_fresh > self._largest and self._window >= self._largest
+        self._is_fresh = has_outgrown and start >= self._fresh_from
+        usual = self._largest_fresh if self._is_fresh else self._largest
+        largest = min(max(usual, earned), _LONG_SCAN_FACTOR * usual)
         window = self._window = min(max(self._smallest, 2 * self._window), largest)
         self._start, self._end = start, start + window
         self._repeated = range(0)
         # A long scan may skip a few pages: its rows are slightly longer than a step, or its loop is unrolled.
         furthest = self._end + self._step - 1 + window // 16
         self.low, self.high = sorted((sign * (start - window), sign * furthest))
-        return (_run(sign, start, self._end, sign * start),)
+        return (_run(sign, start, self._end, ONLY_FRESH if self._is_fresh else sign * start),)
 
     def _repeat(self, at: int) -> Proposal:
         """Fetch pages again that this node has lost since the last pass.

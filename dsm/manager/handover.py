@@ -21,12 +21,12 @@ from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
 from dsm.coherence.hold import key_of, page_of
-from dsm.coherence.messages import Kind, Message
+from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.requester import FaultWait
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import TABLES, State
-from dsm.coherence.streams import Proposal
+from dsm.coherence.streams import ONLY_FRESH, Proposal
 from dsm.coherence.transactions import DirectoryTransaction, Revocation
 from dsm.limits import CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.manager.plans import PlanTable
@@ -35,6 +35,7 @@ from dsm.types import RegionInfo
 #: A `struct dsm_short_record`.
 _RECORD = struct.Struct("6Q")
 _HELD = lib.DSM_NOTE_HELD
+_WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _NO_MARK = _NO_WORKER = (1 << 64) - 1
 #: C gets copies of at most this many of the engine's holds.
 _MAX_COPIES = 16
@@ -287,8 +288,9 @@ class Handover:
                 start, end = max(0, page), page + count
                 if start >= end:
                     continue
+                flags = _FRESH if mark == ONLY_FRESH else _WRITE * write
                 left = lib.dsm_short_ahead(
-                    self.native, region, start, end - start, write, mark & _NO_MARK, window, now
+                    self.native, region, start, end - start, flags, mark & _NO_MARK, window, now
                 )
                 if left:  # the engine must run first, so continue at the next hand-over
                     self._proposals.append((region, [(end - left, left, mark)], write, window))

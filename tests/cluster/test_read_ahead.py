@@ -122,3 +122,21 @@ def _sum_filled(node):
 def test_a_scan_of_untouched_pages_with_a_fill_value_needs_few_faults(two):
     """The engine fills these pages, so it interrupts the short path in the middle of each window."""
     assert two.workers[0].call(_sum_filled) < 16384 / 100
+
+
+def _initialize_halves(node):
+    """Let rank 1 and then rank 0 write half of a new array; return the faults and fetched pages."""
+    halves = node.array("halves", (2, 6000, 512))
+    before = node.statistics()
+    for rank in (1, 0):
+        if node.rank == rank:
+            halves[rank, :, 0] = 1
+        node.barrier()
+    after = node.statistics()
+    return after.faults - before.faults, after.pages_in - before.pages_in
+
+
+def test_a_worker_that_initializes_its_share_takes_no_pages_of_the_next_one(two):
+    faults, pages = two.all(_initialize_halves)[0]
+    assert pages == 0
+    assert faults <= 50

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from dsm.coherence.readahead import ReadAhead
+from dsm.coherence.streams import ONLY_FRESH
 
 
 class Walker:
@@ -16,15 +17,16 @@ class Walker:
         self.ahead = ReadAhead(page_size, has_one_writer=True)
         self.write = write
 
-    def walk(self, pages):
-        """Touch missing pages; return the number of faults and the pages fetched."""
+    def walk(self, pages, owned=()):
+        """Touch missing pages; return the number of faults and the pages fetched.  Others hold `owned`."""
         faults, present = 0, set()
         for page in pages:
             if page not in present:
                 faults += 1
                 present.add(page)
-                for start, count, _ in self.ahead.fault(page, 0, self.write):
-                    present.update(range(start, start + count))
+                for start, count, mark in self.ahead.fault(page, 0, self.write):
+                    run = range(start, start + count)
+                    present.update(each for each in run if mark != ONLY_FRESH or each not in owned)
         return faults, present
 
 
@@ -78,6 +80,23 @@ def test_a_scan_may_return_the_way_it_came(write):
     walker = Walker(write)
     walker.walk(range(2000))
     assert walker.walk(range(1999, -1, -1))[0] <= 50
+
+
+def test_writes_to_untouched_pages_get_long_windows_that_take_nothing_from_others():
+    owned = range(8000, 16000)
+    faults, fetched = Walker(write=True).walk(range(8000), owned)
+    assert faults <= 22
+    assert fetched.isdisjoint(owned)
+
+
+def test_writes_to_the_pages_of_others_keep_short_windows():
+    faults, fetched = Walker(write=True).walk(range(8000), owned=range(16000))
+    assert faults <= 50
+    assert max(fetched) <= 8000 + 256
+
+
+def test_long_windows_return_after_a_few_pages_of_others():
+    assert Walker(write=True).walk(range(16000), owned=range(200))[0] <= 40
 
 
 @pytest.mark.parametrize("is_continued", [True, False])

@@ -113,6 +113,15 @@ def test_enough_write_conflicts_in_one_interval_ask_for_the_switch(nodes, reads_
     assert SwitchWanted(1) in nodes.effects[1]
 
 
+def test_pages_that_read_ahead_took_in_vain_are_no_conflicts(nodes):
+    nodes.fetch(0, 0, True, PAGES)
+    nodes.region(1).requester.ask_ahead(0, PAGES, True)
+    nodes.run()
+    for page in range(PAGES):
+        nodes.fetch(2, page, True)
+    assert not nodes.wants_switch
+
+
 def test_pages_that_move_after_a_synchronization_are_no_conflicts(nodes):
     for node in (0, 1, 2, 1, 2):
         for page in range(PAGES):

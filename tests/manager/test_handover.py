@@ -3,6 +3,7 @@
 from random import Random
 
 import msgspec
+import pytest
 
 from dsm._native import ffi, lib
 from dsm.coherence.engine import Engine
@@ -30,6 +31,7 @@ class Node:
         self.native = self.handover.native
         #: The messages that C has sent.
         self.sent = []
+        self.wants_advice = False
         self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
         self.native.perform = self._callback
         self.handover.hand_over(0)
@@ -37,6 +39,7 @@ class Node:
     def _perform(self, _, effect):
         if effect.kind == lib.DSM_DO_SEND:
             self.sent.append(message_of(effect.message))
+        self.wants_advice |= effect.kind == lib.DSM_DO_ASK_ADVICE
         return True
 
     def offer(self, sender, message):
@@ -92,6 +95,15 @@ def test_c_takes_only_valid_messages_and_changes_nothing_for_others():
             assert not (judge.region.check(message) or validation.page_message(judge.region, message, sender))
             node = make()
     assert taken >= {Kind.GET, Kind.AHEAD, Kind.FETCH, Kind.INVALIDATE, Kind.DATA, Kind.CONFIRM}
+
+
+@pytest.mark.parametrize(("page", "is_near"), [(9, True), (14, True), (39, True), (44, True), (25, False)])
+def test_read_ahead_sees_a_fault_at_either_end_of_a_recent_window_immediately(page, is_near):
+    node = Node(directory=1)
+    for first in (10, 40):
+        lib.dsm_short_ahead(node.native, 1, first, 4, Flag.WRITE, 0, 4, 0)
+    assert lib.dsm_short_fault(node.native, 1, page, True, WAITER, 0, 0, 0)
+    assert node.wants_advice == is_near
 
 
 def test_the_engine_adopts_a_full_inbox_in_order():

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from dsm.coherence.readahead import ReadAhead
+from dsm.coherence.streams import ONLY_FRESH
 from simulator.program import Style
 from simulator.runner import MODELS, report, run_seed
 
@@ -36,13 +37,16 @@ def test_strided_and_dense_programs(model):
         assert outcome.ok, report(outcome)
 
 
-@pytest.mark.parametrize("model", ["sequential", "release", "bounded", "savepoints", "bounded_savepoints"])
+@pytest.mark.parametrize(
+    "model",
+    ["sequential", "release", "bounded", "savepoints", "bounded_savepoints", "plans", "adaptive_plans"],
+)
 def test_arbitrary_proposals(model, monkeypatch):
     random = Random()
 
     def propose(ahead, page, *_):
         starts = [page + random.randint(-8, 8) for _ in range(random.choice((0, 0, 0, 1, 3)))]
-        return [(start, random.randint(1, 6), random.choice((-1, start))) for start in starts]
+        return [(start, random.randint(1, 6), random.choice((-1, start, ONLY_FRESH))) for start in starts]
 
     monkeypatch.setattr(ReadAhead, "fault", propose)
     for seed in SEEDS:

@@ -36,10 +36,12 @@ _PLANS = {
 )
 def test_the_rules_hold_with_every_kind_of_work_in_c(model, expected):
     tally = Counter()
-    for seed in range(repeats(50)):
+    for seed in range(200):  # some kinds of work occur in less than a tenth of the runs
         outcome = run_seed(seed, model=model, min_events=1500)
         assert outcome.ok, report(outcome)
         tally.update(outcome.faults)
+        if seed + 1 >= repeats(50) and all(tally[what] for what in expected):
+            break
     assert {what for what in expected if not tally[what]} == set()
 
 
