@@ -133,9 +133,11 @@ class ShortNode(SimulatedNode):
 
     def begin_lower(self, effect: Lower) -> None:
         """Write the wanted table, and check that no woken thread has yet to map one of the pages."""
+        # Hold times end when a region begins to switch, even if a thread wakes up only after the switch.
+        has_holds = effect.region in self.engine.sequential and effect.region not in self.engine.switches
         for page in range(effect.page, effect.page + effect.count):
             waiter, until = self._holds.pop(key_of(effect.region, page), (0, 0))
-            if waiter in self.slots and self.world.now < until and effect.region not in self.engine.switches:
+            if has_holds and waiter in self.slots and self.world.now < until:
                 raise Violation(f"node {self.number}: {effect}, but waiter {waiter} has not mapped p{page}")
         super().begin_lower(effect)
 
