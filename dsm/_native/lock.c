@@ -9,6 +9,14 @@
 #include <linux/futex.h>
 #include <sys/syscall.h>
 
+#define LOOP_NS 25000 /* a thread that takes a lock again within this time has probably done nothing else meanwhile */
+
+/* This thread's latest release through a slot. */
+THREAD_LOCAL struct {
+  uint32_t number;
+  uint64_t time;
+} last_release;
+
 /* The word that names this thread as the owner; 0 if the thread cannot use cells. */
 static uint64_t held_word(uint32_t number, uint64_t token) {
   uint32_t identity = load_ordered(&dsm_worker.board->identity);
@@ -57,7 +65,8 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   }
   if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
   uint64_t start = dsm_now();
-  int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, 0, 0);
+  bool is_looping = last_release.number == number && start - last_release.time < LOOP_NS;
+  int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, is_looping, 0);
   uint32_t status;
   if (call < 0 || dsm_call_wait((uint32_t)call, timeout_ns, &status, &result) != 1) return call;
   if (status != 0 || !is_attached(dsm_now() - start < (uint64_t)timeout_ns)) return call;
@@ -68,5 +77,9 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
 int dsm_lock_release(uint32_t number, uint64_t token) {
   if (!dsm_worker_runs() || load_ordered(&dsm_worker.node->replicated)) return 0;
   uint64_t held = held_word(number, token);
-  return (held && release_cell(number, held)) || dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) == 0;
+  if (held && release_cell(number, held)) return 1;
+  if (dsm_call_post(DSM_OP_LOCK_RELEASE, number, token, 0, 0) != 0) return 0;
+  last_release.number = number;
+  last_release.time = dsm_now();
+  return 1;
 }

@@ -108,7 +108,8 @@ static bool acquire_lock(struct dsm_records *records, struct dsm_record *lock, c
     insert(&lock->waiting, line_end(&lock->waiting, caller->node), caller);
     return true;
   }
-  if (earns_loan(lock, caller->node)) return false;
+  bool is_looping = caller->b && (int32_t)caller->node == lock->last_node;
+  if (is_looping || earns_loan(lock, caller->node)) return false;
   lock->handovers = 0;
   grant(records, lock, *caller, caller->since);
   return true;
@@ -220,7 +221,8 @@ static const struct operation {
 /* Only a lock's release gets no reply.  With operand b, it reports inconsistent data. */
 static bool is_plain(const struct dsm_record *record, uint64_t op, bool wants_reply, uint64_t b) {
   if (op >= sizeof OPERATIONS / sizeof OPERATIONS[0] || OPERATIONS[op].kind != record->kind) return false;
-  return wants_reply == (op != DSM_OP_LOCK_RELEASE) && !(record->kind == DSM_RECORD_LOCK && b);
+  if (op == DSM_OP_LOCK_RELEASE) return !wants_reply && !b;
+  return wants_reply && (op != DSM_OP_LOCK_ACQUIRE || b <= 1);
 }
 
 /* ---- on other nodes ---- */

@@ -18,7 +18,8 @@ waiting when the notification was sent*; if there is no such thread, it is dropp
 waiting.  That node then decides which thread holds it (`dsm.sync.lent`), until a thread on another node wants
 the lock and the home recalls it.  If the node dies while it has the lock, that counts as the death of the
 owner, because writes made under the lock may be lost.  Where the short path serves locks, a loan saves much
-less.  There, a lock that has moved between nodes is lent only after `LOAN_STREAK` grants in a row.
+less.  There, a lock that has moved between nodes is lent only after `LOAN_STREAK` grants in a row, or to a
+thread that takes it again immediately after releasing it.
 """
 
 from __future__ import annotations
@@ -130,6 +131,8 @@ class LockState(SyncState):
             return self._recall_for(caller)
         if self._owner is None:
             self._waiting.start_turns()
+            if b:  # the thread is in a tight loop
+                self._streak = LOAN_STREAK
             return [self._grant(caller, caller.since)]
         if self._is_owner(caller):
             return [self.reply(caller, _USAGE)]

@@ -94,21 +94,31 @@ def test_the_counter_counts_what_python_handles(two):
     assert python_events(two, read_event, "counted") >= 2 * STEPS  # a call and a message in each step
 
 
-def use_lock(node, times):
+def use_lock(node, name, times, is_tight=False):
+    lock = node.lock(name)
     for _ in range(times):
-        with node.lock("kept"):
-            pass
+        lock.acquire()
+        lock.release()
+        if not is_tight:
+            time.sleep(0.001)
+
+
+def borrowers(cluster, name):
+    return [part.node for part in status(cluster) if name in (it.name for it in part.lent)]
 
 
 def test_a_lock_that_has_moved_is_lent_to_a_node_that_keeps_using_it(two):
-    def borrowers():
-        return [part.node for part in status(two) if "kept" in (it.name for it in part.lent)]
-
     for place in (0, 1, 0):
-        two.workers[place].call(use_lock, LOAN_STREAK - 1)
-    assert borrowers() == []
-    two.workers[0].call(use_lock, 1)
-    assert borrowers() == [0]
+        two.workers[place].call(use_lock, "kept", LOAN_STREAK - 1)
+    assert borrowers(two, "kept") == []
+    two.workers[0].call(use_lock, "kept", 1)
+    assert borrowers(two, "kept") == [0]
+
+
+def test_a_lock_is_lent_sooner_to_a_thread_in_a_tight_loop(two):
+    for place in (0, 1, 0):
+        two.workers[place].call(use_lock, "looped", LOAN_STREAK - 1, True)
+        assert borrowers(two, "looped") == [place]
 
 
 def store_and_add(node, value):

@@ -192,10 +192,11 @@ class Schedule:
             op, lock, b = RELEASE, self.holding.pop(thread), int(self.random.random() < 0.05 * self.trouble)
         elif thread not in self.waiting and self.random.random() < self.activity[number]:
             op, lock, b = ACQUIRE, self.waiting.setdefault(thread, self.random.choice(self.locks)), 0
+            b = int(self.random.random() < 0.1)
         else:
             return
         call = (op, lock, worker, self.tokens[thread] + 1, b, 0)
-        if b or not self.hooks.try_cell(fast.path, op == ACQUIRE, *call[1:4]):
+        if (b and op == RELEASE) or not self.hooks.try_cell(fast.path, op == ACQUIRE, *call[1:4]):
             self.posted[number].append(call)
             return
         self.counts["cell"] += 1
@@ -319,7 +320,7 @@ def run_seeds(hooks, count, kind="lock"):
 
 
 def test_delegated_locks_behave_like_the_others(hooks):
-    counts = run_seeds(hooks, repeats(400))
+    counts = run_seeds(hooks, repeats(800))
     assert len(counts) == 5 and min(counts.values()) > 100, "cells and both hooks, at the home and elsewhere"
 
 
@@ -343,7 +344,7 @@ def test_a_deliberate_bug_is_found(hooks, monkeypatch, tmp_path, bug):
 
 
 @pytest.mark.parametrize(
-    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}, {"value": 1}]
+    "field", [{"count": 256}, {"flags": 1}, {"length": 6}, {"region": 8}, {"request": 0}, {"value": 2}]
 )
 def test_c_leaves_unusual_calls_to_python(hooks, field):
     home = Node(0, hooks)
