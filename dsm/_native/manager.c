@@ -31,6 +31,9 @@
 /* The wait's latest work.  The time until the next work depends mostly on this. */
 enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
 
+/* Where this node runs, compared with its peers. */
+enum placement { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
+
 struct dsm_board {
   struct dsm_node_board *node;
   int bell_fd;  /* wakes the manager */
@@ -53,8 +56,8 @@ struct dsm_board {
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
   uint64_t delayed_until;             /* when to send the delayed messages; 0: nothing is delayed */
-  uint64_t processors_checked;        /* when `has_own_processors` was last updated */
-  bool has_own_processors;
+  uint64_t placement_checked;         /* when `placement` was last updated */
+  enum placement placement;
   struct dsm_priority priority;
   struct dsm_links links;
   struct dsm_paths paths;
@@ -267,10 +270,28 @@ static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
   return link->bytes_in != before || link->ended;
 }
 
+static enum placement placement_of(struct dsm_board *board, uint64_t now) {
+  if (now < board->placement_checked + RECHECK_NS) return board->placement;
+  board->placement_checked = now;
+  board->placement = UNCONFINED;
+  for (uint32_t node = 0; node < board->links.nodes; node++) {
+    const struct dsm_link *link = board->links.by_node[node];
+    if (!link) continue;
+    if (!dsm_arrives_elsewhere(link->fd)) {
+      board->placement = dsm_has_one_processor() ? ONE_SHARED_PROCESSOR : UNCONFINED;
+      break;
+    }
+    board->placement = OWN_PROCESSORS;
+  }
+  return board->placement;
+}
+
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
  * manager.  So the wait polls only after the kinds of work that were recently followed by more.  With a raised
  * priority, it would not even yield to a worker on the same processor.  all_are_waiting is the exception. */
-static bool polling_pays(const struct dsm_board *board) {
+static bool polling_pays(struct dsm_board *board, uint64_t now) {
+  /* The next work must come from a process that needs this processor, so each poll would add a context switch. */
+  if (board->last_work != WOKE_THREAD && placement_of(board, now) == ONE_SHARED_PROCESSOR) return false;
   int processor = sched_getcpu();
   for (uint32_t i = 0; board->priority.is_raised && i < board->count; i++) {
     if (load_relaxed(&board->members[board->numbers[i]].board->processor) == processor) return false;
@@ -291,27 +312,13 @@ static bool is_waiting(const struct dsm_worker_board *worker, uint64_t now) {
   return true;
 }
 
-/* True if no other node shares this one's processors. */
-static bool has_own_processors(struct dsm_board *board, uint64_t now) {
-  if (now < board->processors_checked + RECHECK_NS) return board->has_own_processors;
-  board->processors_checked = now;
-  board->has_own_processors = false;
-  for (uint32_t node = 0; node < board->links.nodes; node++) {
-    const struct dsm_link *link = board->links.by_node[node];
-    if (!link) continue;
-    board->has_own_processors = dsm_arrives_elsewhere(link->fd);
-    if (!board->has_own_processors) break;
-  }
-  return board->has_own_processors;
-}
-
 /* While all workers wait for other nodes, the manager may keep the processor.  A message then needs no wake-up. */
 static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
   if (!board->priority.is_raised || !board->spin_ns || now - board->idle_since >= WAITING_SPIN_NS) return false;
   for (uint32_t i = 0; i < board->count; i++) {
     if (!is_waiting(board->members[board->numbers[i]].board, now)) return false;
   }
-  return board->count && has_own_processors(board, now);
+  return board->count && placement_of(board, now) == OWN_PROCESSORS;
 }
 
 static void end_pause(struct dsm_board *board, enum work work) {
@@ -375,8 +382,9 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
     }
     if (!board->idle_since) board->idle_since = now;
     int64_t sleep_ns = 0;
-    bool is_polling = !is_first && (all_are_waiting(board, now) ||
-                                    (polling_pays(board) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
+    bool is_polling =
+        !is_first && (all_are_waiting(board, now) ||
+                      (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
     if (!is_first && !is_polling) {
       flush(board, true);
       uint64_t until = deadline && deadline < end ? deadline : end;

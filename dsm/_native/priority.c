@@ -67,6 +67,11 @@ bool dsm_arrives_elsewhere(int socket_fd) {
   return processor >= 0 && !sched_getaffinity(0, sizeof own, &own) && !CPU_ISSET(processor, &own);
 }
 
+bool dsm_has_one_processor(void) {
+  cpu_set_t own;
+  return !sched_getaffinity(0, sizeof own, &own) && CPU_COUNT(&own) == 1;
+}
+
 static void raise_priority(struct dsm_priority *priority) {
   priority->is_raised = true;
   priority->has_nice = change(SHORT_SLICE_NS, 0, RAISED_NICE);
