@@ -32,7 +32,7 @@
 enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
 
 /* Where this node runs, compared with its peers. */
-enum placement { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
+enum affinity { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
 
 struct dsm_board {
   struct dsm_node_board *node;
@@ -56,8 +56,8 @@ struct dsm_board {
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
   uint64_t delayed_until;             /* when to send the delayed messages; 0: nothing is delayed */
-  uint64_t placement_checked;         /* when `placement` was last updated */
-  enum placement placement;
+  uint64_t affinity_checked;          /* when `affinity` was last updated */
+  enum affinity affinity;
   struct dsm_priority priority;
   struct dsm_links links;
   struct dsm_paths paths;
@@ -270,20 +270,20 @@ static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
   return link->bytes_in != before || link->ended;
 }
 
-static enum placement placement_of(struct dsm_board *board, uint64_t now) {
-  if (now < board->placement_checked + RECHECK_NS) return board->placement;
-  board->placement_checked = now;
-  board->placement = UNCONFINED;
+static enum affinity affinity_of(struct dsm_board *board, uint64_t now) {
+  if (now < board->affinity_checked + RECHECK_NS) return board->affinity;
+  board->affinity_checked = now;
+  board->affinity = UNCONFINED;
   for (uint32_t node = 0; node < board->links.nodes; node++) {
     const struct dsm_link *link = board->links.by_node[node];
     if (!link) continue;
     if (!dsm_arrives_elsewhere(link->fd)) {
-      board->placement = dsm_has_one_processor() ? ONE_SHARED_PROCESSOR : UNCONFINED;
+      board->affinity = dsm_shares_one_processor(link->fd) ? ONE_SHARED_PROCESSOR : UNCONFINED;
       break;
     }
-    board->placement = OWN_PROCESSORS;
+    board->affinity = OWN_PROCESSORS;
   }
-  return board->placement;
+  return board->affinity;
 }
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
@@ -291,7 +291,7 @@ static enum placement placement_of(struct dsm_board *board, uint64_t now) {
  * priority, it would not even yield to a worker on the same processor.  all_are_waiting is the exception. */
 static bool polling_pays(struct dsm_board *board, uint64_t now) {
   /* The next work must come from a process that needs this processor, so each poll would add a context switch. */
-  if (board->last_work != WOKE_THREAD && placement_of(board, now) == ONE_SHARED_PROCESSOR) return false;
+  if (board->last_work != WOKE_THREAD && affinity_of(board, now) == ONE_SHARED_PROCESSOR) return false;
   int processor = sched_getcpu();
   for (uint32_t i = 0; board->priority.is_raised && i < board->count; i++) {
     if (load_relaxed(&board->members[board->numbers[i]].board->processor) == processor) return false;
@@ -318,7 +318,7 @@ static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
   for (uint32_t i = 0; i < board->count; i++) {
     if (!is_waiting(board->members[board->numbers[i]].board, now)) return false;
   }
-  return board->count && placement_of(board, now) == OWN_PROCESSORS;
+  return board->count && affinity_of(board, now) == OWN_PROCESSORS;
 }
 
 static void end_pause(struct dsm_board *board, enum work work) {

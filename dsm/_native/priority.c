@@ -11,6 +11,7 @@
 #include "os.h"
 
 #include <fcntl.h>
+#include <netinet/in.h>
 #include <stdio.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
@@ -67,9 +68,23 @@ bool dsm_arrives_elsewhere(int socket_fd) {
   return processor >= 0 && !sched_getaffinity(0, sizeof own, &own) && !CPU_ISSET(processor, &own);
 }
 
-bool dsm_has_one_processor(void) {
+/* True if both ends of a TCP connection have the same address. */
+static bool is_within_host(int socket_fd) {
+  union {
+    struct sockaddr any;
+    struct sockaddr_in v4;
+    struct sockaddr_in6 v6;
+  } own = {0}, peer = {0};
+  if (getsockname(socket_fd, &own.any, &(socklen_t){sizeof own})) return false;
+  if (getpeername(socket_fd, &peer.any, &(socklen_t){sizeof peer})) return false;
+  if (own.any.sa_family == AF_INET) return own.v4.sin_addr.s_addr == peer.v4.sin_addr.s_addr;
+  return own.any.sa_family == AF_INET6 && IN6_ARE_ADDR_EQUAL(&own.v6.sin6_addr, &peer.v6.sin6_addr);
+}
+
+bool dsm_shares_one_processor(int socket_fd) {
   cpu_set_t own;
-  return !sched_getaffinity(0, sizeof own, &own) && CPU_COUNT(&own) == 1;
+  if (sched_getaffinity(0, sizeof own, &own) || CPU_COUNT(&own) != 1) return false;
+  return is_within_host(socket_fd) && !dsm_arrives_elsewhere(socket_fd);
 }
 
 static void raise_priority(struct dsm_priority *priority) {

@@ -21,7 +21,7 @@ bool dsm_shorten_slice(void);
 /* True if the socket's latest packet was handled on a processor that this thread may not use.  So a sender on this
  * machine runs elsewhere, as the nodes of `dsm run` do. */
 bool dsm_arrives_elsewhere(int socket_fd);
-/* True if this thread may run on only one processor. */
-bool dsm_has_one_processor(void);
+/* True if this thread may use only one processor, and the socket's peer is on this host and has just run there. */
+bool dsm_shares_one_processor(int socket_fd);
 
 #endif

@@ -81,8 +81,8 @@ struct dsm_link {
   uint32_t capacity, first, start, end;
   uint32_t length, missing; /* of the payload that bypasses the buffer; 0: none */
   char *sink;               /* where that payload begins; NULL: it is dropped */
-  int sink_fd;              /* -1, or the file that `sink` maps, if the payload is to be written to that */
-  uint64_t sink_offset;     /* in this file */
+  int sink_fd;              /* the file to write the payload to instead of `sink`; -1: none */
+  uint64_t sink_offset;     /* where the payload begins in that file */
   void *receiver;           /* the short path that named the sink; Python clears this to adopt the payload */
   char arriving[48];        /* the header that this path got */
   _Bool ended;

@@ -191,7 +191,7 @@ struct dsm_short {
   uint32_t record_count, unseen_faults;
   struct dsm_window {
     uint64_t key, count;
-  } windows[4]; /* read-ahead's latest proposals, newest first */
+  } windows[4]; /* the latest runs that read-ahead proposed, newest first */
   struct dsm_short_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */

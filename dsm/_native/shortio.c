@@ -275,8 +275,9 @@ static struct dsm_sink on_header(struct dsm_path *hooks, uint32_t sender, const 
   io->payloads++;
   struct dsm_sink sink = {frame_of(region, header->page), -1, header->page * region->page_size};
   if (region->notes[header->page] & DSM_NOTE_PLANNED) return sink; /* usually still mapped from the plan's last step */
-  if (!region->counters[DSM_COUNT_VERSIONS][header->page]) sink.fd = region->frames_fd;
-  if (sink.fd < 0) dsm_populate(sink.memory, header->length, false);
+  bool is_untouched = !region->counters[DSM_COUNT_VERSIONS][header->page];
+  if (is_untouched) sink.fd = region->frames_fd; /* -1 on a disk */
+  if (sink.fd < 0) dsm_populate(sink.memory, header->length, is_untouched);
   return sink;
 }
 

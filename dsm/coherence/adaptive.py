@@ -8,8 +8,8 @@ multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel,
 too many of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
-  synchronized.  Such pages are falsely shared.  Pages from read-ahead do not count, because the workers may
-  never have written to them.
+  synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
+  not have written to them.
 * A request for a single page is part of a scattered write, which no read-ahead can combine with others.
 """
 
@@ -88,6 +88,7 @@ class AdaptiveRequester(Requester):
     def install(self, message: Message) -> None:
         """Let workers use pages, and stamp those that a fault, plan or prefetch requested for writing."""
         region = self.region
+        # A guess: an answer may have lost its flag, and read-ahead may overlap with a prefetch.
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
@@ -137,7 +138,7 @@ class AdaptiveRegion(SequentialRegion):
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
         super().__init__(engine, info)
         self.info = info
-        #: For each page, the `current_stamp` with which it last arrived for writing; 0 if it never has.
+        #: For each page, the `current_stamp` with which `install` or C last stamped it; 0 if neither has.
         self.stamps = np.zeros(info.pages, np.uint8)
         #: The contention in the interval `contention_interval`, and the value that calls for the switch.
         self.contention = self.contention_interval = 0

@@ -47,7 +47,7 @@ class Kind(IntEnum):
     GRANT = 7
     #: R to D: I have installed the pages (answers `DATA` with the flag `CONFIRM`).
     CONFIRM = 8
-    #: D to R: these pages are busy, or not untouched as `FRESH` asked (answers `AHEAD`).
+    #: D to R: these pages are busy, or have an owner although the request had `FRESH` (answers `AHEAD`).
     DECLINE = 9
     #: D to R: O died before you confirmed.  Abandon this request unless you have installed its pages.
     #: Answered by `ABSENT`, or by the `CONFIRM` that is already in flight.

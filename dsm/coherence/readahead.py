@@ -55,11 +55,13 @@ class ReadAhead:
     has_one_writer
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
         dense blocks nor the pages between their steps, unless some steps are one page long.
+    has_replicas
+        True if speculative grants are read-only, because savepoints must learn of every written page.
     """
 
-    __slots__ = ("_densities", "_largest", "_scan_step", "_smallest", "_trails")
+    __slots__ = ("_densities", "_largest", "_largest_fresh", "_scan_step", "_smallest", "_trails")
 
-    def __init__(self, page_size: int, has_one_writer: bool) -> None:
+    def __init__(self, page_size: int, has_one_writer: bool, has_replicas: bool = False) -> None:
         self._smallest, read, write, step = (
             max(1, size // page_size)
             for size in (
@@ -69,6 +71,7 @@ class ReadAhead:
                 SCAN_STEP_MAX_BYTES,
             )
         )
+        self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).
         self._largest = read, write if has_one_writer else read
         self._scan_step = step, 1 if has_one_writer else step
@@ -157,4 +160,4 @@ class ReadAhead:
 
     def _scan(self, page: int, step: int, write: bool) -> Scan:
         """Begin a scan.  Untouched pages have no holder, so writes to them may use the windows of reads."""
-        return Scan(page, step, self._smallest, self._largest[write], write, self._largest[False])
+        return Scan(page, step, self._smallest, self._largest[write], write, self._largest_fresh)

@@ -188,7 +188,10 @@ class Requester:
             page = stop
 
     def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
-        """Request pages that no thread needs yet.  The first read of page `mark` is reported to `touched`."""
+        """Request pages that no thread needs yet.  The first read of page `mark` is reported to `touched`.
+
+        With `ONLY_FRESH` as `mark`, request only untouched pages.
+        """
         region = self.region
         table = region.table
         end = start + count

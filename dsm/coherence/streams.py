@@ -23,6 +23,8 @@ ONLY_FRESH = -2
 #: In a long scan, a window may exceed its usual limit by this factor, once the scan has covered this many
 #: such windows.
 _LONG_SCAN_FACTOR = 4
+#: After meeting owned pages, a scan asks for untouched ones again this many times its length further on.
+_FRESH_BACKOFF = 4
 #: A repeated scan for reading may pass its known end once it has covered this many pages.
 _LONG_REPEAT = 16
 #: Maximum number of steps in a window of a `Stride`.  Each step costs a request, and two windows should fit
@@ -70,7 +72,7 @@ class Scan:
         self._window = 0
         #: True if the last window was for untouched pages only.
         self._is_fresh = False
-        #: Such a window has met other pages, so the next one must begin at this position or later.
+        #: The earliest position for the next such window.  It moves ahead when one meets owned pages.
         self._fresh_from = self._origin
         #: The furthest position that the worker is known to have used.
         self._reached = self._start
@@ -93,7 +95,7 @@ class Scan:
         if self._is_fresh and at < self._end:
             if is_requested:
                 return ()
-            self._fresh_from = at + _LONG_SCAN_FACTOR * (at - self._origin)
+            self._fresh_from = at + _FRESH_BACKOFF * (at - self._origin)
             if at > self._start:  # the untouched pages have ended, probably where another worker began
                 self._window = 0
             if is_first_pass:

@@ -100,7 +100,7 @@ def use_lock(node, name, times, is_tight=False):
         lock.acquire()
         lock.release()
         if not is_tight:
-            time.sleep(0.001)
+            time.sleep(0.001)  # longer than LOOP_NS in lock.c
 
 
 def borrowers(cluster, name):

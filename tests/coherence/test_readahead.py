@@ -95,6 +95,15 @@ def test_writes_to_the_pages_of_others_keep_short_windows():
     assert max(fetched) <= 8000 + 256
 
 
+def test_writes_with_replicas_use_only_ordinary_windows():
+    ahead = ReadAhead(4096, has_one_writer=True, has_replicas=True)
+    page = 0
+    while page < 8000:
+        runs = ahead.fault(page, 0, True)
+        assert all(mark != ONLY_FRESH for _, _, mark in runs)
+        page += 1 + sum(count for _, count, _ in runs)
+
+
 def test_long_windows_return_after_a_few_pages_of_others():
     assert Walker(write=True).walk(range(16000), owned=range(200))[0] <= 40
 

@@ -113,7 +113,7 @@ def test_enough_write_conflicts_in_one_interval_ask_for_the_switch(nodes, reads_
     assert SwitchWanted(1) in nodes.effects[1]
 
 
-def test_pages_that_read_ahead_took_in_vain_are_no_conflicts(nodes):
+def test_unused_read_ahead_pages_do_not_count_as_conflicts(nodes):
     nodes.fetch(0, 0, True, PAGES)
     nodes.region(1).requester.ask_ahead(0, PAGES, True)
     nodes.run()

@@ -191,7 +191,7 @@ class Schedule:
         if thread in self.holding:
             op, lock, b = RELEASE, self.holding.pop(thread), int(self.random.random() < 0.05 * self.trouble)
         elif thread not in self.waiting and self.random.random() < self.activity[number]:
-            op, lock, b = ACQUIRE, self.waiting.setdefault(thread, self.random.choice(self.locks)), 0
+            op, lock = ACQUIRE, self.waiting.setdefault(thread, self.random.choice(self.locks))
             b = int(self.random.random() < 0.1)
         else:
             return
