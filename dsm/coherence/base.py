@@ -56,6 +56,8 @@ class EngineBase(abc.ABC):
         self.is_lost: Callable[[int], bool] = lambda company: False
         #: ``has_room(region, page, count, write)`` reserves memory for read-ahead, or returns False.
         self.has_room: Callable[[int, int, int, bool], bool] = lambda region, page, count, write: True
+        #: Returns whether a region may exceed this node's memory limit.
+        self.is_limited: Callable[[int], bool] = lambda region: False
         #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
         self.effects: list[Effect] = []
         #: Messages from one role of this node to another.

@@ -195,6 +195,8 @@ class Requester:
         region = self.region
         table = region.table
         end = start + count
+        if mark == ONLY_FRESH and region.engine.is_limited(region.number):
+            return  # the unused end of a long window would take memory that cannot be evicted
         if not region.engine.has_room(region.number, start, count, write):
             return
         if mark == ONLY_FRESH and region.has_one_writer:

@@ -80,6 +80,7 @@ class ResidencyDriver:
         pages.on_region = self._region_changed
         pages.may_lock = self._may_lock
         pages.engine.has_room = self._has_room
+        pages.engine.is_limited = lambda region: region in self._gated
         pages.engine.fence.limit_diffs(allowance.limit // 8)
         allowance.used = lambda: self._overhead() + sum(it.resident_bytes for it in pages.frames.values())
         allowance.on_change = self._resize

@@ -220,3 +220,17 @@ def _use_heap_and_lease(node, kind, manager):
 def test_heaps_and_leases_can_exceed_the_limit(uneven, kind):
     _, small, manager = uneven
     small.call(_use_heap_and_lease, kind, manager)
+
+
+def _write_pieces(node):
+    pieces = node.array("pieces", (2, 16, 16 * ROW), "i8", fill=3)[node.rank, :, : 600 * 128]
+    node.barrier()
+    for piece in pieces:
+        piece[:] = 1
+    node.barrier()
+    return bool((pieces == 1).all())
+
+
+def test_short_scans_of_a_sparse_array_take_little_more_memory_than_they_write():
+    with Cluster(nodes=2, workers=1, memory=LIMIT) as cluster:
+        assert cluster.all(_write_pieces) == [True, True]
