@@ -15,11 +15,9 @@ import mmap
 import os
 import signal
 import stat
-import tempfile
 import threading
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from dsm import proc
 from dsm.limits import MAX_PAGE_BYTES
@@ -57,7 +55,8 @@ def copy_bytes(source: int, start: int, target: int, offset: int, length: int) -
 def _lease_break_seconds() -> int:
     """Return a time for which the kernel is sure to keep a writer waiting for a lease."""
     try:
-        return int(Path("/proc/sys/fs/lease-break-time").read_text()) - 1
+        with open("/proc/sys/fs/lease-break-time") as file:
+            return int(file.read()) - 1
     except OSError:
         return 0
 
@@ -178,6 +177,8 @@ class SourceReader:
                 original = os.dup(self._fd)
             stack.callback(os.close, original)
             stack.callback(self._end_lease, original)
+            import tempfile  # rarely needed, and it would delay the start of every manager
+
             copy = stack.enter_context(tempfile.TemporaryFile(dir=os.path.dirname(self.file.path)))
             copy_bytes(original, 0, copy.fileno(), 0, self.file.size)
             with self._mutex:

@@ -55,6 +55,13 @@ def test_a_worker_with_arrays_locks_and_barriers_imports_no_other_features(run):
     assert loaded & UNUSED == set()
 
 
+def test_a_manager_starts_without_the_slow_modules_of_rare_features(run):
+    program = PLAIN.partition("import dsm")[0] + "import dsm.manager.__main__"
+    loaded = set(run(program).split())
+    assert "dsm.manager.manager" in loaded
+    assert loaded & {"asyncio", "pathlib", "ssl", "tempfile"} == set()
+
+
 def test_a_node_has_all_methods_for_pages_and_objects():
     for name in dir(DepotCalls):
         if callable(getattr(DepotCalls, name)) and not name.startswith("__"):
