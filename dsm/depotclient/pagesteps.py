@@ -117,15 +117,14 @@ class TableSteps:
         return self._cache.number, _natural(index, "index")
 
     def _bytes(self, data: Any) -> bytes:
-        if type(data) is not bytes:
-            data = _as_bytes(data)
-        nbytes = len(data)
+        plain = data if type(data) is bytes else _as_bytes(data)
+        nbytes = len(plain)
         if nbytes > self.page_length:
             raise UsageError(
                 f"cannot write {nbytes} bytes to table {self.name!r}: each page holds {self.page_length} "
                 "bytes. Split the data, or create a table with a larger page_length"
             )
-        return bytes(data)
+        return plain
 
     def _read(self, index: int) -> Steps[Versioned]:
         return self._cache.read(_natural(index, "index"), time.monotonic())

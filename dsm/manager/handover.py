@@ -151,6 +151,8 @@ class Handover:
         #: Keys of the pages that are reserved for their hold time.
         self._held: set[int] = set()
         self._has_holds = False
+        #: The last request number and token that both sides know.
+        self._numbers = 0, 0
         #: Read-ahead for C to request, as (region, runs, write, pages in the whole window).
         self._proposals: list[tuple[int, Proposal, bool, int]] = []
 
@@ -174,11 +176,17 @@ class Handover:
 
     # -- from the engine to C ----------------------------------------------------------------------------
 
+    @property
+    def has_news(self) -> bool:
+        """False if `hand_over` would change nothing."""
+        engine = self.engine
+        is_ahead = self._numbers != (engine.last_request, engine.last_token)
+        return bool(is_ahead or engine.changed or self._has_holds or self._proposals)
+
     def hand_over(self, now: int) -> None:
         """Tell C what has changed in the engine, whose effects must all have been performed."""
         engine, native = self.engine, self.native
-        native.last_request = engine.last_request
-        native.last_token = engine.last_token
+        native.last_request, native.last_token = self._numbers = engine.last_request, engine.last_token
         if engine.changed:
             for number in engine.changed:
                 if number in self.regions:
@@ -326,8 +334,8 @@ class Handover:
 
     def continue_numbers(self) -> None:
         """Skip the request numbers and tokens that C has used (ordering rule 54)."""
-        self.engine.last_request = self.native.last_request
-        self.engine.last_token = self.native.last_token
+        engine, native = self.engine, self.native
+        engine.last_request, engine.last_token = self._numbers = native.last_request, native.last_token
 
     def adopt_holds(self, now: int) -> None:
         """Let the engine continue the hold times."""

@@ -48,6 +48,8 @@ class ShortPages(Handover):
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
+        #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
+        self._conditions = False, False, 0
 
     def start(self, paths: ShortPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless short paths are turned off."""
@@ -77,11 +79,12 @@ class ShortPages(Handover):
             lib.dsm_plans_watch(self.plans.native, reservations.native, [pages], data.count)
 
     def _before_wait(self) -> None:
-        native = self.native
-        native.engine_lowers = self._access.is_revoking
-        native.is_gated = self._is_gated()
-        native.borrowers = self._loans.borrowers
-        self.hand_over(time.monotonic_ns())
+        conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
+        if conditions != self._conditions:
+            native = self.native
+            native.engine_lowers, native.is_gated, native.borrowers = self._conditions = conditions
+        if self.has_news:
+            self.hand_over(time.monotonic_ns())
 
     def _after_wait(self) -> None:
         has_payloads = lib.dsm_short_io_stop(self._hooks)
