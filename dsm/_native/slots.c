@@ -222,7 +222,9 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
   if (is_over(slot, generation, status, result)) return 1;
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  if (load_relaxed(&dsm_worker.node->has_peers)) spin_ns *= PEER_SPIN_FACTOR;
+  /* With replicas, most answers need Python in several managers, which polling would only slow down. */
+  const struct dsm_node_board *node = dsm_worker.node;
+  if (load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated)) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
   if (poll_slot(slot, generation, start, spin_ns, status, result)) return 1;
