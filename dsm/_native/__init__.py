@@ -49,7 +49,10 @@ WAIT_WORDS, SLOTS = 8, SLOTS_PER_WORKER
 #: Buckets of the latency histogram.  Bucket i counts faults that took 2^i to 2^(i+1) ns.
 BUCKETS = 40
 #: A worker's counters, in the order in which they are stored on its board.
-COUNTERS = ("faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns")
+COUNTERS = (
+    "faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns",
+    "fault_ns",
+)  # fmt: skip
 
 #: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's board.
 _SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16

@@ -194,6 +194,7 @@ SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
   struct dsm_worker_board *board = dsm_worker.board;
   uint32_t bucket = 63u - (uint32_t)__builtin_clzll(ns | 1);
   add_relaxed(need == DSM_WRITE ? &board->faults_write : &board->faults_read, 1);
+  add_relaxed(&board->fault_ns, ns);
   add_relaxed(&board->latency[bucket < DSM_BUCKETS ? bucket : DSM_BUCKETS - 1], 1);
 }
 

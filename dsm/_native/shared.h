@@ -222,6 +222,7 @@ struct dsm_worker_board {
   _Atomic uint64_t merges;          /* memory maps freed to stay below the limit */
   _Atomic uint64_t poisoned;        /* faults that ended in an error */
   _Atomic uint64_t expired_late_ns; /* total time that access lasted beyond its expiry and guard time */
+  _Atomic uint64_t fault_ns;        /* total time of the faults that asked the manager */
   _Atomic uint64_t latency[DSM_BUCKETS];
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];

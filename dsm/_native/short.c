@@ -120,8 +120,9 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   set_time(path, now);
   uint64_t key = number << REGION_SHIFT | page;
   region_t *region = available(path, number, page, 1);
+  if (!region || region->is_paused) return false;
   /* Only the engine lets an instruction keep some pages while it waits for another (ordering rule 52). */
-  if (!region || dsm_is_cycling(path, worker, ip, key) || path->wait_count == LENGTH(path->waits)) return false;
+  if (dsm_is_cycling(path, worker, ip, key) || path->wait_count == LENGTH(path->waits)) return false;
   uint8_t state = region->states[page];
   uint32_t directory = directory_of(region, page);
   if (region->notes[page] & DSM_NOTE_BUSY || !is_usable(path, directory)) return false;

@@ -27,8 +27,9 @@ struct dsm_short_region {
   struct dsm_short_region *next; /* in the same bucket */
   uint32_t number, page_size;
   uint64_t pages;
-  bool has_fill; /* untouched pages are not zeros */
-  bool closed;   /* the engine has reserved all pages */
+  bool has_fill;  /* untouched pages are not zeros */
+  bool closed;    /* the engine has reserved all pages */
+  bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
   /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under the single-writer protocol. */
   uint8_t *states, *counters[3], *twinned, *grouped;

@@ -325,7 +325,7 @@ struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discar
                                 .grant = on_grant,
                                 .arrival = on_arrival,
                                 .pass = on_pass};
-  io->quiet_steps = QUIET_STEPS;
+  io->quiet_steps = QUIET_STEPS; /* start dormant */
   io->plans = plans;
   io->discards = discards;
   io->path = plans->path;

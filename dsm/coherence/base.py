@@ -128,6 +128,7 @@ class RegionBase(abc.ABC):
         "marks",
         "node",
         "number",
+        "page_size",
         "pins",
         "placement",
         "read_ahead",
@@ -154,7 +155,7 @@ class RegionBase(abc.ABC):
         self.table.error = self.error
         #: Position of page 0 in the order of all pages (see `hold`).
         self.base = key_of(info.region, 0)
-        size = info.options.page_size
+        size = self.page_size = info.options.page_size
         self.read_ahead = ReadAhead(size, self.has_one_writer, has_replicas=bool(info.options.replicas))
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()

@@ -21,12 +21,23 @@ from typing import TypeAlias
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
-from dsm.coherence.messages import DiffPart, Effect, HomeReport, Kind, Message, Runs, StepDone, SwitchStep
+from dsm.coherence.messages import (
+    TURN_KINDS,
+    DiffPart,
+    Effect,
+    HomeReport,
+    Kind,
+    Message,
+    Runs,
+    StepDone,
+    SwitchStep,
+)
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.switch import RegionSwitch
+from dsm.coherence.turns import TurnPhase, Turns
 from dsm.errors import InternalError, Status, WireError
 from dsm.types import RegionInfo
 
@@ -54,6 +65,7 @@ class Engine(EngineBase):
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
+        self.turns = Turns(self, self.regions)
         #: The unfinished switches from the single-writer protocol, by region.
         self.switches: dict[int, RegionSwitch] = {}
         #: Set by `SavepointService`: creates a `sequential` or `bounded` region that has replicas.
@@ -106,6 +118,8 @@ class Engine(EngineBase):
         for number in list(self.regions):
             self.regions[number].node_lost(node)
             self._drain()
+        self.turns.node_lost(node)
+        self._drain()
         self.fence.advance()
 
     def age(self, now: int) -> None:
@@ -117,6 +131,7 @@ class Engine(EngineBase):
         self.now = now
         self.ages += 1
         if self.patience:
+            self.turns.age()
             for region in self.regions.values():
                 region.requester.expire_waits(self.ages - self.patience)
             self._drain()
@@ -155,7 +170,13 @@ class Engine(EngineBase):
         """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
         self.now = now
         self.changed.add(region)
-        self.regions[region].requester.fault(page, write, waiter, worker, ip)
+        found, turns = self.regions[region], self.turns
+        if turns.phase is not TurnPhase.OFF:
+            turns.before_fault(region)
+        last_request = self.last_request
+        found.requester.fault(page, write, waiter, worker, ip)
+        if self.last_request != last_request:
+            turns.observe(found, page, write, worker, now)
         if self.inbox or self._to_resume:
             self._drain()
 
@@ -334,8 +355,9 @@ class Engine(EngineBase):
             self.regions[number].recheck_soon()
 
     def tick(self, now: int) -> None:
-        """Retry the revocations whose delay has passed."""
+        """Retry the revocations whose delay has passed, and check this node's turn."""
         self.now = now
+        self.turns.tick()
         for number in list(self.held_back):
             self.regions[number].resume()
         self._drain()
@@ -344,9 +366,9 @@ class Engine(EngineBase):
     def deadline(self) -> int | None:
         """When to call `tick` next, by the driver's clock; None if no retry is scheduled."""
         if not self.held_back:
-            return None
-        regions = [self.regions[number] for number in self.held_back]
-        return min((r.deadline for r in regions if r.deadline is not None), default=None)
+            return self.turns.deadline
+        deadlines = [self.turns.deadline, *(self.regions[number].deadline for number in self.held_back)]
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
     def take(self) -> list[Effect]:
         """Remove and return the pending effects."""
@@ -398,6 +420,8 @@ class Engine(EngineBase):
             message = inbox.popleft()
             region = regions.get(message.region)
             if region is None:
+                if message.kind in TURN_KINDS:
+                    self.turns.receive(message)
                 continue
             self.changed.add(region.number)
             recent(message)

@@ -86,6 +86,17 @@ class Kind(IntEnum):
     KEEPER = 25
     #: Old H to R, before an answer with `HOME`: for each bit n of `value`, node `node` + n is in the copyset.
     HOLDERS = 26
+    #: Thrashing node to the arbiter of turns: I want the turn.  Answered by `TURN`.
+    WANT_TURN = 27
+    #: Arbiter to that node: you have the turn.
+    TURN = 28
+    #: That node to the arbiter: I have ended my turn, or no longer want it.
+    END_TURN = 29
+
+
+#: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
+TURN_KINDS = frozenset(map(int, (Kind.WANT_TURN, Kind.TURN, Kind.END_TURN)))
+NO_REGION = 0
 
 
 class Flag(IntFlag):

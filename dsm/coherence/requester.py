@@ -95,7 +95,7 @@ class FaultWait(msgspec.Struct, frozen=True, gc=False):
 class Requester:
     """Fetches the pages of one region for this node's workers."""
 
-    __slots__ = ("bulks", "region", "requests", "waiting")
+    __slots__ = ("bulks", "is_paused", "region", "requests", "waiting")
 
     #: The access that workers get when a page becomes EXCLUSIVE.
     exclusive_level = _LEVEL_WRITE
@@ -107,6 +107,8 @@ class Requester:
         #: Page -> the threads that are waiting in a fault on it.
         self.waiting: dict[int, list[FaultWait]] = {}
         self.bulks = BulkRequests(region, self.ask)
+        #: True while faults wait for this node's turn instead of requesting their pages (`turns`).
+        self.is_paused = False
 
     def handlers(self) -> Handlers:
         """Return the handlers of the directory's answers; `DATA` comes through `Engine.received`."""
@@ -135,11 +137,20 @@ class Requester:
         if engine.dead and region.placement.directory(page) in engine.dead:
             region.effects.append(Wake(waiter, Status.PAGE_LOST, region.placement.directory(page)))
             return
-        region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, write, engine.ages, engine.now))
+        if self.is_paused:  # the instruction must not keep its other pages from the node that has the turn
+            return
+        region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         if state in (_INVALID, _SHARED):
             self.ask(page, 1, write)
         self.look_ahead(page, worker, write, state in _PENDING)
+
+    def set_paused(self, is_paused: bool) -> None:
+        """Let further faults wait, or serve those that are waiting."""
+        self.is_paused = is_paused
+        if not is_paused:
+            for page in list(self.waiting):
+                self.serve_waiters(page, 1)
 
     def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
         """Request the pages that are likely to follow a fault.

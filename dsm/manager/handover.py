@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -94,6 +95,7 @@ class Reservations:
         """Reserve the pages that are busy or pinned now, and release the others."""
         region, native = self.region, self.native
         native.closed = self.has_range_calls()
+        native.is_paused = isinstance(region, SequentialRegion) and region.requester.is_paused
         busy = region.busy_ranges()  # ordering rule 50
         if busy != self._busy:
             self._change(lib.DSM_NOTE_BUSY, self._busy - busy, busy)
@@ -122,7 +124,7 @@ class Reservations:
 
 
 class Handover:
-    """Lets an engine and the short path take turns.
+    """Lets an engine and the short path alternate.
 
     Parameters
     ----------
@@ -237,7 +239,10 @@ class Handover:
         records = self._records[: self.native.record_count * _RECORD.size].cast("Q")
         if not all(map(self._allows_bulk, set(records[1 :: _RECORD.size // 8]))):
             return False
-        self.read_log()
+        phase = self.engine.turns.phase
+        self.read_log(now)
+        if self.engine.turns.phase is not phase:
+            return False  # C learns of a pause at the next hand-over
         self.plans.read_report()
         self._request_proposals(now)
         return True
@@ -245,7 +250,7 @@ class Handover:
     def _allows_bulk(self, number: int) -> bool:
         return not self.native.is_gated and number not in self.engine.fence.regions
 
-    def read_log(self) -> None:
+    def read_log(self, now: int) -> None:
         """Let read-ahead see the faults that C has served, and complete their bookkeeping."""
         native = self.native
         records = list(_RECORD.iter_unpack(self._records[: native.record_count * _RECORD.size]))
@@ -254,7 +259,10 @@ class Handover:
             region = self.engine.regions[number]
             match kind:
                 case lib.DSM_DID_FAULT:
-                    self._saw_fault(region, page, a, bool(b), *divmod(c, 2))
+                    calls, was_requested = divmod(c, 2)
+                    self._saw_fault(region, page, a, bool(b), calls, was_requested)
+                    if not was_requested and calls == native.trails[a].calls:
+                        self.engine.turns.observe(region, page, bool(b), a, now)
                 case lib.DSM_DID_TOUCH:
                     self._propose(number, region.read_ahead.touched(page, a), False)
                 case lib.DSM_DID_MISS:
@@ -329,7 +337,7 @@ class Handover:
         if engine.inbox:
             engine.run(lambda: None, now)
         if native.record_count:
-            engine.run(self.read_log, now)
+            engine.run(partial(self.read_log, now), now)
         self.plans.read_report()
 
     def continue_numbers(self) -> None:

@@ -31,6 +31,7 @@ from dsm._native import (
 )
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
+    TURN_KINDS,
     Discard,
     Effect,
     Fill,
@@ -128,6 +129,7 @@ class PageDriver:
         self.engine = Engine(node, patience)
         self.engine.leader = replicator.leader
         self.engine.is_lost = replicator.is_lost
+        self.engine.turns.detector.fault_ns = self._fault_ns
         self.replicator = replicator
         #: Number of worker events and coherence messages that no short path has handled.
         self.python_events = 0
@@ -306,6 +308,13 @@ class PageDriver:
         self.engine.fault(region, page, write, waiter, worker, ip, time.monotonic_ns())
         self.perform()
 
+    def _fault_ns(self, worker: int) -> int:
+        """Return the time that a worker has spent in faults; 0 if it has left."""
+        try:
+            return self._board.statistics(worker)[0]["fault_ns"]
+        except OSError:
+            return 0
+
     def _touched(self, region: int, page: int, worker: int) -> None:
         """Continue the read-ahead, because a worker has accessed a marked page for the first time."""
         if region in self.frames and page < self.frames[region].region.pages:
@@ -410,9 +419,12 @@ class PageDriver:
         """Decode the header of a message; raise `WireError` if this peer may not send such a message."""
         message = unpack_coherence(fields)
         region = self.engine.regions.get(message.region)
-        if region is None:
+        if message.kind in TURN_KINDS:
+            wrong = validation.turn_message(message, link.node)
+        elif region is None:
             return message
-        wrong = region.check(message) or validation.page_message(region, message, link.node)
+        else:
+            wrong = region.check(message) or validation.page_message(region, message, link.node)
         if wrong is not None:
             raise WireError(f"invalid coherence message of kind {message.kind}: {wrong}")
         return message

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm.coherence.engine import AnyRegion
-from dsm.coherence.messages import Flag, Kind, Message
+from dsm.coherence.messages import NO_REGION, Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.transactions import CopyRemoval, CopySearch
@@ -51,6 +51,13 @@ def page_message(region: AnyRegion, message: Message, sender: int) -> str | None
     if isinstance(region, ReleaseRegion):
         return None if region.is_late_answer(message) else _release(region, message, sender)
     return _sequential(region, message, sender)
+
+
+def turn_message(message: Message, sender: int) -> str | None:
+    """Return the reason why a message about turns from `sender` is invalid, or None if it is valid."""
+    if message.region != NO_REGION:
+        return f"it names region {message.region}"
+    return None if message.node == sender else f"node {sender} sent it on behalf of node {message.node}"
 
 
 def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None:

@@ -56,6 +56,10 @@ class Statistics:
         Worker events (faults, calls and acknowledgements) and coherence and synchronization messages that the
         manager handled in Python, plus the times that Python revised a read-ahead or a prefetch plan.  Each
         takes several times as long as an event on the short path.
+    fault_ns
+        The total time in nanoseconds that workers spent in the faults of `latency_ns_log2`.
+    turns
+        How often this node ran alone, because several nodes kept taking the same pages from each other.
     """
 
     faults_read: int = 0
@@ -85,6 +89,8 @@ class Statistics:
     bytes_spilled: int = 0
     pages_planned: int = 0
     python_events: int = 0
+    fault_ns: int = 0
+    turns: int = 0
 
     @property
     def faults(self) -> int:

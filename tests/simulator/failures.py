@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dsm.coherence.engine import AnyRegion, Engine
-from dsm.coherence.messages import Effect, Kind, Message, Send, SendPages, Wake
+from dsm.coherence.messages import TURN_KINDS, Effect, Kind, Message, Send, SendPages, Wake
 from dsm.coherence.table import LOST
 from dsm.coherence.transactions import DirectoryTransaction
 from dsm.companies.planning import plan
@@ -330,7 +330,7 @@ class Losses:
     def sends(self, sender: int, effect: Send | SendPages) -> None:
         """Note a message that is sent while some node is dead."""
         message = effect.message
-        if self.is_gone(effect.node):
+        if self.is_gone(effect.node) and message.kind not in TURN_KINDS:
             self._involved[message.region].update(_pages(message))
         self.gets(message)
         if not self.is_gone(sender) and message.kind >= Kind.VOID:

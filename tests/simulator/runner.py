@@ -33,6 +33,7 @@ from simulator.mutants import (
     savepoints,
     sequential,
     short,
+    turns,
 )
 from simulator.pages.cluster import PagesCluster
 from simulator.pages.program import PageStyle
@@ -47,6 +48,7 @@ from simulator.savepoints import (
     SavepointCluster,
 )
 from simulator.short import SHORT_PARTS, SHORT_RELEASE_PARTS, ShortCluster, ShortReleaseCluster
+from simulator.turns import TURNS_PARTS, TurnsCluster
 from simulator.world import TRACE_TAIL, Violation
 
 #: Events after which a seed whose programs have not ended counts as a livelock.
@@ -93,6 +95,7 @@ MODELS = {
     ),
     "plans": Model(ShortCluster, PLANS_PARTS, short.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
+    "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),

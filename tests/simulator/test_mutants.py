@@ -90,6 +90,7 @@ EVENTS = {
     "short": dict(min_events=500, max_events=60_000),
     "short_release": dict(min_events=500, max_events=60_000),
     "plans": dict(min_events=500, max_events=60_000),
+    "turns": dict(min_events=1500, max_events=100_000),
     "companies": dict(min_events=1000, max_events=60_000),
     "metadata": dict(min_events=1500),
     "pages": dict(min_events=300, max_events=20_000),

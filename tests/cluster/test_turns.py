@@ -1,0 +1,52 @@
+"""Nodes that keep taking the same pages from each other take turns, and other programs do not."""
+
+from __future__ import annotations
+
+import time
+
+import numpy as np
+import pytest
+
+from dsm.testing import Cluster
+
+ROWS = 4096
+
+
+def update_until_a_turn(node, tables):
+    """Add to this rank's column in random rows.  Return whether no update was lost, and the turns."""
+    arrays = [node.array(f"table {number}", (ROWS, 128), "i8") for number in range(tables)]
+    done = node.array("done", 1, "i8")
+    expected, random = np.zeros(ROWS, "i8"), np.random.default_rng(node.rank)
+    node.barrier()
+    deadline = time.monotonic() + 30
+    while not done[0] and time.monotonic() < deadline:
+        rows = random.choice(ROWS, 256, replace=False)
+        expected[rows] += 1
+        for array in arrays:
+            array[rows, node.rank] += 1
+        if node.statistics().turns >= 2:
+            done[0] = 1
+    node.barrier()
+    return all((array[:, node.rank] == expected).all() for array in arrays), node.statistics().turns
+
+
+@pytest.mark.parametrize(("nodes", "tables"), [(2, 1), (2, 2), (3, 1)])
+def test_scattered_writers_take_turns_and_lose_no_update(nodes, tables):
+    with Cluster(nodes=nodes) as cluster:
+        are_exact, turns = zip(*cluster.all(update_until_a_turn, tables, timeout=90), strict=True)
+    assert all(are_exact) and max(turns) >= 2
+
+
+def pass_a_flag(node, rounds):
+    flag = node.array("flag", 1, "i8")
+    node.barrier()
+    for step in range(node.rank, rounds, node.size):
+        while flag[0] != step:
+            time.sleep(0)
+        flag[0] = step + 1
+    return node.statistics().turns
+
+
+def test_nodes_that_pass_a_flag_take_no_turns():
+    with Cluster(nodes=2) as cluster:
+        assert cluster.all(pass_a_flag, 400, timeout=90) == [0, 0]
