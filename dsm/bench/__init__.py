@@ -15,6 +15,7 @@ the same run.
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `kernels`     eight patterns of sharing as whole programs, against MPI
 `columns`     workers that write their own columns of one matrix, two nodes against one
+`turns`       workers that update all pages of one array without synchronizing, two nodes against one
 `replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
 `dashboard`   a job while the dashboard watches it
@@ -62,6 +63,7 @@ ROWS = {
     **dict.fromkeys(("npy-save", "npy-load"), "npyfiles"),
     **dict.fromkeys(_KERNELS, "kernels.rows"),
     "columns": "columns",
+    "turns": "turns",
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "replicas": "replicas",
     "watched": "watched",

@@ -34,6 +34,7 @@ def shrink():
         spill,
         steps,
         topology,
+        turns,
         watched,
     )
     from dsm.bench.kernels.programs import KERNELS
@@ -49,6 +50,7 @@ def shrink():
     for name, (size, count) in SMALL.items():
         KERNELS[name] = KERNELS[name]._replace(size=size, steps=count)
     columns._SHAPE, columns._PASSES = (40, 40), 2
+    turns._SHAPE, turns._STEPS = (600, 4), 8
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
     pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
     direct._BYTES = 4 << 20
