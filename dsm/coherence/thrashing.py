@@ -4,7 +4,7 @@ Pages that move between two synchronizations are communication, and a few pages 
 flags or counters.  Neither counts.  A node is thrashing if all of this holds within one interval:
 
 * Many different pages have faulted after the node had received them, and these *repeats* are frequent.
-* A worker spends so much of its time in faults that it would be faster if only one node ran at a time.
+* With n nodes, a worker runs for at most 1/n of the time, so one node at a time would be faster.
 
 docs/internals/turns.md explains the thresholds.
 """
