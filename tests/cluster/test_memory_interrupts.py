@@ -1,12 +1,10 @@
 """Ctrl-C while a stopped worker keeps its node from making room."""
 
-import contextlib
 import signal
 import threading
 
 import pytest
 
-from dsm.errors import PageTimeoutError
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
@@ -76,8 +74,6 @@ def test_ctrl_c_is_not_lost_if_the_access_succeeds(cluster):
 def test_the_access_does_not_fail_if_the_program_handles_the_signal(cluster):
     cluster.workers[0].call(_set_handler)
     call = _interrupt(cluster)
-    # Ctrl-C would end the wait after 1 s.  By then, the node may also have found other room.
-    with contextlib.suppress(PageTimeoutError):
-        call.result(1.5)
+    _await_fault(cluster, 1.5)
     cluster.workers[1].kill(signal.SIGCONT)
     assert call.result() == 32
