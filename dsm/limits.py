@@ -81,8 +81,9 @@ MAX_METADATA_BYTES = 16 * 1024 * 1024
 HOLD_NS = 50_000
 #: The longest time that a node keeps a page because the faulting instruction also needs another page.
 HOLD_WAIT_MAX_NS = 1_000_000_000
-#: The longest turn of a thrashing node, and the longest time that a node waits for its turn.
+#: The longest turn of a thrashing node.  A pause without any fault also ends after this time.
 TURN_MAX_NS = 500_000_000
+#: The longest time that a node waits for its turn.
 TURN_WAIT_MAX_NS = 2_000_000_000
 #: How long a revocation waits for a worker to map a page that it was granted.  The worker may be stopped.
 UNAPPLIED_MAX_NS = 50_000_000

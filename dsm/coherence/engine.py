@@ -37,7 +37,7 @@ from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.rows import Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.switch import RegionSwitch
-from dsm.coherence.turns import TurnPhase, Turns
+from dsm.coherence.turns import Turns
 from dsm.errors import InternalError, Status, WireError
 from dsm.types import RegionInfo
 
@@ -171,11 +171,10 @@ class Engine(EngineBase):
         self.now = now
         self.changed.add(region)
         found, turns = self.regions[region], self.turns
-        if turns.phase is not TurnPhase.OFF:
-            turns.before_fault(region)
+        turns.before_fault(region)
         last_request = self.last_request
         found.requester.fault(page, write, waiter, worker, ip)
-        if self.last_request != last_request:
+        if self.last_request != last_request:  # the fault has requested its page
             turns.observe(found, page, write, worker, now)
         if self.inbox or self._to_resume:
             self._drain()

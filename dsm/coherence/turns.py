@@ -120,7 +120,7 @@ class Turns:
             self._begin(now)
 
     def before_fault(self, number: int) -> None:
-        """Ask for the turn if a fault is about to wait for it.  The phase must not be OFF."""
+        """Ask for the turn if a fault is about to wait for it."""
         engine = self._engine
         if engine.interval[0] != self._interval:
             self.stop()
