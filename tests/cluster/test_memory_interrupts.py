@@ -1,10 +1,13 @@
 """Ctrl-C while a stopped worker keeps its node from making room."""
 
+import contextlib
 import signal
 import threading
+import time
 
 import pytest
 
+from dsm.errors import PageTimeoutError
 from dsm.inspection import ask_status
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
@@ -14,12 +17,19 @@ MIB = 1 << 20
 
 def _touch(node, rows):
     node.a = node.array("a", (32, MIB), "u1")
+    node.longest_s = 0
     try:
         for row in range(rows):
+            start = time.monotonic()
             node.a[row, 0] = 1
+            node.longest_s = max(node.longest_s, time.monotonic() - start)
         return node.a[:, 0].sum() if rows == 32 else None
     except KeyboardInterrupt as interrupt:
         return str(interrupt)
+
+
+def _longest_access(node):
+    return node.longest_s
 
 
 def _start_thread(node):
@@ -74,6 +84,9 @@ def test_ctrl_c_is_not_lost_if_the_access_succeeds(cluster):
 def test_the_access_does_not_fail_if_the_program_handles_the_signal(cluster):
     cluster.workers[0].call(_set_handler)
     call = _interrupt(cluster)
-    _await_fault(cluster, 1.5)
+    # The fault ends after 2 s if the node finds other room, so polling could miss it.  The worker times it.
+    with contextlib.suppress(PageTimeoutError):
+        call.result(2)
     cluster.workers[1].kill(signal.SIGCONT)
     assert call.result() == 32
+    assert cluster.workers[0].call(_longest_access) > 1.5  # Ctrl-C would have ended it after 1 s
