@@ -14,10 +14,13 @@
 #include "plans.h"
 #include "roles.h"
 
+#include <stdlib.h>
+
 #define WINDOW 32         /* requests in flight */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MOST_PIECE_ORDER 6
+#define MOST_REPORTED 512 /* findings of each kind that Python reads after a step */
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
@@ -62,14 +65,40 @@ void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t 
   perform(plans->path, DSM_DO_PROBE, piece_order(window, 4), region, pages);
 }
 
-static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
-  struct dsm_finding *last = plans->finding_count ? &plans->findings[plans->finding_count - 1] : NULL;
-  if (last && last->kind == found.kind && last->region == found.region && last->write == found.write &&
-      last->page + last->count == found.page) {
-    last->count += found.count;
-  } else if (plans->finding_count < LENGTH(plans->findings) / (found.kind == DSM_FOUND_UNUSED ? 1 : 2)) {
-    plans->findings[plans->finding_count++] = found;
+/* Extend `run` by a finding that begins in it or directly after it. */
+static bool extend(struct dsm_finding *run, const struct dsm_finding *found) {
+  if (run->kind != found->kind || run->region != found->region || run->write != found->write) return false;
+  if (found->page - run->page > run->count) return false;
+  run->count = MAX(run->count, found->page + found->count - run->page);
+  return true;
+}
+
+/* Writes come first, because a writable page is also readable. */
+static int compare_findings(const void *left, const void *right) {
+  const struct dsm_finding *a = left, *b = right;
+  if (a->write != b->write) return a->write ? -1 : 1;
+  if (a->region != b->region) return a->region < b->region ? -1 : 1;
+  return (a->page > b->page) - (a->page < b->page);
+}
+
+/* A step may use all pages of a long run in random order. */
+static void merge_findings(struct dsm_plans *plans) {
+  struct dsm_finding *last = plans->findings;
+  qsort(plans->findings, plans->finding_count, sizeof *last, compare_findings);
+  for (uint32_t i = 1; i < plans->finding_count; i++) {
+    if (!extend(last, &plans->findings[i])) *++last = plans->findings[i];
   }
+  plans->finding_count = (uint32_t)(last + 1 - plans->findings);
+}
+
+static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
+  const uint32_t most = found.kind == DSM_FOUND_UNUSED ? 2 * MOST_REPORTED : LENGTH(plans->findings);
+  if (plans->finding_count && extend(&plans->findings[plans->finding_count - 1], &found)) return;
+  if (plans->finding_count == LENGTH(plans->findings) && !plans->is_scattered) {
+    merge_findings(plans);
+    plans->is_scattered = plans->finding_count > LENGTH(plans->findings) / 8 * 7;
+  }
+  if (plans->finding_count < most) plans->findings[plans->finding_count++] = found;
 }
 
 /* True if the planner could learn nothing from a fault on this page. */
@@ -92,6 +121,7 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
 
 void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
   const region_t *region = find_region(plans->path, number);
+  if (++plans->faults % (DSM_USES / 4) == 0) perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
   if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
@@ -103,6 +133,9 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
 static void end_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
   perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
+  if (plans->finding_count > MOST_REPORTED) merge_findings(plans);
+  plans->finding_count = MIN(plans->finding_count, MOST_REPORTED);
+  plans->is_scattered = false;
   for (uint32_t i = 0; i < plan->run_count; i++) {
     struct dsm_planned_run *run = &plan->runs[i];
     if (!(run->probes & DSM_PROBE_BEGUN)) continue;

@@ -86,8 +86,10 @@ struct dsm_plans {
   struct dsm_early early;
   struct dsm_migration migration;
   uint32_t grant_count, begun_count, finding_count;
+  uint32_t faults;   /* all that dsm_plans_faulted has seen */
+  bool is_scattered; /* the step's findings filled the list even after merging */
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
-  struct dsm_finding findings[1024];
+  struct dsm_finding findings[8192];
   struct dsm_plan plans[256]; /* objects whose numbers are equal modulo 256 evict each other */
 };
 

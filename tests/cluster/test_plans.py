@@ -244,3 +244,22 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers):
     if name == "stencil":
         # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps
+
+
+def _scatter_in_turn(node, pages, steps):
+    """Write to all pages in random order, on one node after the other.  Return the faults of each step."""
+    counts, faults = node.array("scattered", (pages, 512), "i8", consistency="sequential"), []
+    for step in range(steps):
+        before = node.statistics().faults_write
+        if step % 2 == node.rank:
+            np.add.at(counts[:, 0], np.random.default_rng(step).permutation(pages), 1)
+            faults.append(node.statistics().faults_write - before)
+        node.barrier()
+    assert (counts[:, 0] == steps).all()
+    return faults
+
+
+def test_a_plan_learns_many_pages_that_are_written_in_random_order():
+    with Cluster(nodes=2) as cluster:
+        for faults in cluster.all(_scatter_in_turn, 3000, 14, timeout=120):
+            assert faults[-1] < 100
