@@ -252,14 +252,15 @@ class Frames:
         """Free the memory of every frame whose state is INVALID (0)."""
         self._discarded = 0
         size = self.page_size
+        # Finding the next hole takes time in proportion to its distance, so later runs reuse the result.
+        hole = self.region.size if self.allocates_ahead else 0
         for run in _INVALID_RUN.finditer(states.data):
             low, high = run.start() * size, run.end() * size
             if self._disk_map:
                 self._disk_map.free(low, high)
                 continue
             while low < high:
-                stop = high
-                if not self.allocates_ahead:
+                if low >= hole:
                     # Skip holes: finding the next data is cheaper than punching an empty range.
                     try:
                         low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
@@ -267,7 +268,8 @@ class Frames:
                         return
                     if low >= high:
                         break
-                    stop = min(high, os.lseek(self.frames_fd, low, os.SEEK_HOLE))
+                    hole = os.lseek(self.frames_fd, low, os.SEEK_HOLE)
+                stop = min(high, hole)
                 self._punch(low, stop)
                 low = stop
 

@@ -1,9 +1,11 @@
-"""The memory of a destroyed region is freed in parts, so that page faults are not delayed."""
+"""Freeing the memory of frames must not delay page faults."""
 
 from __future__ import annotations
 
 import os
+from unittest import mock
 
+import numpy as np
 import pytest
 
 from dsm.manager import frames
@@ -55,3 +57,14 @@ def test_memory_that_is_being_sent_is_not_freed(monkeypatch):
     del sending
     while not memory.close():
         assert memory.freeing
+
+
+def test_scattered_frames_are_reclaimed_with_one_search_for_each_hole():
+    memory = Frames(_region(8 * MIB))
+    for page in 0, 1024:
+        memory.write(page, memoryview(bytes(2 * MIB)))
+    with mock.patch("os.lseek", wraps=os.lseek) as lseek:
+        memory.reclaim(np.arange(2048, dtype=np.uint8) % 2)
+    assert _allocated(memory.frames_fd) == 2 * MIB
+    assert [call.args[2] for call in lseek.call_args_list].count(os.SEEK_HOLE) == 2
+    assert memory.close()
