@@ -14,6 +14,7 @@
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_MESH_NODES``                   how many nodes connect to each other on joining; set on the first node
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
+``DSM_ANNOUNCE``                     on or off: whether a fancy index fetches its pages together
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_SINGLE_WRITER``                on or off: whether `release` arrays start with a single writer
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
@@ -296,6 +297,17 @@ def syscalls(environ: Mapping[str, str]) -> bool:
         DSM_SYSCALLS is neither on nor off.
     """
     return _switch(environ, "DSM_SYSCALLS")
+
+
+def announce(environ: Mapping[str, str]) -> bool:
+    """Return whether a fancy index of a shared array should fetch all its missing pages together.
+
+    Raises
+    ------
+    UsageError
+        DSM_ANNOUNCE is neither on nor off.
+    """
+    return _switch(environ, "DSM_ANNOUNCE")
 
 
 def fast_path(environ: Mapping[str, str]) -> bool:

@@ -91,6 +91,7 @@ UNAPPLIED_MAX_NS = 50_000_000
 #: After a grant, a thread waits for the pages of a prefetch plan until none has arrived for this long.
 PLAN_TIMEOUT_NS = 3_000_000
 #: A node defers an early request for at most this long after its threads have last arrived at a barrier.
+#: A thread also waits this long for the next page that it has announced.
 PLAN_DEFERRAL_NS = 20_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.

@@ -38,7 +38,7 @@ LEVEL, MARK, PINNED, LOCKED = 0x03, 0x10, 0x40, 0x80
 
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
 #: `OP_CALL`.
-OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_DONE, OP_CALL = 1, 2, 3, 15, 16
+OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 

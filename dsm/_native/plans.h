@@ -72,6 +72,18 @@ struct dsm_migration {
   uint64_t called_at, stalled_since, stall_ns;
 };
 
+/* Pages that a waiting thread is about to use (announced.c). */
+struct dsm_announcement {
+  uint64_t waiter, region;
+  bool write;
+  const uint64_t *runs; /* the first page and the end of each, in ascending order; valid until the answer */
+  uint32_t run_count;
+  /* Set by C: */
+  uint32_t next_run;
+  uint64_t next_page, requests, answers, deadline, worker;
+  bool is_logged;
+};
+
 /* Starts as zeros. */
 struct dsm_plans {
   struct dsm_short *path;
@@ -85,9 +97,11 @@ struct dsm_plans {
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
   struct dsm_early early;
   struct dsm_migration migration;
+  uint32_t announcement_count;
+  struct dsm_announcement announcements[64]; /* oldest first */
   uint32_t grant_count, begun_count, finding_count;
-  uint32_t faults;   /* all that dsm_plans_faulted has seen */
-  bool is_scattered; /* the step's findings filled the list even after merging */
+  uint32_t faults;              /* all that dsm_plans_faulted has seen */
+  bool is_scattered;            /* the step's findings filled the list even after merging */
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
   struct dsm_finding findings[8192];
   struct dsm_plan plans[256]; /* objects whose numbers are equal modulo 256 evict each other */
@@ -129,6 +143,15 @@ void dsm_migration_wrote(struct dsm_plans *plans, uint64_t region, uint64_t page
 void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now);
 /* Call this after each event. */
 void dsm_migration_advance(struct dsm_plans *plans, uint64_t now);
+
+/* ---- announcements (announced.c) ---- */
+
+/* Returns false if C cannot fetch the pages.  Otherwise the thread must wait for DSM_DO_ANSWER. */
+bool dsm_announced_add(struct dsm_plans *plans, struct dsm_announcement announcement, uint64_t worker, uint64_t now);
+/* Call this after each event.  Returns when to call it again; 0: after any event. */
+uint64_t dsm_announced_advance(struct dsm_plans *plans, uint64_t now);
+/* Answer all threads now. */
+void dsm_announced_end(struct dsm_plans *plans);
 
 /* ---- the hooks for the manager's wait (shortio.c) ---- */
 

@@ -295,7 +295,7 @@ static bool is_writable(struct dsm_region *region, uint64_t page, uint64_t end) 
   return page == end;
 }
 
-static int apply(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
+int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
   uint32_t attempt = 0;
   while (page < end) {
     dsm_maps_check();
@@ -334,7 +334,7 @@ int dsm_region_apply(uint32_t number, uint64_t page, uint64_t count, int pin) {
   int result = -ENOENT;
   if (region) {
     bool inside = page < region->pages && count <= region->pages - page;
-    result = inside ? apply(region, page, page + count, pin) : -EINVAL;
+    result = inside ? dsm_apply_wanted(region, page, page + count, pin) : -EINVAL;
     dsm_region_leave(region);
   }
   dsm_restore_signals(&old);

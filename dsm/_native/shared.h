@@ -95,6 +95,7 @@ SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t 
 #define DSM_OP_FAULT_WRITE 2u
 #define DSM_OP_TOUCHED 3u           /* a page with DSM_MARK was used; the manager frees the slot without an answer */
 #define DSM_OP_GATHERED 4u          /* a meeting is full (meeting.h); the manager frees the slot without an answer */
+#define DSM_OP_ANNOUNCE 5u          /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
@@ -139,6 +140,14 @@ struct dsm_use {
   _Atomic uint64_t page;
   _Atomic uint32_t region;
   _Atomic uint32_t count; /* twice the number of pages, plus 1 for a write */
+};
+
+/* ---- announcements (announce.c) ---- */
+
+#define DSM_ANNOUNCED_RUNS 4096
+
+struct dsm_page_run {
+  uint64_t page, end;
 };
 
 /* ---- meetings: arrivals at lent barriers (meeting.h) ---- */
@@ -222,7 +231,7 @@ struct dsm_worker_board {
   _Atomic uint64_t merges;          /* memory maps freed to stay below the limit */
   _Atomic uint64_t poisoned;        /* faults that ended in an error */
   _Atomic uint64_t expired_late_ns; /* total time that access lasted beyond its expiry and guard time */
-  _Atomic uint64_t fault_ns;        /* total time of the faults that asked the manager */
+  _Atomic uint64_t fault_ns;        /* total time of the faults and announcements that asked the manager */
   _Atomic uint64_t latency[DSM_BUCKETS];
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];
@@ -232,6 +241,8 @@ struct dsm_worker_board {
   _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
   uint64_t samples_seen;
   struct dsm_sample samples[DSM_SAMPLES];
+  _Atomic uint32_t announced_locked; /* guards the rest; if it is taken, other threads announce nothing */
+  struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
 };
 
 /* Make the service thread look for commands. */

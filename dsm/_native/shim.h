@@ -567,4 +567,21 @@ void dsm_numpy_keep(uint64_t address);
 /* Wake the allocator thread after a fork, and return the number of forks. */
 uint64_t dsm_numpy_forked(void);
 
+/* ---- announcements (announce.c) --------------------------------------------------------------------- */
+
+struct dsm_subscript_abi {
+  void *(*load)(void *array, void *index); /* ndarray's own slots */
+  int (*store)(void *array, void *index, void *values);
+  void *(*call)(void *function, ...); /* PyObject_CallFunctionObjArgs */
+  void (*release)(void *object);      /* Py_DecRef */
+  void *before_load, *before_store;   /* Python functions that take an array and its index */
+  void *array_type, *list_type, *tuple_type;
+  uint64_t type_at, length_at, items_at, data_at; /* offsets in any object, a tuple, a tuple and an array */
+};
+
+/* Wrap the two subscript slots of ndarray's type, once. */
+void dsm_subscripts_wrap(const struct dsm_subscript_abi *abi, void **load_slot, void **store_slot);
+/* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend. */
+void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
+
 #endif

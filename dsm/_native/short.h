@@ -70,6 +70,7 @@ enum {
   DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */
   DSM_DO_END_PROBE,  /* pass the pieces that they have not used to dsm_plans_found */
   DSM_DO_RESUME,     /* wake the waiter `argument`, whose grant was withheld */
+  DSM_DO_ANSWER,     /* tell the waiter `argument` that `count` of its announced runs were requested */
   DSM_DO_ASK_ADVICE, /* let Python read the log or a plan's findings; it need not take the pages back for that */
   DSM_DO_CALL_ENGINE /* Python must take the pages back */
 };
@@ -86,8 +87,9 @@ struct dsm_short_effect {
 /* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
 struct dsm_request {
   struct dsm_short_message asked;
-  uint64_t mark;   /* UINT64_MAX: none */
-  uint64_t window; /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
+  uint64_t mark;      /* UINT64_MAX: none */
+  uint64_t window;    /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
+  uint64_t announcer; /* 1 + the waiter that announced the pages; otherwise 0 */
 };
 
 struct dsm_fault_wait {
@@ -116,12 +118,13 @@ struct dsm_hold {
 /* ---- the log, which Python reads at its leisure ---- */
 
 enum {
-  DSM_DID_FAULT,   /* a: worker, b: write, c: twice the worker's `calls`, plus 1 if the page was in flight */
-  DSM_DID_TOUCH,   /* a: worker */
-  DSM_DID_MISS,    /* the directory declined a read-ahead */
-  DSM_DID_COPY,    /* the page's home now lists this node */
-  DSM_DID_CONTEST, /* the region has had too much contention */
-  DSM_DID_OVERFLOW /* a: counter, b: number of pages */
+  DSM_DID_FAULT,    /* a: worker, b: write, c: twice the worker's `calls`, plus 1 if the page was in flight */
+  DSM_DID_ANNOUNCE, /* a: worker, b: write */
+  DSM_DID_TOUCH,    /* a: worker */
+  DSM_DID_MISS,     /* the directory declined a read-ahead */
+  DSM_DID_COPY,     /* the page's home now lists this node */
+  DSM_DID_CONTEST,  /* the region has had too much contention */
+  DSM_DID_OVERFLOW  /* a: counter, b: number of pages */
 };
 
 struct dsm_short_record {
@@ -131,9 +134,10 @@ struct dsm_short_record {
 /* ---- recent faults (trails.c) ---- */
 
 struct dsm_trail {
-  uint64_t faults[8]; /* newest first */
-  uint32_t muted;     /* how many further faults read-ahead does not see */
-  uint32_t calls;     /* counts the worker's synchronizations */
+  uint64_t faults[8];                   /* newest first */
+  uint32_t muted;                       /* how many further faults read-ahead does not see */
+  uint32_t calls;                       /* counts the worker's synchronizations */
+  uint32_t announced_at, announcements; /* `calls` at the worker's latest announcement, and how many have had it */
 };
 
 struct dsm_instruction {
@@ -175,7 +179,8 @@ struct dsm_short {
   uint64_t last_token;
   uint64_t next_round; /* the round of a barrier at which this node's threads will probably arrive next */
   /* Statistics: */
-  uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, bytes_in, bytes_out;
+  uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
+      bytes_out;
   /* Since dsm_short_reset: */
   uint64_t now;
   uint64_t deadline;    /* when to call dsm_short_tick; 0: never */

@@ -1,7 +1,8 @@
 /* Connects the short path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
- * short.c, plans.c, early.c and migration.c, and performs their effects.  dsm/manager/pages.py does the same for the
- * engine.
+ * short.c, plans.c, early.c, migration.c and announced.c, and performs their effects.  dsm/manager/pages.py does the
+ * same for the engine.
  */
+#include "member.h"
 #include "paths.h"
 #include "plans.h"
 #include "roles.h"
@@ -13,6 +14,7 @@
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
+#define STATUS_CANCELLED 7 /* dsm/errors.py */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -140,6 +142,7 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
     case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
     case DSM_DO_END_PROBE: end_probe(io, region, message); break;
     case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
+    case DSM_DO_ANSWER: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, message->count); break;
     case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;
     default: dsm_path_alert(&io->hooks);
   }
@@ -187,12 +190,28 @@ static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
   return region && page < region->pages && !dsm_is_open(region->tables, page);
 }
 
+/* The runs stay on the worker's board.  Only Python can unmap it, and takes the pages back first. */
+static bool announced(struct dsm_short_io *io, const struct dsm_event *event) {
+  if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
+  const struct dsm_page_run *runs = dsm_board_member(io->hooks.board, (uint32_t)event->worker)->board->announced;
+  const struct dsm_announcement announcement = {.waiter = event->worker << SLOT_BITS | event->slot,
+                                                .region = event->object,
+                                                .write = event->c,
+                                                .runs = &runs[event->a].page,
+                                                .run_count = (uint32_t)(event->b - event->a)};
+  dsm_path_recorded(&io->hooks);
+  if (dsm_announced_add(io->plans, announcement, event->worker, poll_holds(io))) return true;
+  dsm_complete(io->hooks.board, (uint32_t)event->worker, (uint32_t)event->slot, STATUS_CANCELLED, 0);
+  return true;
+}
+
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   if (dsm_is_call(event)) return false;
   io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
+  if (event->op == DSM_OP_ANNOUNCE) return announced(io, event);
   bool write = event->op == DSM_OP_FAULT_WRITE;
   if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
@@ -248,6 +267,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   uint64_t now = dsm_now(), deadline = dsm_plans_advance(io->plans, now);
   uint64_t corked_until = dsm_early_advance(io->plans, now);
   dsm_migration_advance(io->plans, now);
+  deadline = dsm_earlier(deadline, dsm_announced_advance(io->plans, now));
   hooks->is_corked = corked_until != 0;
   hooks->is_busy = has_work(path);
   return dsm_earlier(dsm_earlier(deadline, corked_until), path->deadline);

@@ -24,6 +24,7 @@
  *   libc.c       replacements for functions of libc
  *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
+ *   announce.c   fetching the pages of a fancy index together
  *   priority.c   shorter time slices
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
@@ -81,6 +82,8 @@ struct dsm_region {
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
+
+  _Atomic uint32_t idle_subscripts; /* announce.c: fancy indices since the last one that needed pages */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
   struct dsm_region *next; /* in its bucket of the index by number */
@@ -339,6 +342,8 @@ void dsm_redirect(const struct dsm_redirection *table);
 /* ---- region.c ---- */
 
 void dsm_close_all(uint32_t status); /* under dsm_lock */
+/* dsm_region_apply for a region that was entered. */
+int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin);
 
 /* ---- service.c ---- */
 

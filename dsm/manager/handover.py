@@ -263,6 +263,8 @@ class Handover:
                     self._saw_fault(region, page, a, bool(b), calls, was_requested)
                     if not was_requested and calls == native.trails[a].calls:
                         self.engine.turns.observe(region, page, bool(b), a, now)
+                case lib.DSM_DID_ANNOUNCE:
+                    self.engine.turns.observe(region, page, bool(b), a, now)
                 case lib.DSM_DID_TOUCH:
                     self._propose(number, region.read_ahead.touched(page, a), False)
                 case lib.DSM_DID_MISS:
@@ -320,6 +322,7 @@ class Handover:
         """
         engine, native = self.engine, self.native
         self.plans.resume_threads()
+        self.plans.end_announcements()
         self.continue_numbers()
         if native.hold_count:
             self.adopt_holds(now)

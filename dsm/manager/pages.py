@@ -22,6 +22,7 @@ from typing import Any, Protocol
 
 from dsm._native import (
     EVENT_WORDS,
+    OP_ANNOUNCE,
     OP_DONE,
     OP_FAULT_READ,
     OP_FAULT_WRITE,
@@ -294,6 +295,8 @@ class PageDriver:
                     self._touched(number, a, worker)
                 else:
                     self.gate.when_calm(partial(self._touched, number, a, worker))
+            elif op == OP_ANNOUNCE:  # only C serves these, so the worker announces its pages again
+                self.wake(worker << SLOT_BITS | slot, Status.OK)
             elif op in self.calls:
                 self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
             elif not op & OP_NO_REPLY:  # workers can write to the board, so the operation may be any number

@@ -59,6 +59,11 @@ class PlanTable:
         """Wake the threads that are waiting for planned pages (ordering rule 77)."""
         lib.dsm_plans_resume(self.native)
 
+    def end_announcements(self) -> None:
+        """Wake the threads that are waiting for announced pages (ordering rule 80)."""
+        if self.native.announcement_count:
+            lib.dsm_announced_end(self.native)
+
     def read_report(self) -> None:
         """Revise the plan whose step has just ended with findings, if there is one."""
         native, plan = self.native, self.native.report

@@ -84,6 +84,7 @@ class StatisticsRequests:
             "short_faults": short.faults,
             "short_requests": short.requests_served,
             "pages_planned": short.pages_planned,
+            "pages_announced": short.pages_announced,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.short.python_events + self._sync.python_events,
             "bytes_evicted": self._evictor.evicted_bytes,

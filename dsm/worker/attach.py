@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from dsm import config
 from dsm.errors import DSMError, LimitError, UsageError
-from dsm.worker import current, deferred, discovery, ending, hooks, libraries, oslimits, relatives
+from dsm.worker import current, deferred, discovery, ending, hooks, libraries, oslimits, relatives, subscripts
 from dsm.worker.current import current_node
 from dsm.worker.faulterrors import Raiser
 from dsm.worker.node import Node
@@ -143,8 +143,11 @@ def _prepare() -> None:
     global _prepared
     if _prepared:
         return
+    announces = config.announce(os.environ)
     hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
+    if announces:
+        subscripts.wrap()
     deferred.install()
     libraries.install(_reduce)
     ending.install()

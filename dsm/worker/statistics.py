@@ -57,9 +57,12 @@ class Statistics:
         manager handled in Python, plus the times that Python revised a read-ahead or a prefetch plan.  Each
         takes several times as long as an event on the short path.
     fault_ns
-        The total time in nanoseconds that workers spent in the faults of `latency_ns_log2`.
+        The total time in nanoseconds that workers spent in the faults of `latency_ns_log2`, or waiting for
+        announced pages.
     turns
         How often this node ran alone, because several nodes kept taking the same pages from each other.
+    pages_announced
+        Pages, or write access to them, that were requested together because a fancy index selected them.
     """
 
     faults_read: int = 0
@@ -91,6 +94,7 @@ class Statistics:
     python_events: int = 0
     fault_ns: int = 0
     turns: int = 0
+    pages_announced: int = 0
 
     @property
     def faults(self) -> int:

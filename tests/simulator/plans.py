@@ -3,7 +3,8 @@
 A wrong plan may only cost time, so the usual checks must hold.  Some objects get arbitrary plans.  The others
 get the real planner, which learns from random findings.  The granted threads are imaginary: the node checks
 only that C resumes each of them once, and in time (ordering rule 77).  So are the arrivals at barriers, whose
-rounds match those of other nodes only by chance (ordering rule 78).
+rounds match those of other nodes only by chance (ordering rule 78), and the threads that announce random
+pages (ordering rule 80).
 """
 
 from __future__ import annotations
@@ -61,6 +62,8 @@ class PlanningNode(ShortNode):
         #: Waiter -> when its timeout began: at the first pass after its grant, or with the latest page.
         self._withheld: dict[int, int | None] = {}
         self._pages_planned = 0
+        #: Waiter -> the runs that it has announced.  C reads them until it answers.
+        self._announced: dict[int, Any] = {}
         #: The accesses that the findings repeat.
         self._habits: list[Access] = []
         self.performers |= {
@@ -69,6 +72,7 @@ class PlanningNode(ShortNode):
             lib.DSM_DO_TAKE_USES: self._report_uses,
             lib.DSM_DO_END_PROBE: self._report_unused,
             lib.DSM_DO_RESUME: self._resume,
+            lib.DSM_DO_ANSWER: self._answer,
         }
 
     def draw_access(self) -> Access:
@@ -109,6 +113,8 @@ class PlanningNode(ShortNode):
         if self.is_in_c:
             self.call_c(lib.dsm_short_called, self.native, worker, self._poll_holds())
             self._end_task()
+            if random.random() < 0.3:
+                self._announce(worker)
         number = random.choices(_OBJECTS, (8, 8, 1, 1))[0]
         if self.is_in_c and plans.current and random.random() < self._arrival_chance:
             number = plans.current.object
@@ -136,6 +142,30 @@ class PlanningNode(ShortNode):
             migration = self.plans.migration
             migration.region, migration.page, migration.advances = region, page, page % 2
             migration.may_request = True
+
+    def _announce(self, worker: int) -> None:
+        """Announce runs of one region.  A worker can write anything to its board, so some do not ascend."""
+        accesses = [self.draw_access() for _ in range(self.random.choice((1, 5, 200)))]
+        if self.random.random() < 0.9:
+            accesses.sort(key=lambda access: access.page)
+        longest = self.random.choice((1, 1000))
+        edges = [edge for it in accesses for edge in (it.page, it.page + min(it.pages, longest))]
+        self._grants += 1
+        runs = ffi.new("uint64_t[]", edges)
+        announcement = self._grants, accesses[0].region, accesses[0].write, runs, len(accesses)
+        if lib.dsm_announced_add(self.plans, announcement, worker, self.world.now):
+            self._announced[self._grants] = runs
+
+    def _answer(self, answer: Message, waiter: int) -> None:
+        if answer.count > len(self._announced.pop(waiter, ())) // 2:
+            raise Violation(f"node {self.number}: C has requested runs that waiter {waiter} did not announce")
+        self.losses.tally["announced runs requested"] += answer.count
+
+    def _advance_announcements(self, now: int) -> None:
+        deadline = self.call_c(lib.dsm_announced_advance, self.plans, now)
+        self.pass_at(deadline)
+        if self._announced and not self.dead and not now < deadline <= now + PLAN_DEFERRAL_NS:
+            raise Violation(f"node {self.number}: {list(self._announced)} wait for pages until {deadline}")
 
     def _arrive(self, barrier: int) -> None:
         """Arrive at one of two rounds, and usually pretend that quick rounds have led to it."""
@@ -170,6 +200,7 @@ class PlanningNode(ShortNode):
         pages_planned = self.native.pages_planned  # the plan learns of later pages in the next pass
         self.pass_at(self.call_c(lib.dsm_early_advance, self.plans, now))
         self.call_c(lib.dsm_migration_advance, self.plans, now)
+        self._advance_announcements(now)
         self.pass_at(self.native.deadline)
         self._check_deferrals()
         if self.dead or self.plans.report:  # Python is about to read the report
@@ -187,14 +218,14 @@ class PlanningNode(ShortNode):
     def take_back(self) -> None:
         """Let the engine adopt C's work, and check that no thread is still withheld."""
         super().take_back()
-        if self._withheld and not self.dead:
-            raise Violation(f"node {self.number}: the engine runs, but {list(self._withheld)} are withheld")
+        if (waiters := [*self._withheld, *self._announced]) and not self.dead:
+            raise Violation(f"node {self.number}: the engine runs, but {waiters} are withheld")
 
     def check_c_rests(self) -> None:
         """Check that C has no unfinished work."""
         super().check_c_rests()
-        if self._withheld:
-            raise Violation(f"node {self.number}: no event is left, but {list(self._withheld)} are withheld")
+        if waiters := [*self._withheld, *self._announced]:
+            raise Violation(f"node {self.number}: no event is left, but {waiters} are withheld")
 
     # -- findings ----------------------------------------------------------------------------------------
 

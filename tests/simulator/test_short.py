@@ -17,6 +17,7 @@ _DIRECTORY = {
 }
 _PLANS = {
     "pages planned",
+    "announced runs requested",
     "threads waiting for urgent runs",
     "early requests waiting",
     "standing requests waiting",

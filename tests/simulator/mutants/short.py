@@ -128,3 +128,8 @@ def deferred_forever(init, table, *arguments):
     """An early request waits for its round however long that takes."""
     init(table, *arguments)
     table.native.deferral_ns = 1 << 60
+
+
+@plans_mutant(80, breaks=PlanTable.end_announcements)
+def announcement_outlives_hand_over(end_announcements, table):
+    """Threads keep waiting for announced pages while the engine has the pages."""
