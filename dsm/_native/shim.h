@@ -160,6 +160,8 @@ int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t cou
 int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
 /* Find out whether workers use these pages, in aligned pieces of 1 << order pages (shared.h). */
 void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order);
+/* Store 1 for each page that was probed and that no worker has used since, otherwise 0. */
+void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
 /* End the probe of a page.  True if it had one, and no worker has used its piece. */
 _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */

@@ -97,6 +97,12 @@ void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
   }
 }
 
+void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
+  for (uint64_t i = 0; i < count; i++) {
+    out[i] = page + i < tables->pages && load_relaxed(&tables->wanted[page + i]) & DSM_PROBE;
+  }
+}
+
 bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
   if (!(load_relaxed(&tables->wanted[page]) & DSM_PROBE)) return false;
   return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;

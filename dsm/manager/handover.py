@@ -10,6 +10,7 @@ This module does no I/O, so the simulator runs it too.  docs/internals/short-pat
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Callable
 from functools import partial
@@ -35,6 +36,7 @@ from dsm.types import RegionInfo
 
 #: A `struct dsm_short_record`.
 _RECORD = struct.Struct("6Q")
+_ZEROS = re.compile(b"\0+")
 _HELD = lib.DSM_NOTE_HELD
 _WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _NO_MARK = _NO_WORKER = (1 << 64) - 1
@@ -266,7 +268,7 @@ class Handover:
                 case lib.DSM_DID_ANNOUNCE:
                     self.engine.turns.observe(region, page, bool(b), a, now)
                 case lib.DSM_DID_TOUCH:
-                    self._propose(number, region.read_ahead.touched(page, a), False)
+                    self._propose(number, region.read_ahead.touched(page, a), False, page)
                 case lib.DSM_DID_MISS:
                     region.read_ahead.declined(page)
                 case lib.DSM_DID_OVERFLOW:
@@ -293,11 +295,23 @@ class Handover:
             runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
             # Once the worker has synchronized, other nodes may need the pages that it was going to write.
             if not write or calls == self.native.trails[worker].calls:
-                self._propose(number, runs, write)
+                self._propose(number, runs, write, page)
 
-    def _propose(self, region: int, runs: Proposal, write: bool) -> None:
+    def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
+        """Queue read-ahead.  Skip the pages that it has fetched in vain before, unless `cause` is one of them."""
+        window = sum(count for _, count, _ in runs)
+        if runs and cause is not None and not any(self.unused(region, cause, 1)):
+            runs = [
+                (max(0, page) + part.start(), len(part[0]), mark)
+                for page, count, mark in runs
+                for part in _ZEROS.finditer(self.unused(region, max(0, page), max(0, count + min(0, page))))
+            ]
         if runs:
-            self._proposals.append((region, runs, write, sum(count for _, count, _ in runs)))
+            self._proposals.append((region, runs, write, window))
+
+    def unused(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
+        return bytes(count)
 
     def _request_proposals(self, now: int) -> None:
         proposals, self._proposals = self._proposals, []

@@ -78,6 +78,12 @@ class ShortPages(Handover):
             pages = {"page": data.page, "count": data.count, "flags": data.flags}
             lib.dsm_plans_watch(self.plans.native, reservations.native, [pages], data.count)
 
+    def unused(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
+        probes = ffi.new("uint8_t[]", count)
+        lib.dsm_read_probes(self.regions[region].native.tables, page, count, probes)
+        return bytes(ffi.buffer(probes))
+
     def _before_wait(self) -> None:
         conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
         if conditions != self._conditions:
