@@ -22,6 +22,7 @@
 ``DSM_DEADLOCK_TIMEOUT``             seconds until a deadlocked assignment of the step fails; 0: no limit
 ``DSM_TLS``                          on or off: whether to encrypt the traffic between nodes
 ``DSM_TLS_CERT``, ``…KEY``, ``…CA``  the site's certificate, private key and authorities
+``DSM_HINTS``                        on or off: whether a job that is slow because of sharing says so
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 
@@ -308,6 +309,17 @@ def announce(environ: Mapping[str, str]) -> bool:
         DSM_ANNOUNCE is neither on nor off.
     """
     return _switch(environ, "DSM_ANNOUNCE")
+
+
+def hints(environ: Mapping[str, str]) -> bool:
+    """Return whether a job that spends its time on false sharing or thrashing should print a hint.
+
+    Raises
+    ------
+    UsageError
+        DSM_HINTS is neither on nor off.
+    """
+    return _switch(environ, "DSM_HINTS")
 
 
 def fast_path(environ: Mapping[str, str]) -> bool:

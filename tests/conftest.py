@@ -80,6 +80,7 @@ def _clean_session(tmp_path_factory):
     mark = uuid.uuid4().hex
     os.environ[processes.SESSION_MARK] = mark
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads would spin in every new process
+    os.environ["DSM_HINTS"] = "off"  # whether a short test prints one depends on the machine's load
     os.environ["DSM_FAILURE_TIMEOUT"] = "0"  # on a busy machine, healthy nodes can be silent for seconds
     # A killed Open MPI job would leave its segments in /dev/shm.
     os.environ.update(OMPI_MCA_btl_sm_backing_directory=str(tmp_path_factory.mktemp("mpi")))

@@ -117,6 +117,8 @@ class MemoryWatch:
         members.on(MetaKind.MEMORY_SOURCE, lambda link, _, source: self._heard(link.node, source))
         members.on(MetaKind.MEMORY_SHARERS, lambda link, _, count: self._counted(count), Sender.COORDINATOR)
         members.on_adopted.append(self._members_changed)
+        #: Called after each sample.  A second timer would interrupt the short path twice as often.
+        self.on_sample: Callable[[], None] = lambda: None
         self._sample()
 
     def recount(self) -> None:
@@ -157,4 +159,5 @@ class MemoryWatch:
             stalled = (stalled_s - self._stalled_s) / max(now - self._sampled_at, _SAMPLE_S)
         self._sampled_at, self._stalled_s = now, stalled_s
         self._allowance.observe(capacity.available(), stalled)
+        self.on_sample()
         self._call_later(_SAMPLE_S, self._sample)

@@ -298,7 +298,7 @@ class Handover:
                 self._propose(number, runs, write, page)
 
     def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
-        """Queue read-ahead.  Skip the pages that it has fetched in vain before, unless `cause` is one of them."""
+        """Queue read-ahead.  Skip the pages that it has fetched in vain, unless `cause` is one of them."""
         window = sum(count for _, count, _ in runs)
         if runs and cause is not None and not any(self.unused(region, cause, 1)):
             runs = [

@@ -21,6 +21,7 @@ from dsm.capacity import find_capacity
 from dsm.config import (
     failure_timeout,
     fast_path,
+    hints,
     host_failure_grace,
     memory_limit,
     mesh_nodes,
@@ -40,6 +41,7 @@ from dsm.manager.dialing import Dialer
 from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
+from dsm.manager.hints import SharingHints
 from dsm.manager.jobhost import JobHost
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
@@ -134,6 +136,7 @@ class Manager:
         self._depot_key = depot_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
+        self._gives_hints = hints(os.environ)
         self._heartbeats = Heartbeats(
             self.members,
             self.loop.call_later,
@@ -165,6 +168,9 @@ class Manager:
         self._create_depot(join)
         self._connect_parts()
         self._memory = MemoryWatch(self.allowance, self.members, self.sessions.workers, self.loop.call_later)
+        sharing = SharingHints(self.sessions.workers, self.board, self.members, self.pages)
+        if self._gives_hints:
+            self._memory.on_sample = sharing.check
         self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
             self.office.found_cluster()

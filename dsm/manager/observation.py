@@ -32,7 +32,7 @@ from dsm.wire.membership import MetaKind
 from dsm.wire.status import SilentNode
 
 #: How long workers keep sampling their faults after a question.
-_SAMPLING_NS = 30_000_000_000
+SAMPLING_NS = 30_000_000_000
 _PRESENT = np.array([state in READABLE for state in State], np.uint8)
 _PACKAGE = os.path.dirname(os.path.dirname(__file__))
 _LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
@@ -91,7 +91,7 @@ class ObservationRequests:
 
     def _activity(self, question: wire.ActivityQuestion) -> wire.NodeActivity:
         began = time.thread_time()
-        until = time.monotonic_ns() + _SAMPLING_NS
+        until = time.monotonic_ns() + SAMPLING_NS
         return wire.NodeActivity(
             self._status.node_status(count_pages=False),
             self._members.coordinator,
@@ -99,7 +99,7 @@ class ObservationRequests:
             resident={n: it.resident_bytes for n, it in self._pages.frames.items()},
             heaps=self._heaps.pool_counts(),
             samples=[
-                wire.FaultSample(region, page, write, *_program_line(stack))
+                wire.FaultSample(region, page, write, *program_line(stack))
                 for worker in self._sessions.workers
                 for region, page, write, stack in self._board.take_samples(worker, until)
             ],
@@ -145,7 +145,7 @@ def _representatives(question: wire.MapQuestion, pages: int) -> npt.NDArray[np.i
 
 
 @functools.lru_cache(256)
-def _program_line(stack: bytes) -> tuple[str, int]:
+def program_line(stack: bytes) -> tuple[str, int]:
     """Return the innermost line outside libraries or, for an installed program, outside numpy and dsm."""
     lines = stack_lines(stack) or [("", 0)]
     return min(lines, key=lambda it: (bool(_NUMPY_OR_DSM.search(it[0])), bool(_LIBRARY.search(it[0]))))

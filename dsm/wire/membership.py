@@ -111,6 +111,8 @@ class MetaKind(IntEnum):
     CHANGES = 50
     #: Coordinator to a member of a large cluster: the region field counts the nodes with its `MemorySource`.
     MEMORY_SHARERS = 51
+    #: Member to coordinator: `SharingHint`.
+    HINT = 52
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -140,6 +142,17 @@ class MemorySource(msgspec.Struct, frozen=True):
     host: str
     #: The inode of the cgroup that limits the node, or 0.
     cgroup: int
+
+
+class SharingHint(msgspec.Struct, frozen=True):
+    """An array whose pages nodes keep taking from each other, and a line that writes to it."""
+
+    #: Empty for an unnamed array.
+    name: str
+    page_size: int
+    #: Empty if the line is unknown.
+    file: str
+    line: int
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -372,6 +385,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.FILE: FileAnswer,
     MetaKind.CHANGES: MemberChanges,
     MetaKind.MEMORY_SHARERS: None,
+    MetaKind.HINT: SharingHint,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.
