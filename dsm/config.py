@@ -22,7 +22,7 @@
 ``DSM_DEADLOCK_TIMEOUT``             seconds until a deadlocked assignment of the step fails; 0: no limit
 ``DSM_TLS``                          on or off: whether to encrypt the traffic between nodes
 ``DSM_TLS_CERT``, ``…KEY``, ``…CA``  the site's certificate, private key and authorities
-``DSM_HINTS``                        on or off: whether a job that is slow because of sharing says so
+``DSM_HINTS``                        on or off: whether a job that is slow because of sharing logs a hint
 ``DSM_LOG``                          log level, or level:file
 ===================================  =====================================================================
 

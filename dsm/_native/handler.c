@@ -151,14 +151,14 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   }
   need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
   uint64_t first = page, end = page + 1;
-  uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_HINTS);
+  uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_RELEASE_HINTS);
   if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, now);
   if (level != DSM_NONE && notes & DSM_PROBE) level = use_piece(region, first, end, level, need);
-  if (level != DSM_NONE && notes & DSM_HINTS) dsm_remember_passing(region, first, end);
+  if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_remember_passing(region, first, end);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
-  if (level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_HINTS)) prepare_writes(region, page, end);
+  if (level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS)) prepare_writes(region, page, end);
   return MAPPED;
 }
 

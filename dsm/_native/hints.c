@@ -33,7 +33,7 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
 
 /* The level that a page's hint suggests; the level of its locked byte `applied` if there is nothing to drop. */
 static uint8_t suggested(struct dsm_region *region, uint64_t page, uint8_t applied) {
-  uint8_t hint = applied & (DSM_PINNED | DSM_POISONED) ? 0 : load_relaxed(&region->wanted[page]) & DSM_HINTS;
+  uint8_t hint = applied & (DSM_PINNED | DSM_POISONED) ? 0 : load_relaxed(&region->wanted[page]) & DSM_RELEASE_HINTS;
   return applied & (hint & DSM_LEAVES ? DSM_NONE : hint ? DSM_READ : DSM_LEVEL);
 }
 
@@ -52,7 +52,7 @@ static void drop_access(struct dsm_region *region, uint64_t page, uint64_t end) 
       break;
     }
     /* Only once, or a program that keeps using the pages would pay for each of its calls. */
-    for (uint64_t p = first; p < page; p++) atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_HINTS);
+    for (uint64_t p = first; p < page; p++) atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_RELEASE_HINTS);
     dsm_change_access(region, first, page, level, -1);
   }
 }

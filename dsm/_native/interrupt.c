@@ -14,8 +14,7 @@
 #define BRIEF_NS 10000000 /* shorter faults pay nothing for this file */
 #define SLICE_NS 100000000
 #define STUCK_NS 1000000000u
-#define OP_CANCEL 48u      /* dsm/wire/calls.py */
-#define STATUS_CANCELLED 7 /* dsm/errors.py */
+#define OP_CANCEL 48u /* dsm/wire/calls.py */
 
 static void (*python_handler)(int signal);
 /* While the main thread waits: the process id (so a forked child ignores it), negated after Ctrl-C.  Otherwise 0. */
@@ -72,5 +71,5 @@ SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset
     if (take_pending_interrupt()) store_ordered(&waiting, -getpid());
     if (load_ordered(&waiting) < 0 && dsm_now() >= stuck_at) cancel_wait_for_memory(slot, generation);
   }
-  if (atomic_exchange(&waiting, 0) < 0 && *status != STATUS_CANCELLED) raise(SIGINT);
+  if (atomic_exchange(&waiting, 0) < 0 && *status != DSM_STATUS_CANCELLED) raise(SIGINT);
 }

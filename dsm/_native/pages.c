@@ -90,7 +90,7 @@ SIGNAL_SAFE static uint64_t join_next(struct dsm_region *region, uint64_t last, 
 SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page, uint8_t wanted, uint64_t most) {
   uint8_t next = page + 1 < region->pages ? load_relaxed(&region->applied[page + 1]) & DSM_LEVEL : DSM_NONE;
   bool is_scan = next && next >= (wanted & DSM_LEVEL);
-  if (!is_scan && !(wanted & DSM_HINTS)) return 0;
+  if (!is_scan && !(wanted & DSM_RELEASE_HINTS)) return 0;
   if (region->on_disk) return (page << region->page_shift) % SLAB_BYTES >> region->page_shift;
   return page < most ? page : most - 1;
 }

@@ -73,12 +73,16 @@ static bool extend(struct dsm_finding *run, const struct dsm_finding *found) {
   return true;
 }
 
-/* Writes come first, because a writable page is also readable. */
 static int compare_findings(const void *left, const void *right) {
   const struct dsm_finding *a = left, *b = right;
   if (a->write != b->write) return a->write ? -1 : 1;
   if (a->region != b->region) return a->region < b->region ? -1 : 1;
   return (a->page > b->page) - (a->page < b->page);
+}
+
+static int compare_lengths(const void *left, const void *right) {
+  const struct dsm_finding *a = left, *b = right;
+  return a->count == b->count ? compare_findings(a, b) : a->count > b->count ? -1 : 1;
 }
 
 /* A step may use all pages of a long run in random order. */
@@ -133,7 +137,10 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
 static void end_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
   perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
-  if (plans->finding_count > MOST_REPORTED) merge_findings(plans);
+  if (plans->finding_count > MOST_REPORTED) {
+    merge_findings(plans);
+    qsort(plans->findings, plans->finding_count, sizeof *plans->findings, compare_lengths);
+  }
   plans->finding_count = MIN(plans->finding_count, MOST_REPORTED);
   plans->is_scattered = false;
   for (uint32_t i = 0; i < plan->run_count; i++) {

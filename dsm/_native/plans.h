@@ -72,7 +72,7 @@ struct dsm_migration {
   uint64_t called_at, stalled_since, stall_ns;
 };
 
-/* Pages that a waiting thread is about to use (announced.c). */
+/* Pages that a waiting thread is about to use (gather.c). */
 struct dsm_announcement {
   uint64_t waiter, region;
   bool write;
@@ -144,14 +144,14 @@ void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now)
 /* Call this after each event. */
 void dsm_migration_advance(struct dsm_plans *plans, uint64_t now);
 
-/* ---- announcements (announced.c) ---- */
+/* ---- announcements (gather.c) ---- */
 
 /* Returns false if C cannot fetch the pages.  Otherwise the thread must wait for DSM_DO_ANSWER. */
-bool dsm_announced_add(struct dsm_plans *plans, struct dsm_announcement announcement, uint64_t worker, uint64_t now);
+bool dsm_gather_add(struct dsm_plans *plans, struct dsm_announcement announcement, uint64_t worker, uint64_t now);
 /* Call this after each event.  Returns when to call it again; 0: after any event. */
-uint64_t dsm_announced_advance(struct dsm_plans *plans, uint64_t now);
+uint64_t dsm_gather_advance(struct dsm_plans *plans, uint64_t now);
 /* Answer all threads now. */
-void dsm_announced_end(struct dsm_plans *plans);
+void dsm_gather_end(struct dsm_plans *plans);
 
 /* ---- the hooks for the manager's wait (shortio.c) ---- */
 

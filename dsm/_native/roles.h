@@ -1,7 +1,7 @@
 /* Shared by the roles of the short path for pages: the protocol's constants, the page table, and lists of work.
  *
  * Each file calls only those before it: requester.c, serving.c, trails.c, short.c, plans.c, early.c, migration.c,
- * announced.c, shortio.c.
+ * gather.c, shortio.c.
  */
 #ifndef DSM_ROLES_H
 #define DSM_ROLES_H

@@ -64,7 +64,7 @@
 
 #define DSM_PUBLISHED 0x04u /* wanted, a hint: after the worker's next release, another node will read the page ... */
 #define DSM_LEAVES 0x08u    /* ... or write it (hints.c) */
-#define DSM_HINTS 0x0Cu
+#define DSM_RELEASE_HINTS 0x0Cu
 #define DSM_MARK 0x10u     /* wanted: report the first use of this page by a worker */
 #define DSM_PROBE 0xE0u    /* wanted: if not 0, a fault maps only the page's piece, reports its use and clears this */
 #define DSM_PROBE_SHIFT 5  /* ... which has 1 << (DSM_PROBE's value - 1) pages */
@@ -100,6 +100,8 @@ SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t 
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
 #define DSM_OP_NO_REPLY 0x40000000u /* flag of a call: the manager frees the slot without an answer */
+
+#define DSM_STATUS_CANCELLED 7u /* dsm/errors.py */
 
 #define DSM_SLOT_FREE 0u
 #define DSM_SLOT_POSTED 1u

@@ -144,7 +144,7 @@ void dsm_tables_free(struct dsm_tables *tables);
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd);
 int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker);
 
-/* Raise the wanted level of `count` pages to at least `level`, which may include DSM_HINTS.  Page `mark` gets
+/* Raise the wanted level of `count` pages to at least `level`, which may include DSM_RELEASE_HINTS.  Page `mark` gets
  * DSM_MARK (UINT64_MAX: no page). */
 void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark);
 /* Call this before dsm_raise: read access to these pages expires at `time` (CLOCK_MONOTONIC in ns). */
@@ -569,7 +569,7 @@ void dsm_numpy_keep(uint64_t address);
 /* Wake the allocator thread after a fork, and return the number of forks. */
 uint64_t dsm_numpy_forked(void);
 
-/* ---- announcements (announce.c) --------------------------------------------------------------------- */
+/* ---- announcements (subscripts.c, announce.c) -------------------------------------------------------- */
 
 struct dsm_subscript_abi {
   void *(*load)(void *array, void *index); /* ndarray's own slots */

@@ -1,5 +1,5 @@
 /* Connects the short path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
- * short.c, plans.c, early.c, migration.c and announced.c, and performs their effects.  dsm/manager/pages.py does the
+ * short.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages.py does the
  * same for the engine.
  */
 #include "member.h"
@@ -14,7 +14,6 @@
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
-#define STATUS_CANCELLED 7 /* dsm/errors.py */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -191,7 +190,7 @@ static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
 }
 
 /* The runs stay on the worker's board.  Only Python can unmap it, and takes the pages back first. */
-static bool announced(struct dsm_short_io *io, const struct dsm_event *event) {
+static bool gather(struct dsm_short_io *io, const struct dsm_event *event) {
   if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
   const struct dsm_page_run *runs = dsm_board_member(io->hooks.board, (uint32_t)event->worker)->board->announced;
   const struct dsm_announcement announcement = {.waiter = event->worker << SLOT_BITS | event->slot,
@@ -200,8 +199,8 @@ static bool announced(struct dsm_short_io *io, const struct dsm_event *event) {
                                                 .runs = &runs[event->a].page,
                                                 .run_count = (uint32_t)(event->b - event->a)};
   dsm_path_recorded(&io->hooks);
-  if (dsm_announced_add(io->plans, announcement, event->worker, poll_holds(io))) return true;
-  dsm_complete(io->hooks.board, (uint32_t)event->worker, (uint32_t)event->slot, STATUS_CANCELLED, 0);
+  if (dsm_gather_add(io->plans, announcement, event->worker, poll_holds(io))) return true;
+  dsm_complete(io->hooks.board, (uint32_t)event->worker, (uint32_t)event->slot, DSM_STATUS_CANCELLED, 0);
   return true;
 }
 
@@ -211,7 +210,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
-  if (event->op == DSM_OP_ANNOUNCE) return announced(io, event);
+  if (event->op == DSM_OP_ANNOUNCE) return gather(io, event);
   bool write = event->op == DSM_OP_FAULT_WRITE;
   if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
@@ -267,7 +266,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   uint64_t now = dsm_now(), deadline = dsm_plans_advance(io->plans, now);
   uint64_t corked_until = dsm_early_advance(io->plans, now);
   dsm_migration_advance(io->plans, now);
-  deadline = dsm_earlier(deadline, dsm_announced_advance(io->plans, now));
+  deadline = dsm_earlier(deadline, dsm_gather_advance(io->plans, now));
   hooks->is_corked = corked_until != 0;
   hooks->is_busy = has_work(path);
   return dsm_earlier(dsm_earlier(deadline, corked_until), path->deadline);
@@ -302,7 +301,7 @@ static struct dsm_sink on_header(struct dsm_path *hooks, uint32_t sender, const 
 }
 
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
-static void announce(struct dsm_short_io *io, const message_t *request) {
+static void hint_release(struct dsm_short_io *io, const message_t *request) {
   uint32_t hint = request->kind == INVALIDATE || request->flags & WRITE ? DSM_LEAVES : DSM_PUBLISHED;
   const region_t *region = find_region(io->path, request->region);
   if (permits(region->states[request->page], false))
@@ -324,7 +323,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   const message_t message = message_of(header);
   if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
   dsm_path_recorded(hooks);
-  if (is_for_next_round(io->path, &message)) announce(io, &message);
+  if (is_for_next_round(io->path, &message)) hint_release(io, &message);
   if (header->kind == DATA) {
     io->payloads -= !payload;
     io->path->pages_in += header->count;

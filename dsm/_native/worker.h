@@ -24,7 +24,8 @@
  *   libc.c       replacements for functions of libc
  *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
- *   announce.c   fetching the pages of a fancy index together
+ *   announce.c   fetching many scattered pages together
+ *   subscripts.c wrappers that let fancy indices announce their pages
  *   priority.c   shorter time slices
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
@@ -83,7 +84,7 @@ struct dsm_region {
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
-  _Atomic uint32_t idle_subscripts; /* announce.c: fancy indices since the last one that needed pages */
+  _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages; more after a refusal */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
   struct dsm_region *next; /* in its bucket of the index by number */
@@ -344,6 +345,11 @@ void dsm_redirect(const struct dsm_redirection *table);
 void dsm_close_all(uint32_t status); /* under dsm_lock */
 /* dsm_region_apply for a region that was entered. */
 int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin);
+
+/* ---- announce.c and subscripts.c ---- */
+
+#define DSM_FEWEST_ANNOUNCED 8     /* fewer missing pages are left to faults */
+#define DSM_MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that fetched nothing, wait for one that faults */
 
 /* ---- service.c ---- */
 

@@ -38,10 +38,10 @@ from dsm.manager.companies import connect_replicator
 from dsm.manager.depot import DepotDriver, depot_key
 from dsm.manager.depotbridge import bridge_to_depot
 from dsm.manager.dialing import Dialer
+from dsm.manager.falsesharing import SharingHints
 from dsm.manager.files import FileRequests
 from dsm.manager.heaps import HeapRequests
 from dsm.manager.heartbeats import Heartbeats
-from dsm.manager.hints import SharingHints
 from dsm.manager.jobhost import JobHost
 from dsm.manager.joining import Joining
 from dsm.manager.leaserequests import LeaseRequests
@@ -168,9 +168,8 @@ class Manager:
         self._create_depot(join)
         self._connect_parts()
         self._memory = MemoryWatch(self.allowance, self.members, self.sessions.workers, self.loop.call_later)
-        sharing = SharingHints(self.sessions.workers, self.board, self.members, self.pages)
-        if self._gives_hints:
-            self._memory.on_sample = sharing.check
+        sharing = SharingHints(self.sessions.workers, self.board, self.members, self.pages, self._gives_hints)
+        self._memory.on_sample = sharing.check
         self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
             self.office.found_cluster()

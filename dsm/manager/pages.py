@@ -295,8 +295,8 @@ class PageDriver:
                     self._touched(number, a, worker)
                 else:
                     self.gate.when_calm(partial(self._touched, number, a, worker))
-            elif op == OP_ANNOUNCE:  # only C serves these, so the worker announces its pages again
-                self.wake(worker << SLOT_BITS | slot, Status.OK)
+            elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
+                self.wake(worker << SLOT_BITS | slot, Status.OK if self.short.is_on else Status.CANCELLED)
             elif op in self.calls:
                 self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
             elif not op & OP_NO_REPLY:  # workers can write to the board, so the operation may be any number

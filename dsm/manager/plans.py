@@ -62,7 +62,7 @@ class PlanTable:
     def end_announcements(self) -> None:
         """Wake the threads that are waiting for announced pages (ordering rule 80)."""
         if self.native.announcement_count:
-            lib.dsm_announced_end(self.native)
+            lib.dsm_gather_end(self.native)
 
     def read_report(self) -> None:
         """Revise the plan whose step has just ended with findings, if there is one."""

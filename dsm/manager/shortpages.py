@@ -63,6 +63,11 @@ class ShortPages(Handover):
             paths.board.advise = lambda: self.advise(time.monotonic_ns())
             loop.before_wait.append(self._before_wait)
 
+    @property
+    def is_on(self) -> bool:
+        """False if short paths are turned off."""
+        return self._hooks is not None
+
     def add_frames(self, frames: Frames) -> None:
         """Let C serve a new region if it can."""
         if added := self.add_region(frames.region):

@@ -1,7 +1,7 @@
 """Finds the addresses that a fancy index selects, and announces them (docs/internals/announcements.md).
 
-An announcement is only a prefetch.  So this module skips every index that is invalid or unusual, and leaves
-the errors to numpy.  It accepts only exact types, so that it runs none of the program's code.
+An announcement is only a prefetch.  So this module skips indices that it does not understand, and leaves
+all errors to numpy.  It accepts only exact types, so that it runs none of the program's code.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ _PAGE = 4096
 #: An index with more ranges for each page of its array is *dense*.  Read-ahead and plans serve it better.
 _RANGES_PER_PAGE = 4
 _MAX_RANGES = 1 << 20
+_INTEGERS = frozenset(np.dtype(code).type for code in np.typecodes["AllInteger"])
 #: Maximum number of places in the program to remember.
 _MAX_PLACES = 1024
 #: A store may follow its load after this many other loads.
@@ -112,7 +113,7 @@ def _expand(index: object, shape: tuple[int, ...], limit: int) -> list[Array | r
 
 
 def _is_integer(value: object) -> bool:
-    return type(value) is int or (isinstance(value, np.generic) and value.dtype.kind in "iu")
+    return type(value) is int or type(value) in _INTEGERS
 
 
 def _positions(item: Any, length: int, limit: int) -> Array | range | None:

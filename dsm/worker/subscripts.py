@@ -1,4 +1,4 @@
-"""Connects the wrappers in ``dsm/_native/announce.c`` to the subscript slots of numpy's arrays.
+"""Connects the wrappers in ``dsm/_native/subscripts.c`` to the subscript slots of numpy's arrays.
 
 The shim reads a few fields of Python objects directly.  Their layout is checked against real objects first.
 With an unknown layout, indices are not announced.
@@ -6,6 +6,7 @@ With an unknown layout, indices are not announced.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import sys
 from typing import TYPE_CHECKING, Any
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dsm._native import ffi, lib
+from dsm.errors import LimitError
 from dsm.worker.deferred import DeferredModule
 
 if TYPE_CHECKING:
@@ -73,10 +75,20 @@ def _word(address: int) -> int:
 
 
 def _before_load(array: np.ndarray[Any, Any], index: object) -> None:
-    if not sys.is_finalizing():
-        indices.before_load(array, index, sys._getframe().f_back)
+    _announce("before_load", array, index, sys._getframe().f_back)
 
 
 def _before_store(array: np.ndarray[Any, Any], index: object) -> None:
-    if not sys.is_finalizing():
-        indices.before_store(array, index)
+    _announce("before_store", array, index)
+
+
+def _announce(name: str, *arguments: object) -> None:
+    """Call a function of `indices` unless resources are short.  Let interrupts and page errors through."""
+    if sys.is_finalizing():
+        return
+    with contextlib.suppress(MemoryError, RecursionError):
+        try:
+            function = getattr(indices, name)
+        except LimitError:  # the module cannot be imported
+            return
+        function(*arguments)

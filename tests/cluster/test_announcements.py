@@ -56,7 +56,7 @@ def _rows(count):
 def test_a_load_fetches_exactly_its_pages_with_few_faults(pair, count):
     faults, received, announced = pair[0].call(_read, _rows(count))
     assert faults <= count // 2 < announced  # on a busy machine, a thread may stop waiting
-    assert received == count or faults
+    assert count <= received <= count + 256 * faults  # only faults cause read-ahead
 
 
 def test_a_few_missing_pages_are_left_to_faults(pair):
@@ -122,6 +122,27 @@ def _interrupt(node):
 
 def test_an_interrupt_during_an_announcement_is_raised_before_the_store(pair):
     assert pair[0].call(_interrupt) == [1, 2]
+
+
+def _run_out_of_memory(node):
+    with mock.patch.object(indices, "ranges_of", side_effect=MemoryError):
+        return _table(node)[[1, 2], 0].tolist()
+
+
+def test_a_subscript_works_if_its_announcement_lacks_memory(pair):
+    assert pair[0].call(_run_out_of_memory) == [1, 2]
+
+
+def _count_refusals(node):
+    table = node.array("bounded", SHAPE, consistency="bounded", max_staleness=60)
+    with mock.patch.object(indices, "ranges_of", wraps=indices.ranges_of) as ranges_of:
+        for rows in _rows(100).reshape(5, 20):
+            table[rows]
+    return ranges_of.call_count
+
+
+def test_a_worker_stops_announcing_after_a_refusal(pair):
+    assert pair[0].call(_count_refusals) <= 2
 
 
 def test_the_switch_turns_announcements_off(monkeypatch):

@@ -153,7 +153,7 @@ class PlanningNode(ShortNode):
         self._grants += 1
         runs = ffi.new("uint64_t[]", edges)
         announcement = self._grants, accesses[0].region, accesses[0].write, runs, len(accesses)
-        if lib.dsm_announced_add(self.plans, announcement, worker, self.world.now):
+        if lib.dsm_gather_add(self.plans, announcement, worker, self.world.now):
             self._announced[self._grants] = runs
 
     def _answer(self, answer: Message, waiter: int) -> None:
@@ -162,7 +162,7 @@ class PlanningNode(ShortNode):
         self.losses.tally["announced runs requested"] += answer.count
 
     def _advance_announcements(self, now: int) -> None:
-        deadline = self.call_c(lib.dsm_announced_advance, self.plans, now)
+        deadline = self.call_c(lib.dsm_gather_advance, self.plans, now)
         self.pass_at(deadline)
         if self._announced and not self.dead and not now < deadline <= now + PLAN_DEFERRAL_NS:
             raise Violation(f"node {self.number}: {list(self._announced)} wait for pages until {deadline}")

@@ -62,6 +62,7 @@ class ShortNode(SimulatedNode):
         self.random = Random(f"short path {self.world.seed} {self.number}")
         self.handover = Handover(self.engine)
         self.native = self.handover.native
+        self.handover.unused = self._draw_unused
         self._callback = self.native.perform = ffi.callback(
             "bool(struct dsm_short *, struct dsm_short_effect *)", self._perform
         )
@@ -103,6 +104,10 @@ class ShortNode(SimulatedNode):
         super().add_region(region, truth, fill)
         self.handover.add_region(region)
         self.is_parked = False
+
+    def _draw_unused(self, region: int, page: int, count: int) -> bytes:
+        """Pretend that some pages were fetched in vain, depending only on their numbers."""
+        return bytes((each + self.number) % 11 < 2 for each in range(page, page + count))
 
     def _drop(self, number: int) -> None:
         self.handover.drop_region(number)

@@ -24,7 +24,7 @@ static region_t *open_region(const struct dsm_short *path, uint64_t number) {
   return region && !region->closed && !region->is_paused && allows_bulk(path, region) ? region : NULL;
 }
 
-bool dsm_announced_add(struct dsm_plans *plans, announcement_t announcement, uint64_t worker, uint64_t now) {
+bool dsm_gather_add(struct dsm_plans *plans, announcement_t announcement, uint64_t worker, uint64_t now) {
   if (!open_region(plans->path, announcement.region)) return false;
   if (plans->announcement_count == LENGTH(plans->announcements)) return false;
   struct dsm_trail *trail = &plans->path->trails[worker];
@@ -73,7 +73,7 @@ static uint64_t in_flight(const struct dsm_short *path, const announcement_t *an
   return count;
 }
 
-uint64_t dsm_announced_advance(struct dsm_plans *plans, uint64_t now) {
+uint64_t dsm_gather_advance(struct dsm_plans *plans, uint64_t now) {
   uint64_t deadline = 0;
   for (announcement_t *it = plans->announcements; it < plans->announcements + plans->announcement_count;) {
     request_runs(plans->path, it);
@@ -89,6 +89,6 @@ uint64_t dsm_announced_advance(struct dsm_plans *plans, uint64_t now) {
   return deadline;
 }
 
-void dsm_announced_end(struct dsm_plans *plans) {
+void dsm_gather_end(struct dsm_plans *plans) {
   while (plans->announcement_count) answer(plans, plans->announcements);
 }
