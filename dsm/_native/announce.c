@@ -1,4 +1,4 @@
-/* Announcements: a thread asks for many scattered pages at once, before numpy touches them one by one
+/* Announcements: a thread asks for many scattered pages together, before numpy touches them one by one
  * (docs/internals/announcements.md).
  *
  * The thread lists the missing pages on its board, waits for them and maps them.  The manager's side is gather.c.

@@ -15,6 +15,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from dsm._native import Board
+from dsm.coherence.turns import TurnPhase
 from dsm.log import logger
 from dsm.manager.membership import Membership
 from dsm.manager.observation import SAMPLING_NS, program_line
@@ -63,8 +64,8 @@ class SharingHints:
         self._members = members
         self._pages = pages
         self._is_on = is_on
-        #: At the last check: the time, each worker's time in faults, and the node's interval and turns.
-        self._checked = self._interval = self._turns = 0
+        #: At the last check: the time, each worker's time in faults, and the node's interval.
+        self._checked = self._interval = 0
         self._fault_ns: dict[int, int] = {}
         self._samples: list[_SampledFault] = []
         #: True from this node's hint until all its workers have left.
@@ -80,18 +81,17 @@ class SharingHints:
             return
         engine, now = self._pages.engine, time.monotonic_ns()
         fault_ns = {worker: self._board.statistics(worker)[0]["fault_ns"] for worker in self._workers}
-        takes_turns = engine.turns.count > self._turns
+        calls = (engine.interval[0] - self._interval) % 2**32
+        takes_turns = not calls and engine.turns.phase is not TurnPhase.OFF  # a stray turn means little
         slow = [
             worker
             for worker, ns in fault_ns.items()
             if takes_turns or 2 * (ns - self._fault_ns.get(worker, ns)) > now - self._checked
         ]
-        calls = (engine.interval[0] - self._interval) % 2**32
         contended = [it for it in self._samples if takes_turns or self._is_contended(it, calls)]
         if slow and 2 * len(contended) > len(self._samples):
             self._report(contended)
-        self._checked, self._fault_ns = now, fault_ns
-        self._interval, self._turns = engine.interval[0], engine.turns.count
+        self._checked, self._fault_ns, self._interval = now, fault_ns, engine.interval[0]
         self._samples = [
             _SampledFault(region, page, *program_line(stack), counts)
             for worker in slow
@@ -130,8 +130,8 @@ class SharingHints:
         if self._is_on and now >= self._silent_until:
             self._silent_until = now + _SILENCE_NS
             logger.warning(
-                "hint: this job is slow because several nodes keep writing to the same pages of %s%s. %s",
-                f"array {hint.name!r}" if hint.name else "an unnamed array",
+                "hint: this job is slow because nodes keep taking each other's pages of %s%s. %s",
+                f"array {hint.name!r}" if hint.name else "a heap or an unnamed array",
                 f" (file {hint.file!r}, line {hint.line})" if hint.file else "",
                 _REMEDY.format(page_size=hint.page_size),
             )

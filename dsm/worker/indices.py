@@ -23,6 +23,8 @@ _PAGE = 4096
 #: An index with more ranges for each page of its array is *dense*.  Read-ahead and plans serve it better.
 _RANGES_PER_PAGE = 4
 _MAX_RANGES = 1 << 20
+#: The limit of `numpy.broadcast_shapes`.
+_MAX_DIMENSIONS = 32
 _INTEGERS = frozenset(np.dtype(code).type for code in np.typecodes["AllInteger"])
 #: Maximum number of places in the program to remember.
 _MAX_PLACES = 1024
@@ -123,6 +125,8 @@ def _positions(item: Any, length: int, limit: int) -> Array | range | None:
     if _is_integer(item):
         return range(int(item) % length, length)[:1] if -length <= int(item) < length else None
     if type(item) is not np.ndarray or item.dtype.kind not in "iu" or not 0 < item.size <= limit:
+        return None
+    if item.ndim > _MAX_DIMENSIONS:
         return None
     low, high = int(item.min()), int(item.max())
     if low < -length or high >= length:

@@ -114,7 +114,7 @@ class PlanningNode(ShortNode):
             self.call_c(lib.dsm_short_called, self.native, worker, self._poll_holds())
             self._end_task()
             if random.random() < 0.3:
-                self._announce(worker)
+                self._announce_pages(worker)
         number = random.choices(_OBJECTS, (8, 8, 1, 1))[0]
         if self.is_in_c and plans.current and random.random() < self._arrival_chance:
             number = plans.current.object
@@ -143,7 +143,7 @@ class PlanningNode(ShortNode):
             migration.region, migration.page, migration.advances = region, page, page % 2
             migration.may_request = True
 
-    def _announce(self, worker: int) -> None:
+    def _announce_pages(self, worker: int) -> None:
         """Announce runs of one region.  A worker can write anything to its board, so some do not ascend."""
         accesses = [self.draw_access() for _ in range(self.random.choice((1, 5, 200)))]
         if self.random.random() < 0.9:
