@@ -2,11 +2,34 @@
  * lock.
  *
  * If a shared array is indexed with an array or a list, they call dsm/worker/indices.py, which announces the pages.
+ *
+ * Even a wrapper that only forwards adds 4 % to `a[i]`.  So after many other subscripts, the wrappers remove themselves
+ * until the next fault.
+ *
  * Python passes in the addresses of the interpreter's functions, so this file needs no headers of Python or numpy.
  */
 #include "worker.h"
 
+/* So that other subscripts only compare some types and jump to numpy. */
+#define OUT_OF_LINE __attribute__((noinline))
+
+#define LEAST_PATIENCE 4096 /* subscripts; they cost less than a fault */
+#define MOST_PATIENCE (1 << 24)
+
 static struct dsm_subscript_abi abi;
+
+/* The fault handler changes this without the interpreter's lock.  A race can only make a wrapper stay or leave early.
+ */
+static struct {
+  void **load_slot, **store_slot;
+  _Atomic bool is_removed;
+  _Atomic int32_t countdown;    /* subscripts until the next review */
+  _Atomic uint64_t first_fault; /* the number of the fault that restored the wrappers; 0 after the next review */
+  int32_t patience;             /* the countdown after a review or a fancy index */
+} wrappers = {.countdown = LEAST_PATIENCE, .patience = LEAST_PATIENCE};
+
+static void *load_items(void *array, void *index);
+static int store_items(void *array, void *index, void *values);
 
 static void *word_at(const void *object, uint64_t offset) { return *(void *const *)((const char *)object + offset); }
 
@@ -15,7 +38,7 @@ static bool lists_indices(const void *index) {
   return type == abi.array_type || type == abi.list_type;
 }
 
-static bool is_fancy(const void *index) {
+static inline bool is_fancy(const void *index) {
   if (word_at(index, abi.type_at) != abi.tuple_type) return lists_indices(index);
   for (uintptr_t i = 0; i < (uintptr_t)word_at(index, abi.length_at); i++) {
     if (lists_indices(word_at(index, abi.items_at + i * sizeof index))) return true;
@@ -30,8 +53,50 @@ static struct dsm_region *region_of(const void *array) {
   return is_open && load_relaxed(&dsm_worker.node->has_peers) ? region : NULL;
 }
 
-static uint64_t count_faults(void) {
+SIGNAL_SAFE static uint64_t count_faults(void) {
   return load_relaxed(&dsm_worker.board->faults_read) + load_relaxed(&dsm_worker.board->faults_write);
+}
+
+/* Leave the slots alone if another library has changed them. */
+SIGNAL_SAFE static void replace_slots(void *old_load, void *old_store, void *load, void *store) {
+  __atomic_compare_exchange_n(wrappers.load_slot, &old_load, load, false, __ATOMIC_RELEASE, __ATOMIC_RELAXED);
+  __atomic_compare_exchange_n(wrappers.store_slot, &old_store, store, false, __ATOMIC_RELEASE, __ATOMIC_RELAXED);
+}
+
+SIGNAL_SAFE void dsm_subscripts_restore(void) {
+  if (!load_relaxed(&wrappers.is_removed) || !atomic_exchange(&wrappers.is_removed, false)) return;
+  store_relaxed(&wrappers.first_fault, count_faults());
+  store_relaxed(&wrappers.countdown, 0);
+  replace_slots(abi.load, abi.store, load_items, store_items);
+}
+
+/* Remove the wrappers, unless they were just restored.  If many faults came before the first subscript, a fancy index
+ * has probably missed its announcement, so they stay for longer. */
+static void review(void) {
+  uint64_t first_fault = atomic_exchange(&wrappers.first_fault, 0);
+  if (!first_fault) {
+    replace_slots(load_items, store_items, abi.load, abi.store);
+    store_ordered(&wrappers.is_removed, true);
+  } else if (count_faults() - first_fault >= DSM_FEWEST_ANNOUNCED) {
+    if (wrappers.patience < MOST_PATIENCE) wrappers.patience *= 8;
+  } else if (wrappers.patience > LEAST_PATIENCE) {
+    wrappers.patience /= 8;
+  }
+  store_relaxed(&wrappers.countdown, wrappers.patience);
+}
+
+static inline bool is_review_due(void) {
+  int32_t countdown = load_relaxed(&wrappers.countdown);
+  store_relaxed(&wrappers.countdown, countdown - (countdown > 0));
+  return countdown <= 0;
+}
+
+/* The region for which to announce this subscript, or NULL. */
+static struct dsm_region *examine(const void *array, const void *index) {
+  struct dsm_region *region = is_fancy(index) ? region_of(array) : NULL;
+  if (region && !load_relaxed(&wrappers.first_fault)) store_relaxed(&wrappers.countdown, wrappers.patience);
+  if (load_relaxed(&wrappers.countdown) <= 0) review();
+  return region;
 }
 
 /* Returns false if Python has raised an exception, such as KeyboardInterrupt. */
@@ -49,8 +114,8 @@ static void watch_faults(struct dsm_region *region, uint64_t before) {
   store_relaxed(&region->idle_subscripts, idle > DSM_MOST_IDLE_SUBSCRIPTS ? idle - 1 : 0);
 }
 
-static void *load_items(void *array, void *index) {
-  struct dsm_region *region = is_fancy(index) ? region_of(array) : NULL;
+OUT_OF_LINE static void *load_slowly(void *array, void *index) {
+  struct dsm_region *region = examine(array, index);
   if (!region) return abi.load(array, index);
   if (!announce_index(region, abi.before_load, array, index)) return NULL;
   uint64_t faults = count_faults();
@@ -59,9 +124,9 @@ static void *load_items(void *array, void *index) {
   return items;
 }
 
-static int store_items(void *array, void *index, void *values) {
-  struct dsm_region *region = values && is_fancy(index) ? region_of(array) : NULL;
-  if (!region) return abi.store(array, index, values);
+OUT_OF_LINE static int store_slowly(void *array, void *index, void *values) {
+  struct dsm_region *region = examine(array, index);
+  if (!region || !values) return abi.store(array, index, values);
   if (!announce_index(region, abi.before_store, array, index)) return -1;
   uint64_t faults = count_faults();
   int result = abi.store(array, index, values);
@@ -69,9 +134,18 @@ static int store_items(void *array, void *index, void *values) {
   return result;
 }
 
+static void *load_items(void *array, void *index) {
+  return is_review_due() || is_fancy(index) ? load_slowly(array, index) : abi.load(array, index);
+}
+
+static int store_items(void *array, void *index, void *values) {
+  return is_review_due() || is_fancy(index) ? store_slowly(array, index, values) : abi.store(array, index, values);
+}
+
 void dsm_subscripts_wrap(const struct dsm_subscript_abi *found, void **load_slot, void **store_slot) {
   if (abi.load) return;
   abi = *found;
-  __atomic_store_n(load_slot, load_items, __ATOMIC_RELEASE);
-  __atomic_store_n(store_slot, store_items, __ATOMIC_RELEASE);
+  wrappers.load_slot = load_slot;
+  wrappers.store_slot = store_slot;
+  replace_slots(abi.load, abi.store, load_items, store_items);
 }

@@ -18,6 +18,7 @@
  *   interrupt.c  Ctrl-C during a fault
  *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching
+ *   subscripts.c wrappers that let fancy indices announce their pages
  *   handler.c    a page fault, from the signal to the mapped page
  *   bounce.c     system calls whose buffers are in a region
  *   filter.c     trapping these calls with seccomp
@@ -25,7 +26,6 @@
  *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
  *   announce.c   fetching many scattered pages together
- *   subscripts.c wrappers that let fancy indices announce their pages
  *   priority.c   shorter time slices
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
@@ -350,6 +350,8 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
 
 #define DSM_FEWEST_ANNOUNCED 8     /* fewer missing pages are left to faults */
 #define DSM_MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that fetched nothing, wait for one that faults */
+
+SIGNAL_SAFE void dsm_subscripts_restore(void); /* after a fault: wrap the slots again, if the wrappers have left */
 
 /* ---- service.c ---- */
 

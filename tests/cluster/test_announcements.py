@@ -13,7 +13,7 @@ import pytest
 from dsm.config import fast_path
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.testing import Cluster
-from dsm.worker import indices
+from dsm.worker import indices, subscripts
 
 pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
 
@@ -92,6 +92,28 @@ def test_present_pages_and_private_arrays_cost_no_python_until_pages_are_missing
     first, second = _rows(200).reshape(2, 100)
     assert pair[0].call(_read, first)[2] == 0
     assert pair[0].call(_read, second)[2] > 0
+
+
+def _alternate(node, batches):
+    """Return whether a long loop ends without the wrappers, and the announced pages of each batch."""
+    private, announced = np.zeros(1), []
+    for rows in batches:
+        for _ in range(20_000):
+            private[0]
+        if not announced:
+            is_unwrapped = subscripts._find_slots()[0] != node.wrapper
+        announced.append(_read(node, rows)[2])
+    return is_unwrapped, announced
+
+
+def _remember_wrapper(node):
+    node.wrapper = subscripts._find_slots()[0]
+
+
+def test_the_wrappers_leave_a_loop_over_items_and_return_for_fancy_indices(pair):
+    pair[0].call(_remember_wrapper)
+    is_unwrapped, announced = pair[0].call(_alternate, _rows(150).reshape(3, 50))
+    assert is_unwrapped and announced[0] == 0 and announced[-1] > 0
 
 
 def _errors(node):
