@@ -150,7 +150,8 @@ def run(options: argparse.Namespace) -> int:
             print(position + name, file=sys.stderr, flush=True)
         measure = importlib.import_module(f"dsm.bench.{ROWS[name]}").ROWS[name]
         try:
-            with patch.dict(os.environ, DSM_DIRECT_COPY="off"):  # the floors use TCP too
+            # The floors use TCP too, and some rows share pages on purpose.
+            with patch.dict(os.environ, DSM_DIRECT_COPY="off", DSM_HINTS="off"):
                 rows.extend(measure(partial(_show_progress, position=position)))
         except DSMError as error:
             _show_progress("")
