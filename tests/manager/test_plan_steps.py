@@ -79,3 +79,23 @@ def test_a_probe_stays_due_while_its_pages_are_present():
     node.lose_pages()
     node.grant()
     assert lib.DSM_DO_PROBE in node.effects
+
+
+def _read_ahead(cause):
+    """Return the pages that a window requests after a fault on `cause`.  Pages 1, 4 and 5 went unused."""
+    node, requested = Reader(), []
+    node.handover.unused = lambda _, page, count: bytes([0, 1, 0, 0, 1, 1, 0, 0])[page : page + count]
+    node.handover._propose(1, [(2, 6, -1)], False, cause)
+    node.handover.hand_over(0)
+    native = node.handover.native
+    for request in native.requests[0 : native.request_count]:
+        requested += range(request.asked.page, request.asked.page + request.asked.count)
+    return requested
+
+
+def test_read_ahead_skips_pages_that_went_unused():
+    assert _read_ahead(0) == [2, 3, 6, 7]
+
+
+def test_a_fault_on_a_page_that_went_unused_gets_its_whole_window():
+    assert _read_ahead(1) == [2, 3, 4, 5, 6, 7]
