@@ -15,15 +15,17 @@
 #include "plans.h"
 #include "roles.h"
 
-#define STEADY_ROUNDS 8 /* so many quick rounds in a row allow early requests */
+#define STEADY_ROUNDS 8 /* so many quick rounds allow early requests; each slow one cancels half as many */
 #define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16
 #define MOST_FAILURES 3     /* after so many in a row, a run is not requested early until the next retry */
+#define MOST_CREDIT 16      /* a run's successes excuse later failures, which may be due to a busy machine ... */
+#define FAILURE_CREDIT 2    /* ... at this rate */
 #define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
 #define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
 #define LAST_RETRY 8192     /* ... to this one */
-#define LAST_WORK_NS 120000 /* a thread that computes for longer after a deferred page should not have waited */
+#define LAST_WORK_NS 250000 /* a thread that computes for longer after a deferred page should not have waited */
 #define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
 
@@ -50,10 +52,16 @@ static bool is_wanted(const struct dsm_plans *plans, const region_t *region, con
 
 /* Count the outcome of the run's previous request, and return true if that was one failure too many. */
 static bool count_outcome(run_t *run) {
-  if (!run->has_failed && run->failures < MOST_FAILURES) run->failures = 0;
-  if (!run->has_failed) return false;
+  if (!run->has_failed) {
+    if (run->failures >= MOST_FAILURES) return false;
+    run->failures = 0;
+    run->credit += run->credit < MOST_CREDIT;
+    return false;
+  }
   run->has_failed = false;
-  return ++run->failures % MOST_FAILURES == 0;
+  if (run->credit < FAILURE_CREDIT) return ++run->failures % MOST_FAILURES == 0;
+  run->credit -= FAILURE_CREDIT;
+  return false;
 }
 
 static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
@@ -140,15 +148,18 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
 
   struct dsm_early *early = &plans->early;
   *early = (struct dsm_early){.round = round_key(barrier, round), .arrived_at = now, .children = children};
-  early->is_disturbed = last.quick_rounds >= STEADY_ROUNDS && now >= path->defer_until;
-  if (early->round == path->next_round && plans->current && plans->current->object == barrier &&
-      step_ns < plans->deferral_ns / 2) {
-    early->quick_rounds = last.quick_rounds + 1;
+  early->is_disturbed = (last.quick_rounds >= STEADY_ROUNDS || path->was_asked_early) && now >= path->defer_until;
+  path->was_asked_early = false;
+  bool is_quick = step_ns < plans->deferral_ns / 2;
+  if (early->round == path->next_round && plans->current && plans->current->object == barrier) {
+    early->quick_rounds = is_quick ? MIN(last.quick_rounds + 1, 2 * STEADY_ROUNDS)
+                                   : last.quick_rounds - MIN(last.quick_rounds, STEADY_ROUNDS / 2);
     /* A step that waited for a deferral to end must not make the next deferral much longer. */
     early->longest_ns = MAX(last.longest_ns - last.longest_ns / 16, MIN(step_ns, last.longest_ns + MARGIN_NS / 2));
   }
-  if (early->quick_rounds >= STEADY_ROUNDS && !early->is_disturbed)
+  if (is_quick && early->quick_rounds >= STEADY_ROUNDS && !early->is_disturbed) {
     early->grant = plans->current->grant + (children > 0);
+  }
   perform(path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before new requests make the pages look planned */
 
   path->next_round = round_key(barrier, round + 1);

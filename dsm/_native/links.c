@@ -17,6 +17,7 @@
 
 #include <stdlib.h>
 #include <sys/epoll.h>
+#include <sys/sendfile.h>
 #include <sys/socket.h>
 
 #define HEADER_BYTES ((uint32_t)sizeof(struct dsm_header))
@@ -28,7 +29,9 @@ struct dsm_part {
   struct dsm_part *next;
   const uint8_t *data; /* the bytes that have yet to be sent */
   uint64_t bytes;
-  uint64_t cost; /* its share of `unread` */
+  uint64_t cost;   /* its share of `unread` */
+  int fd;          /* -1, or a file whose pages the socket can use without a copy ... */
+  uint64_t offset; /* ... and the position of `data` in it */
   bool referenced;
   uint8_t own[];
 };
@@ -178,7 +181,7 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) 
     fail(link, ENOMEM);
     return NULL;
   }
-  *part = (struct dsm_part){.data = part->own, .bytes = own, .cost = sizeof *part + own};
+  *part = (struct dsm_part){.data = part->own, .bytes = own, .cost = sizeof *part + own, .fd = -1};
   *link->tail = part;
   link->tail = &part->next;
   link->unread += part->cost;
@@ -199,17 +202,19 @@ void dsm_link_send(struct dsm_link *link, const char *header, const char *payloa
   link->messages_out++;
 }
 
-struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, const void *payload, uint64_t bytes) {
+struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, struct dsm_extent payload, uint64_t bytes) {
   dsm_link_send(link, header, NULL, 0, false);
   struct dsm_part *part = append(link, 0, false);
   if (!part) return NULL;
-  part->data = payload;
+  part->data = payload.memory;
+  part->fd = payload.fd;
+  part->offset = payload.offset;
   part->bytes = bytes;
   return part;
 }
 
 void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool counts) {
-  struct dsm_part *part = dsm_link_refer(link, header, payload, bytes);
+  struct dsm_part *part = dsm_link_refer(link, header, (struct dsm_extent){(void *)payload, -1, 0}, bytes);
   if (!part) return;
   part->referenced = true;
   link->referenced++;
@@ -228,21 +233,30 @@ void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t by
     }
     /* The part still counts as referenced, because Python releases payloads in order. */
     part->data = memcpy(part->own, part->data, part->bytes);
+    part->fd = -1;
     *at = part;
     if (!part->next) link->tail = &part->next;
   }
 }
 
-/* Pass the front of the queue to the kernel.  Returns true if it took everything that was offered. */
-static bool write_parts(struct dsm_link *link) {
+/* Pass parts from the front of the queue to the kernel, and set their number.  Returns like send. */
+static ssize_t offer_parts(const struct dsm_link *link, size_t *count) {
+  const struct dsm_part *part = link->queue;
+  *count = 1;
+  if (part->fd >= 0) return sendfile(link->fd, part->fd, &(off_t){(off_t)part->offset}, part->bytes);
   struct iovec vector[MOST_PARTS];
-  size_t count = 0;
-  for (struct dsm_part *part = link->queue; part && count < MOST_PARTS; part = part->next) {
-    vector[count++] = (struct iovec){(void *)part->data, part->bytes};
+  for (*count = 0; part && part->fd < 0 && *count < MOST_PARTS; part = part->next) {
+    vector[(*count)++] = (struct iovec){(void *)part->data, part->bytes};
   }
-  const struct msghdr message = {.msg_iov = vector, .msg_iovlen = count};
-  ssize_t sent = count == 1 ? send(link->fd, vector[0].iov_base, vector[0].iov_len, MSG_NOSIGNAL)
-                            : sendmsg(link->fd, &message, MSG_NOSIGNAL);
+  int flags = part ? MSG_NOSIGNAL | MSG_MORE : MSG_NOSIGNAL;
+  if (*count == 1) return send(link->fd, vector[0].iov_base, vector[0].iov_len, flags);
+  return sendmsg(link->fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = *count}, flags);
+}
+
+/* Returns true if the kernel took everything that was offered. */
+static bool write_parts(struct dsm_link *link) {
+  size_t count;
+  ssize_t sent = offer_parts(link, &count);
   if (sent < 0) {
     if (errno != EAGAIN && errno != EINTR) fail(link, errno);
     return false;
@@ -255,6 +269,7 @@ static bool write_parts(struct dsm_link *link) {
   }
   if (!count) return true;
   link->queue->data += rest;
+  link->queue->offset += rest;
   link->queue->bytes -= rest;
   return false;
 }
@@ -377,7 +392,7 @@ void dsm_link_begin(struct dsm_link *link, uint32_t length) {
   link->sink = NULL;
 }
 
-void dsm_link_set_sink(struct dsm_link *link, struct dsm_sink sink) {
+void dsm_link_set_sink(struct dsm_link *link, struct dsm_extent sink) {
   link->sink = sink.memory;
   link->sink_fd = sink.fd;
   link->sink_offset = sink.offset;
@@ -389,5 +404,5 @@ void dsm_link_set_sink(struct dsm_link *link, struct dsm_sink sink) {
 }
 
 void dsm_link_sink(struct dsm_link *link, char *payload) {
-  dsm_link_set_sink(link, (struct dsm_sink){.memory = payload, .fd = -1});
+  dsm_link_set_sink(link, (struct dsm_extent){.memory = payload, .fd = -1});
 }

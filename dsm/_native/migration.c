@@ -11,6 +11,7 @@
 #define STEADY_WRITES 4      /* so many quick tasks in a row that wrote near the same page allow standing requests */
 #define MOST_IDLE_CALLS 2    /* without such a write */
 #define MOST_STALL_NS 250000 /* on average for each task; then it is cheaper to fault than to wait for the holder */
+#define LONGEST_STALL_NS 1000000 /* that counts in full; the holder may just have been preempted */
 #define PAUSE_CALLS 512
 
 static bool is_active(const struct dsm_migration *migration) {
@@ -56,7 +57,9 @@ static void request_pages(struct dsm_plans *plans, region_t *region) {
 void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   struct dsm_migration *migration = &plans->migration;
   const struct dsm_short *path = plans->path;
-  if (migration->stalled_since) migration->stall_ns += now - migration->stalled_since;
+  if (migration->stalled_since) {
+    migration->stall_ns += MIN(now - migration->stalled_since, LONGEST_STALL_NS);
+  }
   migration->stalled_since = is_active(migration) && path->wait_count ? now : 0;
   if (now - migration->called_at > plans->timeout_ns) migration->may_request = false;
   if (!migration->may_request || path->revocation_count) return;

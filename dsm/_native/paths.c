@@ -32,13 +32,14 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
   }
 }
 
-void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload) {
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
+                          struct dsm_extent frames) {
   struct dsm_links *links = path->paths->links;
   struct dsm_header whole = completed(links, *header);
   if (dsm_path_reaches(path, node)) {
-    dsm_link_refer(links->by_node[node], &whole, payload, whole.length);
+    dsm_link_refer(links->by_node[node], &whole, frames, whole.length);
   } else {
-    dsm_path_send(path, node, header, payload, false);
+    dsm_path_send(path, node, header, frames.memory, false);
   }
 }
 
@@ -102,7 +103,7 @@ static void offer_header(struct dsm_paths *paths, struct dsm_link *link, const s
   for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
     struct dsm_path *path = paths->added[i];
     if (!path->header) continue;
-    struct dsm_sink sink = path->header(path, (uint32_t)link->node, header);
+    struct dsm_extent sink = path->header(path, (uint32_t)link->node, header);
     if (!sink.memory) continue;
     link->receiver = path;
     memcpy(link->arriving, header, sizeof *header);

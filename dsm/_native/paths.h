@@ -35,10 +35,10 @@ struct dsm_event {
   uint64_t worker, slot, op, object, a, b, c, ip;
 };
 
-/* Where a long payload belongs. */
-struct dsm_sink {
-  void *memory; /* NULL: the hook does not take the payload */
-  int fd;       /* -1, or the file that `memory` maps.  Writing to it saves the page faults of unallocated memory. */
+/* Where a long payload is, or belongs. */
+struct dsm_extent {
+  void *memory;
+  int fd; /* -1, or the file that `memory` maps.  Using it saves a copy when sending, and page faults when receiving. */
   uint64_t offset;
 };
 
@@ -50,8 +50,8 @@ struct dsm_path {
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
   /* A long payload has begun to arrive.  When it is complete, `message` gets the header again, with NULL as its
-   * payload. */
-  struct dsm_sink (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
+   * payload.  Return no memory to leave the message to others. */
+  struct dsm_extent (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
   /* A worker's synchronization call is about to be offered. */
   void (*call)(struct dsm_path *path, const struct dsm_event *event);
   /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
@@ -80,7 +80,8 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later);
 /* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
-void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload);
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
+                          struct dsm_extent frames);
 /* Call the `arrival` hooks. */
 void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
 /* Let Python give advice after this pass. */

@@ -17,6 +17,7 @@ struct dsm_planned_run {
   uint64_t urgent_until; /* before this grant, threads wait for the run, because they would soon fault on it */
   uint64_t early_page, early_mask; /* a bit for each page from `early_page` on that was requested before its step */
   uint64_t has_failed, failures;   /* whether its latest early request has failed, and how many before it */
+  uint64_t credit;                 /* from early requests that have succeeded */
 };
 
 /* Bits of `probes`: find out which pieces are used, and exactly where the use begins and ends. */
@@ -51,7 +52,7 @@ struct dsm_grant {
 struct dsm_early {
   uint64_t round, arrived_at;
   uint32_t children;     /* of this node, if it is the barrier's root */
-  uint64_t quick_rounds; /* of that barrier in a row */
+  uint64_t quick_rounds; /* of that barrier, recently */
   uint64_t longest_ns;   /* of the recent steps */
   bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */

@@ -3,13 +3,18 @@
  */
 #include "roles.h"
 
-/* ---- the log and the counters of pages ---- */
+/* ---- the log, and the notes and counters of pages ---- */
 
 bool dsm_log(struct dsm_short *path, struct dsm_short_record record) {
   if (path->record_count == LENGTH(path->records)) return false;
   path->records[path->record_count++] = record;
   if (path->record_count == LENGTH(path->records) / 2) perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;
+}
+
+void dsm_short_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
+  uint8_t *notes = region->notes + page;
+  for (uint64_t i = 0; i < count; i++) notes[i] = (uint8_t)(on ? notes[i] | bit : notes[i] & ~bit);
 }
 
 /* PageCounts.run.  Python carries the overflows; if the log is full, a counter stops at 255. */

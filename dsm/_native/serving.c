@@ -191,6 +191,10 @@ static bool begin_revocation(struct dsm_short *path, region_t *region, const mes
   if (is_contended(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
+  /* The next time that a plan writes this run, its worker drops as much access as this request takes. */
+  if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
+    dsm_short_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
+  }
   uint64_t token = ++path->last_token;
   if (perform(path, DSM_DO_LOWER, takes_all(asked) ? DSM_NONE : DSM_READ, region, asked)) {
     end_revocation(path, region, asked);
@@ -216,6 +220,7 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
   uint64_t until =
       request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;
+  path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
   for (uint64_t page = request->page; page < request->page + request->count; page++) {
     if (region->states[page] != EXCLUSIVE && (region->states[page] != SHARED || !takes_all(request))) return false;

@@ -25,11 +25,6 @@ void dsm_short_add(struct dsm_short *path, region_t *region) { *place_of(path, r
 
 void dsm_short_remove(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region->next; }
 
-void dsm_short_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
-  uint8_t *notes = region->notes + page;
-  for (uint64_t i = 0; i < count; i++) notes[i] = (uint8_t)(on ? notes[i] | bit : notes[i] & ~bit);
-}
-
 void dsm_short_reset(struct dsm_short *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
   path->hold_count = path->inbox_count = 0;

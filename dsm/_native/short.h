@@ -46,7 +46,7 @@ struct dsm_short_region {
   /* For shortio.c: */
   struct dsm_tables *tables;
   uint64_t frames;
-  int frames_fd;
+  int frames_fd, send_fd; /* Frames.direct_fd and Frames.send_fd */
 };
 
 /* dsm.coherence.messages.Message */
@@ -177,7 +177,8 @@ struct dsm_short {
   /* Both sides continue these numbers: */
   uint32_t last_request;
   uint64_t last_token;
-  uint64_t next_round; /* the round of a barrier at which this node's threads will probably arrive next */
+  uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
+  bool was_asked_early; /* for that round */
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
       bytes_out;
@@ -204,7 +205,7 @@ struct dsm_short {
   struct dsm_short_region *regions[256];   /* a hash table */
 };
 
-/* ---- the hand-over (short.c) ---- */
+/* ---- the hand-over ---- */
 
 void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
 void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);

@@ -14,6 +14,7 @@
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
+#define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -34,6 +35,11 @@ struct dsm_short_io {
 
 static uint8_t *frame_of(const region_t *region, uint64_t page) {
   return (uint8_t *)region->frames + page * region->page_size;
+}
+
+/* The first access through the map costs a page fault, so the file is faster unless a plan keeps moving the page. */
+static bool prefers_map(const region_t *region, uint64_t page) {
+  return region->frames_fd >= 0 && region->notes[page] & DSM_NOTE_PLANNED && region->counters[DSM_COUNT_VERSIONS][page];
 }
 
 static bool has_work(const struct dsm_short *path) {
@@ -59,28 +65,26 @@ static void send_message(struct dsm_short_io *io, uint32_t node, const region_t 
                               .request = message->request,
                               .page = message->page,
                               .value = message->value};
-  const uint8_t *payload = frame_of(region, message->page);
+  struct dsm_extent frames = {frame_of(region, message->page), -1, message->page * region->page_size};
   if (header.length) io->path->pages_out += message->count;
   io->path->bytes_out += header.length;
   if (header.length > sizeof io->copy && !region->homes) {
-    dsm_path_send_frames(&io->hooks, node, &header, payload);
+    if (header.length >= SENDFILE_BYTES) frames.fd = region->send_fd;
+    dsm_path_send_frames(&io->hooks, node, &header, frames);
     return;
   }
-  /* Reading the file saves the page fault that the first access through the map costs. */
-  off_t at = (off_t)(message->page * region->page_size);
-  if (header.length && header.length <= sizeof io->copy &&
-      pread(region->frames_fd, io->copy, header.length, at) == (ssize_t)header.length) {
-    payload = io->copy;
-  }
-  dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
+  bool is_read = header.length && header.length <= sizeof io->copy && !prefers_map(region, message->page) &&
+                 pread(region->frames_fd, io->copy, header.length, (off_t)frames.offset) == (ssize_t)header.length;
+  dsm_path_send(&io->hooks, node, &header, is_read ? io->copy : frames.memory, message->kind == CONFIRM);
 }
 
 static void raise_level(const region_t *region, const message_t *pages, uint64_t mark) {
   uint32_t level = pages->flags & WRITE ? DSM_WRITE : DSM_READ;
-  if (pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
+  bool is_migratory = region->notes[pages->page] & DSM_NOTE_MIGRATORY;
+  if (pages->flags & PLANNED) {
+    level |= pages->flags & WRITE && !is_migratory ? DSM_PUBLISHED : DSM_LEAVES;
+  } else if (pages->count == 1 && is_migratory) {
     level |= DSM_LEAVES;
-  } else if (pages->flags & PLANNED) {
-    level |= pages->flags & WRITE ? DSM_PUBLISHED : DSM_LEAVES;
   }
   dsm_raise(region->tables, pages->page, pages->count, level, mark);
 }
@@ -287,17 +291,28 @@ static const region_t *awaits(struct dsm_short_io *io, uint32_t sender, const st
   return region && header->length == message.count * region->page_size ? region : NULL;
 }
 
-static struct dsm_sink on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
+static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
   struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   const region_t *region = awaits(io, sender, header);
-  if (!region) return (struct dsm_sink){.memory = NULL};
+  if (!region) return (struct dsm_extent){.memory = NULL};
   io->payloads++;
-  struct dsm_sink sink = {frame_of(region, header->page), -1, header->page * region->page_size};
+  struct dsm_extent sink = {frame_of(region, header->page), -1, header->page * region->page_size};
   if (region->notes[header->page] & DSM_NOTE_PLANNED) return sink; /* usually still mapped from the plan's last step */
   bool is_untouched = !region->counters[DSM_COUNT_VERSIONS][header->page];
   if (is_untouched) sink.fd = region->frames_fd; /* -1 on a disk */
   if (sink.fd < 0) dsm_populate(sink.memory, header->length, is_untouched);
   return sink;
+}
+
+/* Like on_header, for a payload that has arrived whole. */
+static bool store_pages(const region_t *region, const struct dsm_header *header, const uint8_t *payload) {
+  if (!region) return false;
+  if (prefers_map(region, header->page)) {
+    memcpy(frame_of(region, header->page), payload, header->length);
+    return true;
+  }
+  off_t at = (off_t)(header->page * region->page_size);
+  return pwrite(region->frames_fd, payload, header->length, at) == (ssize_t)header->length;
 }
 
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
@@ -315,11 +330,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   io->quiet_steps = 0;
   /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
   if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());
-  if (header->kind == DATA && payload) {
-    const region_t *region = awaits(io, sender, header);
-    off_t at = region ? (off_t)(header->page * region->page_size) : 0;
-    if (!region || pwrite(region->frames_fd, payload, header->length, at) != (ssize_t)header->length) return false;
-  }
+  if (header->kind == DATA && payload && !store_pages(awaits(io, sender, header), header, payload)) return false;
   const message_t message = message_of(header);
   if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
   dsm_path_recorded(hooks);

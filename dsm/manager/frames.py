@@ -9,6 +9,8 @@ With ``--spill``, the file is on a disk, and every access by the manager goes th
 from __future__ import annotations
 
 import contextlib
+import functools
+import glob
 import mmap
 import os
 import re
@@ -35,6 +37,21 @@ RECLAIM_BYTES = 64 * 1024 * 1024
 FREE_BYTES = 16 * 1024 * 1024
 
 _INVALID_RUN = re.compile(rb"\x00+")
+_SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
+
+
+@functools.cache
+def has_huge_pages(settings: str = "/sys/kernel/mm/transparent_hugepage") -> bool:
+    """Return whether the kernel may give memory files huge pages of any size.  True if that is unknown."""
+    paths = glob.glob(f"{settings}/hugepages-*/shmem_enabled")
+    try:
+        for path in (f"{settings}/shmem_enabled", *paths):
+            with open(path) as modes:
+                if not _SMALL_PAGES.search(modes.read()):
+                    return True
+    except OSError:
+        return True
+    return False
 
 
 class Frames:
@@ -64,6 +81,8 @@ class Frames:
         self._disk_map = DiskMap(disk, self.frames_fd, 0, self.address, region.size) if disk else None
         #: The descriptor with which C code may bypass the map; -1 on a disk, where slabs can overflow.
         self.direct_fd = -1 if disk else self.frames_fd
+        #: The descriptor for `sendfile`; -1 if freeing frames could zero those in a socket (ordering rule 11).
+        self.send_fd = -1 if has_huge_pages() else self.direct_fd
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -292,7 +311,8 @@ class Frames:
             if self._disk_map:
                 self._disk_map.close()
                 self._cuts = sorted(self._disk_map.reserved)[:: FREE_BYTES // SLAB_BYTES]
-            os.ftruncate(self.frames_fd, self.region.size - 1)  # tells workers that the region is gone
+            # This tells workers that the region is gone.  A cut inside a page would zero the rest of it.
+            os.ftruncate(self.frames_fd, self.region.size - mmap.PAGESIZE)
             self._freed = 0
         if self._shorten() if self.on_disk else self._free_part(self._punch):
             return False

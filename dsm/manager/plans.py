@@ -15,7 +15,7 @@ from dsm.coherence.planner import Access, AccessSet, Planner, Run
 from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 
 #: A `struct dsm_finding` and a `struct dsm_planned_run`.
-_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("13Q")
+_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("14Q")
 #: The planner sets this many fields of a run, and C keeps its progress in the others.
 _PLANNED = len(Run._fields)
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL

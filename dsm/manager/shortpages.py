@@ -74,6 +74,7 @@ class ShortPages(Handover):
             added.native.tables = self._access.tables[frames.region.region].native
             added.native.frames = frames.address
             added.native.frames_fd = frames.direct_fd
+            added.native.send_fd = frames.send_fd
 
     def watch(self, data: Message) -> None:
         """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""

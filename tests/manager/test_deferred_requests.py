@@ -32,7 +32,7 @@ class Node:
         engine.add_region(info)
         self.states = engine.regions[REGION].table.state
         self.handover = Handover(engine)
-        self.handover.add_region(info)
+        self.notes = self.handover.add_region(info).native.notes
         self.path, self.plans = self.handover.native, self.handover.plans.native
         self.path.hold_ns = self.path.unmapped_ns = 0
         self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
@@ -53,11 +53,11 @@ class Node:
                 lib.dsm_migration_wrote(self.plans, REGION, self._uses.pop(0))
         return True
 
-    def plan(self, *runs):
-        """Install runs (page, write, period, phase, kind) of single pages."""
+    def plan(self, *runs, pages=1):
+        """Install runs (page, write, period, phase, kind) of equal length."""
         plan = self.plans.plans + BARRIER
         plan.object = BARRIER
-        runs = [Run(REGION, page, 1, *rest) for page, *rest in runs]
+        runs = [Run(REGION, page, pages, *rest) for page, *rest in runs]
         self.handover.plans.install(plan, FixedPlanner(runs), has_changed=False)
 
     def finish_pass(self):
@@ -176,6 +176,27 @@ def test_slow_rounds_get_no_early_requests(pair):
     assert pair.child.states[0] == State.INVALID
 
 
+def test_early_requests_resume_soon_after_one_slow_round(pair):
+    exchange(pair, pair.root, pair.child)
+    pair.settle(PLAN_DEFERRAL_NS)
+    pair.barrier()
+    assert pair.child.access(0, False)
+    pair.barrier()
+    assert pair.root.access(0, True)
+    pair.child.arrive()
+    assert (pair.root.states[0], pair.child.states[0]) == (State.EXCLUSIVE, State.AHEAD)
+
+
+@pytest.mark.parametrize("write", [False, True])
+def test_a_run_is_migratory_if_its_latest_request_was_for_writing(pair, write):
+    pair.root.plan((0, True, 2, 1, RunKind.PLANNED), pages=4)
+    for writes in (True, write):
+        pair.child.plan((0, writes, 2, 0, RunKind.PLANNED), pages=4)
+        pair.barrier()
+        pair.barrier()
+    assert bool(pair.root.notes[0] & lib.DSM_NOTE_MIGRATORY) == write
+
+
 def write_in_turn(pair, steps, work_ns):
     """Both nodes write page 0.  Return in how many steps the root waited for the child's arrival."""
     for node in pair.nodes:
@@ -201,6 +222,13 @@ def test_the_root_stops_waiting_for_its_turn_if_it_has_work_left(pair):
     assert 0 < write_in_turn(pair, 100, work_ns=STEP_NS) <= 6
 
 
+def test_a_long_success_excuses_a_few_failures_but_not_many(pair):
+    write_in_turn(pair, 50, work_ns=10_000)
+    write_in_turn(pair, 7, work_ns=STEP_NS)
+    assert write_in_turn(pair, 20, work_ns=10_000) == 20
+    assert write_in_turn(pair, 100, work_ns=STEP_NS) <= 15
+
+
 # -- standing requests ---------------------------------------------------------------------------------------
 
 
@@ -224,6 +252,14 @@ def test_idle_nodes_do_not_pass_a_page_around(pair):
         pair.sent.clear()
         pair.settle(PLAN_TIMEOUT_NS)
     assert not pair.sent and not pair.root.path.request_count + pair.child.path.request_count
+
+
+def test_one_long_wait_does_not_end_standing_requests(pair):
+    run_tasks(pair, 21, rows_per_page=100)
+    assert not pair.root.access(0, True)
+    pair.settle(2 * PLAN_TIMEOUT_NS)
+    pair.root.call()
+    assert not pair.root.plans.migration.paused_calls
 
 
 def test_a_node_stops_waiting_for_a_much_slower_one(pair):

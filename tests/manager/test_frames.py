@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from unittest import mock
 
 import numpy as np
@@ -38,10 +39,43 @@ def test_memory_of_a_region_is_freed_in_parts(monkeypatch, ahead):
     while not memory.close():
         assert memory.freeing
         before.append(_allocated(file))
-        assert before[-2] - before[-1] <= MIB
+        assert before[-2] - before[-1] <= MIB + 4096  # one step also cuts off the last page
     assert _allocated(file) == os.fstat(file).st_size == 0
     assert len(before) == (15 if ahead else 5)
     os.close(file)
+
+
+@pytest.mark.skipif(frames.has_huge_pages(), reason="this kernel gives memory files huge pages")
+@pytest.mark.parametrize("closes", [False, True])
+def test_freeing_frames_leaves_their_contents_in_a_socket(closes):
+    memory, data = Frames(_region(4 * 4096)), os.urandom(4 * 4096)
+    memory.write(0, memoryview(data))
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        assert os.sendfile(sender.fileno(), memory.send_fd, 0, len(data)) == len(data)
+        if closes:
+            assert memory.close()
+        else:
+            memory.reclaim(np.zeros(4, np.uint8))
+        assert receiver.recv(len(data), socket.MSG_WAITALL) == data
+    assert closes or memory.close()
+
+
+@pytest.mark.parametrize(
+    ("general", "specific", "expected"),
+    [
+        ("always [never] deny", "always [inherit] never", False),
+        ("always [never] deny", "[always] inherit never", True),
+        ("always [advise] never", "always inherit [never]", True),
+        (None, "always inherit [never]", True),
+    ],
+)
+def test_any_setting_that_allows_huge_pages_counts(tmp_path, general, specific, expected):
+    (tmp_path / "hugepages-64kB").mkdir()
+    (tmp_path / "hugepages-64kB/shmem_enabled").write_text(specific)
+    if general:
+        (tmp_path / "shmem_enabled").write_text(general)
+    assert frames.has_huge_pages(str(tmp_path)) == expected
 
 
 def test_memory_that_is_being_sent_is_not_freed(monkeypatch):

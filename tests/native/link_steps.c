@@ -25,6 +25,7 @@ static uint64_t alarm_time;
 static char *sink;
 static int file_fd; /* the paths receive into this file, or into its map */
 static char *file_map;
+static int stream_fd; /* a copy of the stream, to send from */
 
 static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
 static uint32_t some_size(void) { return below(8) ? below(below(2) ? 3 : 200) : below(LONGEST + 1); }
@@ -52,17 +53,22 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   assert(sender == PEER && dsm_path_reaches(path, PEER) && !dsm_path_reaches(path, 0) && !dsm_path_reaches(path, 99));
   if (!take(path, true, header->request)) return false;
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
-  dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
+  uint32_t at = starts[header->request] + HEADER;
+  if (below(4)) {
+    dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
+  } else {
+    dsm_path_send_frames(path, sender, &reply, (struct dsm_extent){stream + at, below(4) ? stream_fd : -1, at});
+  }
   payloads_taken += !payload;
   return true;
 }
 
-static struct dsm_sink on_header(struct dsm_path *path, uint32_t sender, const struct dsm_header *header) {
+static struct dsm_extent on_header(struct dsm_path *path, uint32_t sender, const struct dsm_header *header) {
   assert(sender == PEER && header->request == messages_seen && header->length > DSM_INLINE_BYTES);
   uint32_t offset = below(LONGEST);
   sink = below(2) ? NULL : file_map + offset;
   const int descriptors[] = {-1, file_fd, file_fd, INT32_MAX}; /* writing to the last one fails */
-  return (struct dsm_sink){sink, descriptors[below(4)], offset};
+  return (struct dsm_extent){sink, descriptors[below(4)], offset};
 }
 
 static uint64_t on_pass(struct dsm_path *path) {
@@ -130,6 +136,7 @@ static void write_stream(void) {
   }
   const int checked[] = {0, 1, 2, 3, 4, 7, 15};
   stream[starts[MESSAGES] + checked[below(7)]] ^= 1 + below(255);
+  assert(pwrite(stream_fd, stream, starts[MESSAGES], 0) == starts[MESSAGES]);
 }
 
 /* Post a call without a reply and then one with a reply, in slots of the opposite order. */
@@ -154,6 +161,7 @@ int main(int argc, char **argv) {
   assert(!dsm_board_add_path(board, &first) && !dsm_board_add_path(board, &second));
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
   dsm_links_set_epoch(links, EPOCH);
+  stream_fd = memory_file(sizeof stream);
   file_fd = memory_file(2 * LONGEST);
   file_map = dsm_map_file(file_fd, 2 * LONGEST, true);
   uint64_t events[16];
