@@ -17,7 +17,7 @@ from cffi import FFI
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
-HEADERS = ("shim.h", "short.h", "plans.h")
+HEADERS = ("shim.h", "short.h", "plans.h", "tls.h")
 
 
 def declarations() -> str:

@@ -14,6 +14,7 @@
  */
 #include "links.h"
 #include "os.h"
+#include "tls.h"
 
 #include <stdlib.h>
 #include <sys/epoll.h>
@@ -207,7 +208,7 @@ struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, struc
   struct dsm_part *part = append(link, 0, false);
   if (!part) return NULL;
   part->data = payload.memory;
-  part->fd = payload.fd;
+  part->fd = link->tls || link->fd < 0 ? -1 : payload.fd; /* a link without a socket may still get TLS */
   part->offset = payload.offset;
   part->bytes = bytes;
   return part;
@@ -248,6 +249,7 @@ static ssize_t offer_parts(const struct dsm_link *link, size_t *count) {
   for (*count = 0; part && part->fd < 0 && *count < MOST_PARTS; part = part->next) {
     vector[(*count)++] = (struct iovec){(void *)part->data, part->bytes};
   }
+  if (link->tls) return dsm_tls_send(link->tls, vector, *count);
   int flags = part ? MSG_NOSIGNAL | MSG_MORE : MSG_NOSIGNAL;
   if (*count == 1) return send(link->fd, vector[0].iov_base, vector[0].iov_len, flags);
   return sendmsg(link->fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = *count}, flags);
@@ -312,23 +314,32 @@ static void store(const struct dsm_link *link, const uint8_t *data, uint32_t byt
   memcpy(link->sink + at, data, bytes);
 }
 
+static ssize_t read_vector(const struct dsm_link *link, struct iovec *vector, size_t count) {
+  if (link->tls) return dsm_tls_receive(link->tls, vector, count);
+  if (count == 1) return recv(link->fd, vector->iov_base, vector->iov_len, 0);
+  return recvmsg(link->fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = count}, 0);
+}
+
+/* The bytes after the payload go to the front of the buffer. */
 static ssize_t read_to_sink(struct dsm_link *link) {
-  if (!link->sink || link->sink_fd >= 0) {
-    ssize_t count = recv(link->fd, link->buffer, link->missing < link->capacity ? link->missing : link->capacity, 0);
-    if (count > 0) store(link, link->buffer, (uint32_t)count);
-    return count;
+  size_t beyond = link->tls ? AFTER_SINK_BYTES + DSM_TLS_RECORD_BYTES : AFTER_SINK_BYTES;
+  if (link->sink && link->sink_fd < 0) {
+    struct iovec vector[] = {{link->sink + (link->length - link->missing), link->missing}, {link->buffer, beyond}};
+    return read_vector(link, vector, 2);
   }
-  struct iovec vector[2] = {{link->sink + (link->length - link->missing), link->missing},
-                            {link->buffer, AFTER_SINK_BYTES}};
-  return recvmsg(link->fd, &(struct msghdr){.msg_iov = vector, .msg_iovlen = 2}, 0);
+  size_t most = link->missing + beyond < link->capacity ? link->missing + beyond : link->capacity;
+  ssize_t count = read_vector(link, &(struct iovec){link->buffer, most}, 1);
+  if (count > 0) store(link, link->buffer, count < link->missing ? (uint32_t)count : link->missing);
+  if (count > link->missing) memmove(link->buffer, link->buffer + link->missing, (size_t)count - link->missing);
+  return count;
 }
 
 static void receive(struct dsm_link *link) {
   link->end -= link->start;
   if (link->start && link->end) memmove(link->buffer, link->buffer + link->start, link->end);
   link->start = 0;
-  ssize_t count =
-      link->missing ? read_to_sink(link) : recv(link->fd, link->buffer + link->end, link->capacity - link->end, 0);
+  struct iovec unused = {link->buffer + link->end, link->capacity - link->end};
+  ssize_t count = link->missing ? read_to_sink(link) : read_vector(link, &unused, 1);
   if (count > 0) {
     uint32_t placed = count < link->missing ? (uint32_t)count : link->missing;
     link->missing -= placed;

@@ -3,7 +3,8 @@
 A `Link` sends messages in order over one non-blocking TCP socket, and delivers the messages that arrive to
 the node's `Inbox`.  The manager's wait does the I/O in C (``links.c``): it sends the queued messages,
 receives, checks headers, and reports whole messages.  Pages are sent directly from their frames, and long
-payloads are received directly into them.  With TLS, C uses a local socket that a `TlsBridge` serves.
+payloads are received directly into them.  With TLS, C calls OpenSSL (``tls.c``).  If it cannot, it uses a
+local socket that a `TlsBridge` serves.
 
 Data that the peer has not read waits in a queue.  Frames in the queue need no extra memory, but messages do,
 so a link is closed when its queued messages take more than `MAX_UNREAD_BYTES`.  A peer that is merely
@@ -21,7 +22,7 @@ import termios
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm import _native
 from dsm._native import Board, ffi, lib
@@ -34,6 +35,7 @@ from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, 
 
 if TYPE_CHECKING:
     from dsm.tls.bridge import TlsBridge
+    from dsm.tls.native import NodeSocket
 
 #: Size of a link's receive buffer.
 _BUFFER_BYTES = 256 * 1024
@@ -120,6 +122,8 @@ class Link:
         #: The TCP connection, and the socket that C uses.  They exist only if `is_attached`.
         self.sock: socket.socket
         self._plain: socket.socket
+        #: With TLS, the link has either a `struct dsm_tls` or a bridge.
+        self._tls: Any = None
         self._bridge: TlsBridge | None = None
         self.is_attached = False
         self._node = -1
@@ -151,11 +155,26 @@ class Link:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         notice_silence(sock)
-        if hasattr(sock, "bridge"):  # a `TlsSocket`; importing the class would slow down every start
-            sock, self._bridge = sock.bridge(self.loop)
+        if hasattr(sock, "bridge"):  # a `NodeSocket`; importing the class would slow down every start
+            sock = self._secure(cast("NodeSocket", sock))
         self._plain = sock
         self.loop.watch(sock.fileno(), self._ready)
         _native.check(lib.dsm_link_attach(self._c, sock.fileno()), "open a link")
+
+    def _secure(self, sock: NodeSocket) -> socket.socket:
+        """Return the socket that C uses for a TLS connection."""
+        self._tls = sock.open_native()
+        if self._tls is None:
+            plain, self._bridge = sock.bridge(self.loop)
+            return plain
+        self._c.tls = self._tls
+        self._take_decrypted()
+        return sock
+
+    def _take_decrypted(self) -> None:
+        """Keep the rest of a record that Python has begun to read, because epoll cannot report it."""
+        if self._tls is not None and (count := cast("NodeSocket", self.sock).pending()):
+            self._leftover += self.sock.recv(count)
 
     @property
     def node(self) -> int:
@@ -303,6 +322,8 @@ class Link:
             return f"it is not reading: the messages queued for it take more than {MAX_UNREAD_BYTES} bytes"
         if self._bridge is not None and self._bridge.failure:
             return f"receiving failed: {self._bridge.failure}"
+        if state.receive_error == errno.EBADMSG or state.send_error == errno.EPROTO:
+            return "TLS failed: the data was changed on its way, or one side has a defect"
         if state.receive_error:
             return f"receiving failed: {os.strerror(state.receive_error)}"
         if state.send_error not in (0, errno.EPIPE, errno.ECONNRESET):
@@ -335,6 +356,7 @@ class Link:
             if not part:
                 raise EOFError
             data += part
+        self._take_decrypted()
         return memoryview(data)
 
     def read(self) -> None:
@@ -393,7 +415,7 @@ class Link:
                 self.loop.unwatch(self._plain.fileno())
                 self._plain.close()
             self._referenced.clear()
-            self._sink = ffi.NULL
+            self._sink, self._tls = ffi.NULL, None
 
 
 def notice_silence(sock: socket.socket) -> None:

@@ -62,9 +62,12 @@ class TlsSocket(ssl.SSLSocket):
         socket.socket.shutdown(self, how)  # the inherited method would also turn encryption off
 
     def close(self) -> None:
+        self._close_pair()
+        super().close()
+
+    def _close_pair(self) -> None:
         for sock in self._pair:
             sock.close()
-        super().close()
 
 
 def _translate(error: ssl.SSLError) -> Exception:

@@ -13,7 +13,7 @@ import socket
 import ssl
 import stat
 from collections.abc import Mapping
-from typing import NoReturn, cast
+from typing import ClassVar, NoReturn, cast
 
 from dsm.errors import UsageError
 from dsm.tls.connection import TlsSocket, reason_of
@@ -21,6 +21,8 @@ from dsm.tls.connection import TlsSocket, reason_of
 
 class TlsIdentity:
     """The TLS contexts of a process.  The arguments are paths of PEM files."""
+
+    socket_class: ClassVar[type[TlsSocket]] = TlsSocket
 
     def __init__(self, certificate: str, key: str, authorities: str, is_server: bool) -> None:
         self.client = _context(ssl.PROTOCOL_TLS_CLIENT, certificate, key, authorities)
@@ -65,6 +67,7 @@ class TlsIdentity:
         """Take over the descriptor of a TCP socket, without starting the handshake."""
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         context = self._server if is_server else self.client
+        context.sslsocket_class = self.socket_class
         return cast(TlsSocket, context.wrap_socket(sock, is_server, do_handshake_on_connect=False))
 
     def _connect_to_self(self) -> bytes:
@@ -90,7 +93,6 @@ def _context(protocol: int, certificate: str, key: str, authorities: str) -> ssl
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    context.sslsocket_class = TlsSocket
     try:
         context.load_cert_chain(certificate, key, refuse_password)
     except OSError as error:

@@ -54,12 +54,12 @@ def node_identity(environ: Mapping[str, str]) -> TlsIdentity | None:
     """Return the checked identity of a manager; None without TLS."""
     if not config.tls(environ):
         return None
-    from dsm.tls.identity import TlsIdentity
+    from dsm.tls.native import NodeIdentity
 
     if pem := environ.get(_JOB_PEM):
-        return TlsIdentity.from_text(pem)
+        return NodeIdentity.from_text(pem)
     if files := config.tls_files(environ):
-        return TlsIdentity.from_files(files, is_server=True)
+        return NodeIdentity.from_files(files, is_server=True)
     raise UsageError(
         "DSM_TLS is on, but this node has no certificate, because the first node does not use TLS. Set "
         "DSM_TLS on all hosts"
