@@ -15,7 +15,7 @@
 #include "plans.h"
 #include "roles.h"
 
-#define STEADY_ROUNDS 8 /* so many quick rounds allow early requests; each slow one cancels half as many */
+#define STEADY_ROUNDS 8 /* quick rounds needed for early requests; each slow round subtracts half of this */
 #define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16

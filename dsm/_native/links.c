@@ -113,6 +113,7 @@ int dsm_link_open(struct dsm_link *link, struct dsm_links *links, int fd, int ep
 int dsm_link_attach(struct dsm_link *link, int fd) {
   struct dsm_links *links = link->links;
   if (fd < 0 || !links || link->fd >= 0) return -EINVAL;
+  if (link->tls && link->capacity <= HEADER_BYTES + DSM_INLINE_BYTES + DSM_TLS_RECORD_BYTES) return -EINVAL;
   if ((uint32_t)fd >= links->fds) {
     uint32_t fds = 2 * (uint32_t)fd + 1;
     struct dsm_link **by_fd = realloc(links->by_fd, fds * sizeof *by_fd);
@@ -163,6 +164,7 @@ void dsm_link_close(struct dsm_link *link) {
   if (*at) *at = link->next_unflushed;
   if (link->fd >= 0) link->links->by_fd[link->fd] = NULL;
   link->links = NULL;
+  link->tls = NULL;
 }
 
 /* ---- sending ---- */
@@ -241,10 +243,15 @@ void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t by
 }
 
 /* Pass parts from the front of the queue to the kernel, and set their number.  Returns like send. */
-static ssize_t offer_parts(const struct dsm_link *link, size_t *count) {
-  const struct dsm_part *part = link->queue;
+static ssize_t offer_parts(struct dsm_link *link, size_t *count) {
+  struct dsm_part *part = link->queue;
   *count = 1;
-  if (part->fd >= 0) return sendfile(link->fd, part->fd, &(off_t){(off_t)part->offset}, part->bytes);
+  if (part->fd >= 0) { /* sendfile has no MSG_NOSIGNAL, but Python ignores SIGPIPE */
+    ssize_t sent = sendfile(link->fd, part->fd, &(off_t){(off_t)part->offset}, part->bytes);
+    bool is_refused = !sent || (sent < 0 && (errno == EINVAL || errno == ENOSYS || errno == EPERM || errno == ENOMEM));
+    if (!is_refused) return sent;
+    part->fd = -1;
+  }
   struct iovec vector[MOST_PARTS];
   for (*count = 0; part && part->fd < 0 && *count < MOST_PARTS; part = part->next) {
     vector[(*count)++] = (struct iovec){(void *)part->data, part->bytes};

@@ -50,7 +50,7 @@ struct dsm_path {
    * The payload is not aligned, and is valid only during the call. */
   bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
   /* A long payload has begun to arrive.  When it is complete, `message` gets the header again, with NULL as its
-   * payload.  Return no memory to leave the message to others. */
+   * payload.  Return NULL as `memory` to decline the message. */
   struct dsm_extent (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
   /* A worker's synchronization call is about to be offered. */
   void (*call)(struct dsm_path *path, const struct dsm_event *event);

@@ -74,7 +74,7 @@ int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until,
 struct dsm_link {
   struct dsm_links *links; /* NULL: closed */
   int fd, epoll_fd;
-  struct dsm_tls *tls; /* NULL: plain.  Set before dsm_link_attach; the buffer needs room for one more record */
+  struct dsm_tls *tls; /* NULL: plain.  Set it before dsm_link_attach */
   int node; /* -1: the peer has no number */
   uint64_t messages_in, messages_out, bytes_in, bytes_out;
   /* Input.  buffer[first:start] was last cut for Python, and buffer[start:end] has not been cut. */

@@ -205,12 +205,13 @@ struct dsm_short {
   struct dsm_short_region *regions[256];   /* a hash table */
 };
 
-/* ---- the hand-over ---- */
+/* Set or clear one bit in the notes of a range of pages (requester.c). */
+void dsm_short_note(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
+
+/* ---- the hand-over (short.c) ---- */
 
 void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
 void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);
-/* Set or clear one bit in the notes of a range of pages. */
-void dsm_short_note(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
 /* Forget all unfinished work, because the engine has adopted it. */
 void dsm_short_reset(struct dsm_short *path);
 

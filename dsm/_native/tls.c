@@ -3,8 +3,7 @@
  * OpenSSL encrypts and decrypts.  It writes to and reads from a BIO pair, whose other half this file connects to the
  * socket, so one system call moves many records.  To links.c, the connection behaves like a plain socket:
  *
- *   - Bytes count as sent only when the kernel has their records, so no output waits here while a link's queue is
- * empty.
+ *   - Bytes count as sent only once the kernel has their records, so an empty queue means no pending output.
  *   - A read takes only as many bytes from the kernel as it can deliver, so no input waits here, unseen by epoll.
  *
  * The functions come from the library that `ssl` has loaded, so building dsm needs no headers of OpenSSL.

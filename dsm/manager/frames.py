@@ -81,7 +81,7 @@ class Frames:
         self._disk_map = DiskMap(disk, self.frames_fd, 0, self.address, region.size) if disk else None
         #: The descriptor with which C code may bypass the map; -1 on a disk, where slabs can overflow.
         self.direct_fd = -1 if disk else self.frames_fd
-        #: The descriptor for `sendfile`; -1 if freeing frames could zero those in a socket (ordering rule 11).
+        #: The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11).
         self.send_fd = -1 if has_huge_pages() else self.direct_fd
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
@@ -311,7 +311,8 @@ class Frames:
             if self._disk_map:
                 self._disk_map.close()
                 self._cuts = sorted(self._disk_map.reserved)[:: FREE_BYTES // SLAB_BYTES]
-            # This tells workers that the region is gone.  A cut inside a page would zero the rest of it.
+            # Truncating tells workers that the region is gone.  Cut a whole page, because the kernel zeroes
+            # the tail of a partial one, which a socket may still refer to.
             os.ftruncate(self.frames_fd, self.region.size - mmap.PAGESIZE)
             self._freed = 0
         if self._shorten() if self.on_disk else self._free_part(self._punch):

@@ -322,8 +322,8 @@ class Link:
             return f"it is not reading: the messages queued for it take more than {MAX_UNREAD_BYTES} bytes"
         if self._bridge is not None and self._bridge.failure:
             return f"receiving failed: {self._bridge.failure}"
-        if state.receive_error == errno.EBADMSG or state.send_error == errno.EPROTO:
-            return "TLS failed: the data was changed on its way, or one side has a defect"
+        if state.receive_error == errno.EBADMSG:
+            return "TLS failed: a record was corrupted or forged. Check the network between the hosts"
         if state.receive_error:
             return f"receiving failed: {os.strerror(state.receive_error)}"
         if state.send_error not in (0, errno.EPIPE, errno.ECONNRESET):

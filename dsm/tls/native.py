@@ -30,16 +30,16 @@ def load_openssl() -> bool:
 class NodeSocket(TlsSocket):
     """A TLS socket that knows its session."""
 
-    session = ffi.NULL
+    openssl_pointer = ffi.NULL
 
     def connect_ex(self, address: Any) -> int:
         code = super().connect_ex(address)
-        self.session = lib.dsm_tls_take_session()
+        self.openssl_pointer = lib.dsm_tls_take_session()
         return code
 
     def open_native(self) -> Any:
         """Return a `struct dsm_tls` that does all further writing, or None."""
-        tls = lib.dsm_tls_new(self.session, self.fileno(), RECORDS_PER_KEY)
+        tls = lib.dsm_tls_new(self.openssl_pointer, self.fileno(), RECORDS_PER_KEY)
         if not tls:
             return None
         self._close_pair()
@@ -54,7 +54,7 @@ class NodeIdentity(TlsIdentity):
     def wrap(self, sock: socket.socket, is_server: bool = False) -> TlsSocket:
         """Like `TlsIdentity.wrap`.  A socket that is not connected gets its session in `connect_ex`."""
         load_openssl()
-        lib.dsm_tls_take_session()  # it belongs to other code
+        lib.dsm_tls_take_session()  # discard a session that other code has created
         wrapped = cast(NodeSocket, super().wrap(sock, is_server))
-        wrapped.session = lib.dsm_tls_take_session()
+        wrapped.openssl_pointer = lib.dsm_tls_take_session()
         return wrapped

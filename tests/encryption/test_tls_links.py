@@ -1,5 +1,6 @@
 """An encrypted link behaves like a plain one, whether C calls OpenSSL or uses a bridge."""
 
+import itertools
 import os
 import random
 import socket
@@ -11,6 +12,7 @@ from dsm._native import ffi
 from dsm.coherence.messages import Kind
 from dsm.manager.link import Link
 from dsm.tls import native
+from dsm.tls.settings import job_variables, node_identity
 from dsm.wire.header import Family, pack
 from dsm.wire.membership import MetaKind
 
@@ -28,7 +30,7 @@ def connect(rig, ends):
 
     def connect(end, kind):
         if kind == "bridged":
-            end.session = ffi.NULL
+            end.openssl_pointer = ffi.NULL
         links.append(Link(rig.loop, end, rig.inbox))
         assert bool(links[-1]._c.tls) == (kind == "native")
         return links[-1]
@@ -100,6 +102,18 @@ def test_a_forged_record_ends_the_link_after_the_earlier_messages(rig, ends, con
 
 
 @needs_openssl
+def test_a_socket_that_connects_after_it_was_wrapped_has_its_session():
+    identity = node_identity(job_variables({"DSM_TLS": "on"}))
+    with socket.create_server(("127.0.0.1", 0)) as listener, identity.wrap(socket.socket()) as client:
+        assert client.connect_ex(listener.getsockname()) == 0
+        with identity.wrap(listener.accept()[0], is_server=True) as server:
+            client.setblocking(False)
+            server.setblocking(False)
+            list(itertools.zip_longest(client.shake_hands(), server.shake_hands()))
+            assert client.open_native() is not None
+
+
+@needs_openssl
 def test_a_session_of_another_socket_is_refused(ends):
-    ends[0].session = ends[1].session
+    ends[0].openssl_pointer = ends[1].openssl_pointer
     assert ends[0].open_native() is None

@@ -70,7 +70,7 @@ def test_freeing_frames_leaves_their_contents_in_a_socket(closes):
         (None, "always inherit [never]", True),
     ],
 )
-def test_any_setting_that_allows_huge_pages_counts(tmp_path, general, specific, expected):
+def test_huge_pages_are_assumed_unless_every_setting_forbids_them(tmp_path, general, specific, expected):
     (tmp_path / "hugepages-64kB").mkdir()
     (tmp_path / "hugepages-64kB/shmem_enabled").write_text(specific)
     if general:

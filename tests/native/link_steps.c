@@ -25,7 +25,7 @@ static uint64_t alarm_time;
 static char *sink;
 static int file_fd; /* the paths receive into this file, or into its map */
 static char *file_map;
-static int stream_fd; /* a copy of the stream, to send from */
+static int stream_fd, empty_fd; /* a copy of the stream to send from, and a file for which that fails */
 
 static uint32_t below(uint32_t limit) { return (uint32_t)random() % limit; }
 static uint32_t some_size(void) { return below(8) ? below(below(2) ? 3 : 200) : below(LONGEST + 1); }
@@ -54,10 +54,11 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
   if (!take(path, true, header->request)) return false;
   struct dsm_header reply = {.family = 1, .length = header->length, .request = header->request};
   uint32_t at = starts[header->request] + HEADER;
+  const int files[] = {stream_fd, stream_fd, -1, empty_fd};
   if (below(4)) {
     dsm_path_send(path, sender, &reply, payload ? payload : (uint8_t *)sink, below(2));
   } else {
-    dsm_path_send_frames(path, sender, &reply, (struct dsm_extent){stream + at, below(4) ? stream_fd : -1, at});
+    dsm_path_send_frames(path, sender, &reply, (struct dsm_extent){stream + at, files[below(4)], at});
   }
   payloads_taken += !payload;
   return true;
@@ -162,6 +163,7 @@ int main(int argc, char **argv) {
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
   dsm_links_set_epoch(links, EPOCH);
   stream_fd = memory_file(sizeof stream);
+  empty_fd = memory_file(0);
   file_fd = memory_file(2 * LONGEST);
   file_map = dsm_map_file(file_fd, 2 * LONGEST, true);
   uint64_t events[16];
