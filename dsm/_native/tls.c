@@ -70,6 +70,7 @@ struct dsm_tls {
 THREAD_LOCAL void *newest_session;
 
 static void note_session(void *session, void *data, void *all_data, int index, long number, void *context) {
+  (void)data, (void)all_data, (void)index, (void)number, (void)context;
   newest_session = session;
 }
 
