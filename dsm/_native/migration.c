@@ -11,7 +11,7 @@
 #define STEADY_WRITES 4      /* so many quick tasks in a row that wrote near the same page allow standing requests */
 #define MOST_IDLE_CALLS 2    /* without such a write */
 #define MOST_STALL_NS 250000 /* on average for each task; then it is cheaper to fault than to wait for the holder */
-#define LONGEST_STALL_NS 1000000 /* that counts in full; the holder may just have been preempted */
+#define LONGEST_STALL_NS 1000000 /* counted between two events, because the holder may have been preempted */
 #define PAUSE_CALLS 512
 
 static bool is_active(const struct dsm_migration *migration) {

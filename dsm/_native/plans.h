@@ -52,7 +52,7 @@ struct dsm_grant {
 struct dsm_early {
   uint64_t round, arrived_at;
   uint32_t children;     /* of this node, if it is the barrier's root */
-  uint64_t quick_rounds; /* of that barrier, recently */
+  uint64_t quick_rounds; /* of that barrier; slow rounds reduce the count */
   uint64_t longest_ns;   /* of the recent steps */
   bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */

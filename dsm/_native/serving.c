@@ -191,7 +191,7 @@ static bool begin_revocation(struct dsm_short *path, region_t *region, const mes
   if (is_contended(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
-  /* The next time that a plan writes this run, its worker drops as much access as this request takes. */
+  /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
     dsm_short_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
   }

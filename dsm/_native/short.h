@@ -178,7 +178,7 @@ struct dsm_short {
   uint32_t last_request;
   uint64_t last_token;
   uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
-  bool was_asked_early; /* for that round */
+  bool was_asked_early; /* another node has sent an early request for that round */
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
       bytes_out;
