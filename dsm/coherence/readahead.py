@@ -114,6 +114,12 @@ class ReadAhead:
                 it for it in trail.streams if not (isinstance(it, Scan) and it.has_ended(page))
             ]
 
+    def is_reading(self, page: int, worker: int, calls: int) -> bool:
+        """Return whether a worker has been scanning `page` for reading since it last synchronized."""
+        trail = self._trails[False][worker]
+        scans = (it for it in trail.streams if isinstance(it, Scan))
+        return trail.calls == calls and any(it.low <= page <= it.high for it in scans)
+
     def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
         for stream in self._trails[False][worker].streams:

@@ -295,7 +295,9 @@ class Handover:
             runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
             # Once the worker has synchronized, other nodes may need the pages that it was going to write.
             if not write or calls == self.native.trails[worker].calls:
-                self._propose(number, runs, write, page)
+                # In `a += 1`, the next pages are unused only because their reads are still ahead.
+                is_update = write and region.read_ahead.is_reading(page, worker, calls)
+                self._propose(number, runs, write, None if is_update else page)
 
     def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
         """Queue read-ahead.  Skip the pages that it has fetched in vain, unless `cause` is one of them."""

@@ -1,5 +1,7 @@
 """The steps of a prefetch plan in C: when threads wait for its pages, and when it probes them."""
 
+import pytest
+
 from dsm._native import ffi, lib
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import Flag, Kind, Message
@@ -99,3 +101,16 @@ def test_read_ahead_skips_pages_that_went_unused():
 
 def test_a_fault_on_a_page_that_went_unused_gets_its_whole_window():
     assert _read_ahead(1) == [2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("reads_at", "expected"), [(1, [(2, 4)]), (0, [])], ids=["same step", "earlier step"]
+)
+def test_writes_follow_the_reads_of_their_step_into_unused_pages(reads_at, expected):
+    handover = Reader().handover
+    handover.unused = lambda _, page, count: bytes(each > 1 for each in range(page, page + count))
+    handover.native.trails[0].calls = 1
+    for write, calls in ((False, reads_at), (True, 1)):
+        for page in (0, 1):
+            handover._saw_fault(handover.engine.regions[1], page, 0, write, calls, False)
+    assert [run[:2] for _, runs, write, _ in handover._proposals if write for run in runs] == expected
