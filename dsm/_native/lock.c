@@ -9,13 +9,16 @@
 #include <linux/futex.h>
 #include <sys/syscall.h>
 
-#define LOOP_NS 25000 /* a thread that takes a lock again within this time has probably done nothing else meanwhile */
+#define LOOP_NS 25000   /* a thread that takes a lock again within this time has probably done nothing else meanwhile */
+#define ALIVE_NS 100000 /* a thread checks its manager at most this often, because the check is a system call */
 
 /* This thread's latest release through a slot. */
 THREAD_LOCAL struct {
   uint32_t number;
   uint64_t time;
 } last_release;
+
+THREAD_LOCAL bool must_back_off; /* the result of this thread's latest acquire through a slot (syncpath.c) */
 
 /* The word that names this thread as the owner; 0 if the thread cannot use cells. */
 static uint64_t held_word(uint32_t number, uint64_t token) {
@@ -50,9 +53,15 @@ static bool acquire_cell(uint32_t number, uint64_t held, uint64_t timeout_ns) {
 }
 
 /* Once the manager is dead, the home may give the lock to another node.  Once it has removed this worker, it would not
- * notice the worker's death.  A manager that has just answered is alive, so it needs no check. */
+ * notice the worker's death.  A manager that has just answered or was just checked needs no check: it could equally die
+ * directly after one. */
 static bool is_attached(bool has_just_answered) {
-  if (!has_just_answered) dsm_check_manager();
+  THREAD_LOCAL uint64_t checked_at;
+  uint64_t now = dsm_now();
+  if (!has_just_answered && now - checked_at >= ALIVE_NS) {
+    dsm_check_manager();
+    checked_at = now;
+  }
   return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);
 }
 
@@ -66,11 +75,17 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
   if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
   uint64_t start = dsm_now();
   bool is_looping = last_release.number == number && start - last_release.time < LOOP_NS;
+  if (is_looping && must_back_off) { /* meanwhile, another node can borrow the lock */
+    nanosleep(&(struct timespec){.tv_nsec = timeout_ns}, NULL);
+    start = dsm_now();
+  }
+  must_back_off = false;
   int call = dsm_call_begin(DSM_OP_LOCK_ACQUIRE, number, token, is_looping, 0);
   uint32_t status;
   if (call < 0 || dsm_call_wait((uint32_t)call, timeout_ns, &status, &result) != 1) return call;
   if (status != 0 || !is_attached(dsm_now() - start < (uint64_t)timeout_ns)) return call;
   dsm_call_end((uint32_t)call);
+  must_back_off = result;
   return 0;
 }
 

@@ -510,6 +510,7 @@ struct dsm_record {
   int32_t last_node;
   uint64_t streak, loan_streak, handovers;
   struct dsm_caller owner;
+  uint32_t convoy; /* only C counts this (syncpath.c) */
   /* At the home of an atomic or a semaphore (PlainSemaphore in dsm/sync/semaphore.py): */
   uint64_t value; /* the atomic's word, or the free units */
   uint64_t max_units;

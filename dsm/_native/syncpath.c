@@ -16,6 +16,7 @@
 #define LOCAL_HANDOVERS 16u      /* dsm/sync/queue.py */
 #define FIRST_TICKET 0x80000000u /* Python's tickets are lower */
 #define TICKETS 0x40000000u
+#define CONVOY_MOVES 16u /* of a lock between tight loops on different nodes */
 
 struct dsm_records {
   struct dsm_path path;
@@ -93,13 +94,17 @@ static bool earns_loan(const struct dsm_record *lock, uint32_t node) {
   return (int32_t)node == lock->last_node && lock->streak + 1 >= lock->loan_streak;
 }
 
+/* In a convoy, each acquire costs a round trip.  The result 1 asks one thread to back off, which ends the convoy. */
 static void grant(struct dsm_records *records, struct dsm_record *lock, struct dsm_caller caller, uint64_t now) {
+  bool moves = (int32_t)caller.node != lock->last_node;
   lock->is_held = 1;
   lock->owner = caller;
   lock->owner.since = now;
-  lock->streak = (int32_t)caller.node == lock->last_node ? lock->streak + 1 : 1;
+  lock->streak = moves ? 1 : lock->streak + 1;
+  lock->convoy = caller.b && moves ? lock->convoy + 1 : 0;
   lock->last_node = (int32_t)caller.node;
-  reply(records, lock, &caller, 0);
+  reply(records, lock, &caller, lock->convoy == CONVOY_MOVES);
+  lock->convoy %= CONVOY_MOVES;
 }
 
 static bool acquire_lock(struct dsm_records *records, struct dsm_record *lock, const struct dsm_caller *caller) {

@@ -10,7 +10,7 @@ operation                     object                  a, b, c                   
 ============================  ======================  ===============================  ==================
 PREFETCH, PIN, UNPIN          region                  page, count, write               0
 REHOME                        region                  page, count                      pages now homed here
-LOCK_ACQUIRE                  lock                    a = token; b = 1: tight loop     0
+LOCK_ACQUIRE                  lock                    a = token; b = 1: tight loop     1: back off
 LOCK_RELEASE                  lock                    a = token; b = 1: inconsistent   0
 RW_READ, RW_WRITE             rwlock                  a = token of the thread          0
 RW_RELEASE                    rwlock                  a = token; b = 1: inconsistent   0

@@ -34,7 +34,7 @@ locks = {
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
     "endless-turn": Edit((), "lock->handovers + 1", "0"),
     "loan-taken-for-grant": Edit((), " || header->page", ""),
-    "streak-not-counted": Edit((), "? lock->streak + 1 : 1", "? lock->streak : 1"),
+    "streak-not-counted": Edit((), "? 1 : lock->streak + 1", "? 1 : lock->streak"),
     "stale-atomic": Edit((55,), _ONE, "", Sync, "_serve", "atomic"),
     "timeout-misses-call": Edit(
         (55,), "self.delegation.reclaim_timed_calls()", "", Sync, "expire_calls", "atomic"

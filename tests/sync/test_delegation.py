@@ -356,6 +356,22 @@ def test_c_leaves_unusual_calls_to_python(hooks, field):
         assert home.offer(hooks.offer_message, 1, header) == handled
 
 
+@pytest.mark.parametrize(
+    ("tight_nodes", "backing_off"), [((1, 2), [15, 31]), ((1,), [])], ids=["convoy", "one tight loop"]
+)
+def test_a_thread_in_a_convoy_is_asked_to_back_off(hooks, tight_nodes, backing_off):
+    home = Node(0, hooks)
+    home.call(ACQUIRE, LOCKS[0], 0, 1, 0)
+    home.call(RELEASE, LOCKS[0], 0, 1, 0)
+    results = []
+    for node in (1, 2) * 20:
+        for op, ticket, b in ((Op.LOCK_ACQUIRE, 1, node in tight_nodes), (Op.LOCK_RELEASE, 0, 0)):
+            header = pack(Family.SYNC, op, 0, node, 0, 0, LOCKS[0], 0, ticket, 1, b)
+            assert home.offer(hooks.offer_message, node, header)
+        results.append(unpack(home.outgoing[node].pop())[-1])
+    assert [grant for grant, result in enumerate(results) if result] == backing_off
+
+
 @pytest.mark.parametrize("target", [ATOMIC, SEMAPHORE])
 def test_c_leaves_the_operations_of_other_kinds_to_python(hooks, target):
     home = Node(0, hooks)
