@@ -70,7 +70,9 @@ $(VENV)/.shim: $(VENV)/.packages $(SHIM_SOURCES)
 	@rm $(VENV)/.fresh 2>/dev/null || { echo "building the shim ..."; $(BIN)/python setup.py --quiet build_ext --inplace --force; }
 	@touch $@
 
+# An editable install has no bytecode.  With PYTHONDONTWRITEBYTECODE, every manager would compile its modules again.
 setup: $(VENV)/.shim  ## create .venv, install dsm and its tools there, and build the shim
+	@$(BIN)/python -m compileall -q dsm
 
 demo: setup  ## smooth a terrain on two nodes with four workers, and write terrain.png
 	@$(BIN)/dsm run -n 4 --nodes 2 examples/terrain.py --check --size $(SIZE)
