@@ -93,7 +93,8 @@ static void request_next_step(struct dsm_plans *plans) {
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (is_retry) run->failures = run->has_failed = 0;
-    if (run->kind == DSM_RUN_IRREGULAR || has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
+    if (run->kind == DSM_RUN_IRREGULAR || run->kind == DSM_RUN_RELAYED) continue;
+    if (has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
     region_t *region = dsm_due_region(plans, run, plan->grant + 1);
     if (region) request_run(plans, region, run);
   }

@@ -8,6 +8,8 @@
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
  * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
+ * Several nodes write all over a *relayed* run in the same step.  Each keeps it until its threads are done.
+ *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only steps with findings.
  */
@@ -21,6 +23,9 @@
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 512 /* findings of each kind that Python reads after a step */
+/* A node keeps relayed runs for `deferral_ns` for each RELAY_BYTES, which is about five times their transfer. */
+#define RELAY_BYTES (UINT64_C(4) << 20)
+#define MOST_RELAY_BYTES (25 * RELAY_BYTES)
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
@@ -45,6 +50,10 @@ struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kin
     if (run->kind == kind && page - run->page < run->count && due_region(plans, run) == region) return run;
   }
   return NULL;
+}
+
+static bool is_fetched(const struct dsm_planned_run *run) {
+  return run->kind == DSM_RUN_PLANNED || run->kind == DSM_RUN_RELAYED;
 }
 
 /* ---- findings ---- */
@@ -129,7 +138,7 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
-    if (run->kind != DSM_RUN_PLANNED || page - run->page >= run->count || due_region(plans, run) != region) continue;
+    if (!is_fetched(run) || page - run->page >= run->count || due_region(plans, run) != region) continue;
     run->urgent_until = plans->current->grant + URGENT_STEPS * run->period;
   }
 }
@@ -161,6 +170,25 @@ static void end_step(struct dsm_plans *plans) {
 }
 
 /* ---- requests ---- */
+
+/* Let other nodes' requests for the next step's relayed runs wait until this node's threads are done (serving.c).
+ * These requests may arrive before the step begins, while Python reads a report. */
+static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
+  uint32_t object = plans->grants[plans->begun_count].object;
+  const struct dsm_plan *plan = place_of(plans, object);
+  struct dsm_short *path = plans->path;
+  uint64_t bytes = 0;
+  path->relayed_count = 0;
+  if (plan->object != object) return;
+  for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    const region_t *region = run->kind == DSM_RUN_RELAYED ? dsm_due_region(plans, run, plan->grant + 1) : NULL;
+    if (!region || path->relayed_count == LENGTH(path->relayed)) continue;
+    path->relayed[path->relayed_count++] =
+        (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
+    bytes += run->count * region->page_size;
+  }
+  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_RELAY_BYTES) / RELAY_BYTES;
+}
 
 /* The threads that leave a barrier together share one step. */
 static void begin_step(struct dsm_plans *plans, uint64_t now) {
@@ -225,8 +253,7 @@ static bool request_runs(struct dsm_plans *plans) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
     if (region) dsm_begin_run(plans, region, run);
-    if (!region || region->closed || !allows_bulk(path, region) || run->kind != DSM_RUN_PLANNED ||
-        plans->next_page == run->count) {
+    if (!region || region->closed || !allows_bulk(path, region) || !is_fetched(run) || plans->next_page == run->count) {
       plans->next_run++;
       plans->next_page = 0;
       continue;
@@ -268,6 +295,7 @@ void dsm_plans_resume(struct dsm_plans *plans) {
 
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   while (!plans->report && plans->begun_count < plans->grant_count) {
+    keep_relayed_runs(plans, now);
     if (plans->current) {
       end_step(plans);
     } else {

@@ -7,7 +7,7 @@
 #include "short.h"
 
 /* dsm.coherence.planner.RunKind */
-enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_IRREGULAR };
+enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_IRREGULAR, DSM_RUN_RELAYED };
 
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {

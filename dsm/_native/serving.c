@@ -3,7 +3,8 @@
  */
 #include "roles.h"
 
-#define POLL_NS 20000 /* how often to check whether a woken thread has mapped its page */
+#define POLL_NS 20000    /* how often to check whether a woken thread has mapped its page */
+#define RELAY_SAMPLES 63 /* pages that stand for a whole relayed run */
 
 /* Remove the pages that have been served from the front of a request. */
 static enum outcome advance(message_t *request, uint32_t count) {
@@ -215,11 +216,24 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-/* True if an early or standing request must wait until this node's threads are done with its pages.  It does not wait
- * past a deadline, or if this node or another request here needs the pages first (ordering rule 78). */
+/* True if the request is for a relayed run, and this node goes first.  It does if it has most of the run, so two nodes
+ * never wait for each other's parts. */
+static bool keeps_run(const struct dsm_short *path, const region_t *region, const message_t *request) {
+  const message_t *run = path->relayed, *end = run + path->relayed_count;
+  while (run < end && !overlap(run, request)) run++;
+  uint32_t owned = 0;
+  for (uint64_t i = 0; run < end && i < RELAY_SAMPLES; i++) {
+    owned += region->states[run->page + i * run->count / RELAY_SAMPLES] == EXCLUSIVE;
+  }
+  return owned > RELAY_SAMPLES / 2;
+}
+
+/* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
+ * or if this node or another request here needs the pages first (ordering rule 78). */
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
   uint64_t until =
       request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;
+  if (keeps_run(path, region, request)) until = MAX(until, path->relay_until);
   path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
   for (uint64_t page = request->page; page < request->page + request->count; page++) {

@@ -27,7 +27,7 @@ void dsm_short_remove(struct dsm_short *path, region_t *region) { *place_of(path
 
 void dsm_short_reset(struct dsm_short *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
-  path->hold_count = path->inbox_count = 0;
+  path->hold_count = path->inbox_count = path->relayed_count = 0;
   path->deadline = path->defer_until = path->stand_until = 0;
   path->is_stuck = false;
 }
@@ -92,6 +92,7 @@ void dsm_short_tick(struct dsm_short *path, uint64_t now) {
 
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
   path->trails[worker].calls++;
+  path->relayed_count = 0;
   for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
     if (request->value == STANDING) request->value = 0;
   }

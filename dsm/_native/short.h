@@ -187,8 +187,10 @@ struct dsm_short {
   uint64_t deadline;    /* when to call dsm_short_tick; 0: never */
   uint64_t defer_until; /* until then, early requests for `next_round` wait (early.c) */
   uint64_t stand_until; /* the same for standing requests (migration.c) */
+  uint64_t relay_until; /* the same for all requests for the pages in `relayed` (plans.c) */
   bool is_stuck;        /* the first message that is not waiting for anything needs the engine */
-  uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
+  uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count, relayed_count;
+  struct dsm_short_message relayed[8];
   struct dsm_request requests[256];
   struct dsm_fault_wait waits[32];
   struct dsm_transaction transactions[256];

@@ -1,6 +1,6 @@
-"""Two workers update all pages of one `sequential` array without synchronizing: two nodes against one.
+"""Two workers update all pages of one `sequential` array at the same time: two nodes against one.
 
-Each worker has its own columns, so the result is exact.  The two nodes must take turns.
+Each worker has its own columns, so the result is exact.  The two nodes must take turns, or relay the array.
 """
 
 from __future__ import annotations
@@ -19,12 +19,13 @@ _SHAPE, _STEPS, _BATCH = (50_000, 32), 2000, 512
 
 
 def _turns(progress: Progress) -> Iterator[BenchRow]:
-    """Time updates of random rows, and of whole columns."""
+    """Time updates of random rows, of whole columns, and of all columns between barriers."""
     with Cluster(nodes=2) as two, Cluster(nodes=1, workers=2) as one:
-        for pattern in ("random rows", "whole columns"):
+        for pattern in ("random rows", "whole columns", "between barriers"):
             runs = [(_run(two, pattern), _run(one, pattern)) for _ in rounds(f"turns: {pattern}", progress)]
             values, floors = zip(*runs, strict=True)
-            yield combine(f"turns, {pattern}: two nodes against one", "ms", values, floors, target=6.0)
+            target = None if pattern == "between barriers" else 6.0
+            yield combine(f"turns, {pattern}: two nodes against one", "ms", values, floors, target=target)
 
 
 def _run(cluster: Cluster, pattern: str) -> float:
@@ -44,12 +45,16 @@ def _update(node: Any, pattern: str, shape: tuple[int, int], steps: int) -> floa
     random = np.random.default_rng(node.rank)
     if pattern == "random rows":
         indices: list[Any] = [random.choice(rows, _BATCH, replace=False) for _ in range(steps)]
-    else:
+    elif pattern == "whole columns":
         indices = [np.s_[:, step % width] for step in range(steps // 4)]
+    else:
+        indices = [np.s_[:]] * (steps // 10)
     node.barrier()
     start = time.perf_counter()
     for index in indices:
         mine[index] += 1
+        if pattern == "between barriers":
+            node.barrier()
     node.barrier()
     seconds = time.perf_counter() - start
     expected = np.ones(mine.shape)

@@ -37,6 +37,12 @@ _MAX_SINGLES = 4
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
 _GAP_PAGES = 4
+#: A run is relayed if two steps each lost at least this many of its pages, and one in `_RELAY_SHARE`.
+_RELAY_PAGES, _RELAY_SHARE = 32, 4
+#: A relayed run includes gaps of up to this many pages.
+_RELAY_GAP_PAGES = 16
+#: Maximum number of relayed runs with the same period and phase.
+_MAX_RELAYED = 8
 #: Added to the key of a page for a read.  Writes come first, because a writable page is also readable.
 _READ = 1 << 96
 
@@ -58,6 +64,8 @@ class RunKind(IntEnum):
     SHARED = 1
     #: No request can avoid the faults on the pages, so C does not report them.
     IRREGULAR = 2
+    #: Several nodes write all over a long run in the same step.  Each keeps it until its threads are done.
+    RELAYED = 3
 
 
 class Run(NamedTuple):
@@ -126,6 +134,16 @@ class AccessSet:
                 edges.append(edge)
         return AccessSet(edges)
 
+    def write_spans(self) -> AccessSet:
+        """Return the writes, with the short gaps between them."""
+        edges: list[int] = []
+        for edge in self._edges[: bisect_right(self._edges, _READ)]:
+            if len(edges) % 2 == 0 and edges and edge - edges[-1] <= _RELAY_GAP_PAGES:
+                edges.pop()
+            else:
+                edges.append(edge)
+        return AccessSet(edges)
+
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
         return self | AccessSet(edge + _READ for edge in self._edges if edge < _READ)
@@ -157,9 +175,12 @@ class Planner:
     def __init__(self) -> None:
         #: (period, phase) -> the accesses to prepare at each grant for which grant % period == phase.
         self.plan: dict[tuple[int, int], AccessSet] = {}
-        #: The same for shared and irregular runs.
+        #: The same for the other kinds of runs.
         self._shared: dict[tuple[int, int], AccessSet] = {}
         self._irregular: dict[tuple[int, int], AccessSet] = {}
+        self._relayed: dict[tuple[int, int], AccessSet] = {}
+        #: The runs that one step has lost, and that will be relayed if another does.
+        self._lost = _NOTHING
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
@@ -191,11 +212,14 @@ class Planner:
             can avoid their faults.
         """
         due = [(period, phase) for period, phase in self.plan if grant % period == phase]
-        planned = _NOTHING
+        planned = relayed = _NOTHING
+        for timing in due:
+            relayed |= self._relay(timing, used, unused)
         for timing in due:
             planned |= self.plan[timing]
         planned = planned.with_reads()
         contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
+        planned |= relayed.with_reads()
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
             self._forget_misses()
@@ -212,13 +236,36 @@ class Planner:
 
     def runs(self) -> list[Run]:
         """Return the plan, with the writes first."""
+        parts = self.plan, self._shared, self._irregular, self._relayed
         runs = [
             Run(*access, *timing, kind)
-            for kind, part in zip(RunKind, (self.plan, self._shared, self._irregular), strict=True)
+            for kind, part in zip(RunKind, parts, strict=True)
             for timing, accesses in part.items()
             for access in accesses
         ]
         return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
+
+    def _relay(self, timing: tuple[int, int], used: AccessSet, unused: AccessSet) -> AccessSet:
+        """Relay the long runs whose planned pages were fetched again; return the timing's relayed runs."""
+        relayed = self._relayed.get(timing, _NOTHING)
+        relayed &= (relayed - unused).write_spans()
+        planned = self.plan[timing] | relayed
+        lost = planned & used
+        if len(lost) >= _RELAY_PAGES:
+            spans = AccessSet.of(
+                span
+                for span in (planned | used).write_spans()
+                if len(lost & AccessSet.of([span])) >= max(_RELAY_PAGES, span.pages // _RELAY_SHARE)
+            )
+            relayed |= spans & self._lost
+            self._lost = spans or self._lost
+        longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
+        relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
+        # Other requests for these pages would break the run apart.
+        for part in self.plan, self._shared, self._irregular:
+            for other in part if timing[0] == 1 else part.keys() & {timing}:
+                part[other] -= relayed.with_reads()
+        return relayed
 
     def _set_aside(self, timing: tuple[int, int], contested: AccessSet, unused: AccessSet) -> None:
         """Turn the contested pages of a timing into shared runs, and drop the unused ones."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm.coherence.planner import Access, AccessSet, Planner, Run
+from dsm.coherence.planner import Access, AccessSet, Planner, Run, RunKind
 from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 
 #: A `struct dsm_finding` and a `struct dsm_planned_run`.
@@ -91,7 +91,9 @@ class PlanTable:
         rows = []
         for run in planner.runs():
             probes, *progress = before.get(run) or [_first_probes(run, known)]
-            rows.append((*run, probes | _PIECES * has_changed, *progress))
+            # A relayed run that keeps shrinking would be probed in every step.
+            probes = 0 if run.kind is RunKind.RELAYED else probes | _PIECES * has_changed
+            rows.append((*run, probes, *progress))
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs

@@ -37,6 +37,27 @@ def test_scattered_writers_take_turns_and_lose_no_update(nodes, tables):
     assert all(are_exact) and max(turns) >= 2
 
 
+def update_cyclic_rows(node):
+    """Return whether no update was lost, and the faults in each group of five steps."""
+    matrix, faults = node.array("cyclic", (600, 900), "i8"), []
+    for _ in range(12):
+        faults.append(node.statistics().faults)
+        for _ in range(5):
+            matrix[node.rank :: node.size] += node.rank + 1
+            node.barrier()
+    expected = 60 * (np.arange(600) % node.size + 1)
+    return (matrix == expected[:, None]).all(), np.diff(faults)
+
+
+def test_rows_that_are_dealt_out_in_turn_are_relayed():
+    with Cluster(nodes=2, direct_copy=False) as cluster:
+        are_exact, faults = zip(*cluster.all(update_cyclic_rows, timeout=90), strict=True)
+    assert all(are_exact)
+    assert (
+        min(sum(faults)) < 1000
+    )  # about 2400 without relaying; `statistics` disturbs one step of each group
+
+
 def pass_a_flag(node, rounds):
     flag = node.array("flag", 1, "i8")
     node.barrier()

@@ -168,3 +168,32 @@ def test_a_single_page_that_is_lacked_at_irregular_times_is_contested():
     found = [planner.learn(grant, reads(5, 1), NOTHING) for grant in (1, 12, 30, 47, 60, 80)]
     assert found == [[]] * 5 + [[Access(1, 5, 1, False)]]
     assert list(planned(planner, 81, RunKind.IRREGULAR)) == list(reads(5, 1))
+
+
+def lose(planner, lost, grants):
+    """Plan 400 pages for writing, and report that some had to be fetched again in further steps."""
+    run(planner, lambda grant: writes(0, 400), range(1, 3))
+    for grant in range(3, 3 + grants):
+        planner.learn(grant, lost, NOTHING)
+    return list(planned(planner, 0, RunKind.RELAYED))
+
+
+SCATTERED = AccessSet.of(Access(1, page, 5, True) for page in range(0, 400, 10))
+
+
+def test_a_long_run_that_two_steps_have_lost_is_relayed():
+    planner = Planner()
+    assert lose(planner, SCATTERED, 2) == list(writes(0, 400))
+    assert not planned(planner, 0)
+
+
+@pytest.mark.parametrize(("lost", "grants"), [(SCATTERED, 1), (writes(336, 64), 5)], ids=["once", "its end"])
+def test_a_run_is_not_relayed_after_small_losses(lost, grants):
+    assert lose(Planner(), lost, grants) == []
+
+
+def test_a_relayed_run_drops_only_long_unused_parts():
+    planner = Planner()
+    lose(planner, SCATTERED, 2)
+    planner.learn(5, NOTHING, writes(0, 64) | writes(200, 3))
+    assert list(planned(planner, 0, RunKind.RELAYED)) == list(writes(64, 336))

@@ -1,4 +1,4 @@
-"""Early and standing requests in C: when a node makes them, and how long their holder defers them."""
+"""Early and standing requests, and those for relayed runs: when C makes them, and how long they wait."""
 
 from collections import deque
 
@@ -13,7 +13,7 @@ from dsm.limits import ADDRESS_LOW, PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 from dsm.manager.handover import Handover, message_of
 from dsm.types import RegionInfo, RegionOptions
 
-BARRIER, REGION, STEP_NS = 1, 1, 300_000
+BARRIER, REGION, STEP_NS, RELAY_NS = 1, 1, 300_000, 1_000_000
 
 
 class FixedPlanner(Planner):
@@ -272,3 +272,56 @@ def test_a_node_stops_waiting_for_a_much_slower_one(pair):
         pair.child.call()
         pair.root.call()
     assert 0 < waits < 10
+
+
+# -- relayed runs --------------------------------------------------------------------------------------------
+
+
+def start_relay(pair, *owners):
+    """Give the first pages to these nodes, and begin a step in which both nodes relay all eight."""
+    for page, node in enumerate(owners):
+        assert node.access(page, True)
+    for node in pair.nodes:
+        node.plans.deferral_ns = 128 * RELAY_NS  # for 4 MiB
+        node.plan((0, True, 1, 0, RunKind.RELAYED), pages=8)
+    pair.barrier()
+
+
+def has_run(node):
+    return set(node.states) == {State.EXCLUSIVE}
+
+
+def test_a_relayed_run_moves_once_in_each_step(pair):
+    start_relay(pair, *[pair.child] * 8)
+    for first, second in [(pair.child, pair.root), (pair.root, pair.child)] * 3:
+        pair.sent.clear()
+        assert has_run(first) and not second.access(3, True)
+        first.arrive()
+        assert has_run(second) and not second.is_waiting
+        second.arrive()
+        pair.proceed()
+        assert pair.sent.count(Kind.DATA) == 1
+
+
+@pytest.mark.parametrize("number", [0, 1])
+def test_the_node_with_most_of_a_relayed_run_goes_first(pair, number):
+    first, second = pair.nodes[number], pair.nodes[1 - number]
+    start_relay(pair, *[second] * 3, *[first] * 5)
+    assert has_run(first)
+
+
+def test_a_node_keeps_a_relayed_run_while_python_reads_its_report(pair):
+    start_relay(pair, *[pair.root] * 8)
+    pair.root.arrive()
+    pair.child.arrive()
+    lib.dsm_plans_found(pair.child.plans, lib.DSM_FOUND_UNUSED, REGION, 0, 1, True)
+    pair.child.finish_pass = lambda: lib.dsm_plans_advance(pair.child.plans, pair.now)
+    pair.proceed()
+    assert pair.child.plans.report and has_run(pair.child)
+
+
+def test_a_relayed_run_moves_at_its_deadline(pair):
+    start_relay(pair, *[pair.child] * 8)
+    assert not pair.root.access(3, False)
+    pair.settle(RELAY_NS - STEP_NS)
+    assert has_run(pair.root)

@@ -40,7 +40,7 @@ class ArbitraryPlanner(Planner):
         """Return random rows, which may overlap or name pages that do not exist."""
         random = self._node.random
         periods = [random.choice((1, 1, 1, 2, MAX_PERIOD)) for _ in range(random.choice((1, 3, 8, 60)))]
-        kinds = random.choices(list(RunKind), (6, 3, 1), k=len(periods))
+        kinds = random.choices(list(RunKind), (6, 3, 1, 3), k=len(periods))
         return [
             Run(*self._node.draw_access(), period, random.randrange(period), kind)
             for period, kind in zip(periods, kinds, strict=True)
@@ -183,6 +183,11 @@ class PlanningNode(ShortNode):
         rounds = [it.value for it in waiting if it.value]
         self.losses.tally["early requests waiting"] += rounds.count(native.next_round)
         self.losses.tally["standing requests waiting"] += rounds.count(1)
+        self.losses.tally["requests waiting for relayed runs"] += sum(
+            it.region == run.region and 0 <= it.page - run.page < run.count
+            for run in native.relayed[0 : native.relayed_count]
+            for it in waiting
+        )
         if native.deadline > self.world.now + PLAN_DEFERRAL_NS:
             raise Violation(f"node {self.number}: a request is deferred until {native.deadline}")
 

@@ -21,6 +21,7 @@ _PLANS = {
     "threads waiting for urgent runs",
     "early requests waiting",
     "standing requests waiting",
+    "requests waiting for relayed runs",
     "grants withheld for arbitrary plans",
     "grants withheld for learned plans",
 }
