@@ -12,7 +12,7 @@ that went unused.  docs/internals/plans.md explains the design.
 from __future__ import annotations
 
 import operator
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
@@ -84,6 +84,17 @@ def _key(access: Access) -> int:
     return key_of(access.region, access.page) + (0 if access.write else _READ)
 
 
+def _bridge(edges: list[int], longest_gap: int) -> list[int]:
+    """Remove the edges of short gaps."""
+    kept: list[int] = []
+    for edge in edges:
+        if len(kept) % 2 == 0 and kept and edge - kept[-1] <= longest_gap:
+            kept.pop()
+        else:
+            kept.append(edge)
+    return kept
+
+
 class AccessSet:
     """An immutable set of accesses to pages, stored as the ascending edges of its runs."""
 
@@ -126,23 +137,12 @@ class AccessSet:
 
     def bridged(self) -> AccessSet:
         """Add the short gaps between reads."""
-        edges: list[int] = []
-        for edge in self._edges:
-            if len(edges) % 2 == 0 and edges and edges[-1] >= _READ and edge - edges[-1] <= _GAP_PAGES:
-                edges.pop()
-            else:
-                edges.append(edge)
-        return AccessSet(edges)
+        first_read = bisect_left(self._edges, _READ)
+        return AccessSet(self._edges[:first_read] + _bridge(self._edges[first_read:], _GAP_PAGES))
 
     def write_spans(self) -> AccessSet:
-        """Return the writes, with the short gaps between them."""
-        edges: list[int] = []
-        for edge in self._edges[: bisect_right(self._edges, _READ)]:
-            if len(edges) % 2 == 0 and edges and edge - edges[-1] <= _RELAY_GAP_PAGES:
-                edges.pop()
-            else:
-                edges.append(edge)
-        return AccessSet(edges)
+        """Return the writes, with the gaps between them that a relayed run includes."""
+        return AccessSet(_bridge(self._edges[: bisect_left(self._edges, _READ)], _RELAY_GAP_PAGES))
 
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
