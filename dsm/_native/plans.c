@@ -8,7 +8,7 @@
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
  * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
- * Several nodes write all over a *relayed* run in the same step.  Each keeps it until its threads are done.
+ * Several nodes write to most pages of a *relayed* run in one step.  Each keeps it until its next synchronization call.
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only steps with findings.
@@ -23,9 +23,9 @@
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 512 /* findings of each kind that Python reads after a step */
-/* A node keeps relayed runs for `deferral_ns` for each RELAY_BYTES, which is about five times their transfer. */
-#define RELAY_BYTES (UINT64_C(4) << 20)
-#define MOST_RELAY_BYTES (25 * RELAY_BYTES)
+/* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
+#define KEPT_BYTES (UINT64_C(4) << 20)
+#define MOST_KEPT_BYTES (25 * KEPT_BYTES)
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
@@ -171,7 +171,7 @@ static void end_step(struct dsm_plans *plans) {
 
 /* ---- requests ---- */
 
-/* Let other nodes' requests for the next step's relayed runs wait until this node's threads are done (serving.c).
+/* Defer other nodes' requests for the next step's relayed runs until this node's next call (serving.c).
  * These requests may arrive before the step begins, while Python reads a report. */
 static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
@@ -187,7 +187,7 @@ static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
         (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
     bytes += run->count * region->page_size;
   }
-  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_RELAY_BYTES) / RELAY_BYTES;
+  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
 }
 
 /* The threads that leave a barrier together share one step. */

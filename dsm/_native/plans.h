@@ -89,7 +89,7 @@ struct dsm_announcement {
 struct dsm_plans {
   struct dsm_short *path;
   uint64_t timeout_ns;      /* threads wait at most this long for the next planned page */
-  uint64_t deferral_ns;     /* an early request waits at most this long at its holder */
+  uint64_t deferral_ns;     /* an early request waits at most this long at its holder; also scales `relay_until` */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */

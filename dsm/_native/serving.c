@@ -216,16 +216,20 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-/* True if the request is for a relayed run, and this node goes first.  It does if it has most of the run, so two nodes
- * never wait for each other's parts. */
-static bool keeps_run(const struct dsm_short *path, const region_t *region, const message_t *request) {
-  const message_t *run = path->relayed, *end = run + path->relayed_count;
-  while (run < end && !overlap(run, request)) run++;
-  uint32_t owned = 0;
-  for (uint64_t i = 0; run < end && i < RELAY_SAMPLES; i++) {
-    owned += region->states[run->page + i * run->count / RELAY_SAMPLES] == EXCLUSIVE;
+/* True if the request is for a relayed run, and this node has most of the step's relayed pages.  One decision for all
+ * runs keeps two nodes from waiting for each other. */
+static bool keeps_run(const struct dsm_short *path, const message_t *request) {
+  bool is_relayed = false;
+  uint64_t owned = 0, total = 0;
+  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
+    const uint8_t *states = find_region(path, run->region)->states + run->page;
+    for (uint64_t i = 0; i < RELAY_SAMPLES; i++) {
+      if (states[i * run->count / RELAY_SAMPLES] == EXCLUSIVE) owned += run->count;
+    }
+    total += (uint64_t)run->count * RELAY_SAMPLES;
+    is_relayed |= overlap(run, request);
   }
-  return owned > RELAY_SAMPLES / 2;
+  return is_relayed && 2 * owned > total;
 }
 
 /* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
@@ -233,7 +237,7 @@ static bool keeps_run(const struct dsm_short *path, const region_t *region, cons
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
   uint64_t until =
       request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;
-  if (keeps_run(path, region, request)) until = MAX(until, path->relay_until);
+  if (path->now < path->relay_until && keeps_run(path, request)) until = MAX(until, path->relay_until);
   path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
   for (uint64_t page = request->page; page < request->page + request->count; page++) {

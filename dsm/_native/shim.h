@@ -75,7 +75,7 @@ struct dsm_link {
   struct dsm_links *links; /* NULL: closed */
   int fd, epoll_fd;
   struct dsm_tls *tls; /* NULL: plain.  Set it before dsm_link_attach */
-  int node; /* -1: the peer has no number */
+  int node;            /* -1: the peer has no number */
   uint64_t messages_in, messages_out, bytes_in, bytes_out;
   /* Input.  buffer[first:start] was last cut for Python, and buffer[start:end] has not been cut. */
   uint8_t *buffer;
@@ -473,9 +473,9 @@ uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64
 
 /* ---- locks, semaphores and atomics (lock.c, syncpath.c) ---------------------------------------------- */
 
-/* Wait up to `timeout_ns` at the lock's cell, then equally long for the manager.  Returns 0 if the thread holds the
- * lock, a call that the thread must finish (as from dsm_call_begin), or a negative errno if it must begin that call
- * itself. */
+/* Wait up to `timeout_ns` (less than 1 s) at the lock's cell, sleep equally long if asked to back off, then wait
+ * equally long for the manager.  Returns 0 if the thread holds the lock, a call that the thread must finish (as from
+ * dsm_call_begin), or a negative errno if it must begin that call itself. */
 int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns);
 /* 1 if the lock was released or the release was posted; 0 if nothing was done. */
 int dsm_lock_release(uint32_t number, uint64_t token);

@@ -23,7 +23,10 @@ static region_t **place_of(struct dsm_short *path, uint64_t number) {
 
 void dsm_short_add(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region; }
 
-void dsm_short_remove(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region->next; }
+void dsm_short_remove(struct dsm_short *path, region_t *region) {
+  *place_of(path, region->number) = region->next;
+  path->relayed_count = 0;
+}
 
 void dsm_short_reset(struct dsm_short *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;

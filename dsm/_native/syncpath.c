@@ -16,7 +16,7 @@
 #define LOCAL_HANDOVERS 16u      /* dsm/sync/queue.py */
 #define FIRST_TICKET 0x80000000u /* Python's tickets are lower */
 #define TICKETS 0x40000000u
-#define CONVOY_MOVES 16u /* of a lock between tight loops on different nodes */
+#define CONVOY_MOVES 17u /* between tight loops on different nodes; odd, so that two nodes back off in turn */
 
 struct dsm_records {
   struct dsm_path path;

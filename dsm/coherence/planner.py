@@ -37,7 +37,7 @@ _MAX_SINGLES = 4
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
 _GAP_PAGES = 4
-#: A run is relayed if two steps each lost at least this many of its pages, and one in `_RELAY_SHARE`.
+#: A run is relayed once two steps have each lost `_RELAY_PAGES` of its pages, and 1/`_RELAY_SHARE` of them.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
 #: A relayed run includes gaps of up to this many pages.
 _RELAY_GAP_PAGES = 16
@@ -64,7 +64,7 @@ class RunKind(IntEnum):
     SHARED = 1
     #: No request can avoid the faults on the pages, so C does not report them.
     IRREGULAR = 2
-    #: Several nodes write all over a long run in the same step.  Each keeps it until its threads are done.
+    #: Several nodes write to most pages of a long run in one step.  Each keeps it until it synchronizes.
     RELAYED = 3
 
 
@@ -179,8 +179,8 @@ class Planner:
         self._shared: dict[tuple[int, int], AccessSet] = {}
         self._irregular: dict[tuple[int, int], AccessSet] = {}
         self._relayed: dict[tuple[int, int], AccessSet] = {}
-        #: The runs that one step has lost, and that will be relayed if another does.
-        self._lost = _NOTHING
+        #: The runs that a step has lost, and its grant.  They are relayed if another step soon loses them.
+        self._lost, self._lost_at = _NOTHING, 0
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
@@ -214,7 +214,7 @@ class Planner:
         due = [(period, phase) for period, phase in self.plan if grant % period == phase]
         planned = relayed = _NOTHING
         for timing in due:
-            relayed |= self._relay(timing, used, unused)
+            relayed |= self._relay(grant, timing, used, unused)
         for timing in due:
             planned |= self.plan[timing]
         planned = planned.with_reads()
@@ -245,7 +245,7 @@ class Planner:
         ]
         return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
 
-    def _relay(self, timing: tuple[int, int], used: AccessSet, unused: AccessSet) -> AccessSet:
+    def _relay(self, grant: int, timing: tuple[int, int], used: AccessSet, unused: AccessSet) -> AccessSet:
         """Relay the long runs whose planned pages were fetched again; return the timing's relayed runs."""
         relayed = self._relayed.get(timing, _NOTHING)
         relayed &= (relayed - unused).write_spans()
@@ -257,8 +257,10 @@ class Planner:
                 for span in (planned | used).write_spans()
                 if len(lost & AccessSet.of([span])) >= max(_RELAY_PAGES, span.pages // _RELAY_SHARE)
             )
-            relayed |= spans & self._lost
-            self._lost = spans or self._lost
+            if 0 < grant - self._lost_at <= 2 * MAX_PERIOD:
+                relayed |= spans & self._lost
+            if spans:
+                self._lost, self._lost_at = spans, grant
         longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
         relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
         # Other requests for these pages would break the run apart.

@@ -115,7 +115,7 @@ class ReadAhead:
             ]
 
     def is_reading(self, page: int, worker: int, calls: int) -> bool:
-        """Return whether a worker has been scanning `page` for reading since it last synchronized."""
+        """Return whether a read scan covers `page`, and the worker has had a read fault in this step."""
         trail = self._trails[False][worker]
         scans = (it for it in trail.streams if isinstance(it, Scan))
         return trail.calls == calls and any(it.low <= page <= it.high for it in scans)

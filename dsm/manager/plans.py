@@ -91,8 +91,10 @@ class PlanTable:
         rows = []
         for run in planner.runs():
             probes, *progress = before.get(run) or [_first_probes(run, known)]
-            # A relayed run that keeps shrinking would be probed in every step.
-            probes = 0 if run.kind is RunKind.RELAYED else probes | _PIECES * has_changed
+            if run.kind is not RunKind.RELAYED:
+                probes |= _PIECES * has_changed
+            elif run not in before:  # or one that keeps shrinking would be probed in every step
+                probes = 0
             rows.append((*run, probes, *progress))
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until

@@ -49,13 +49,12 @@ def update_cyclic_rows(node):
     return (matrix == expected[:, None]).all(), np.diff(faults)
 
 
-def test_rows_that_are_dealt_out_in_turn_are_relayed():
+def test_round_robin_rows_are_relayed():
     with Cluster(nodes=2, direct_copy=False) as cluster:
         are_exact, faults = zip(*cluster.all(update_cyclic_rows, timeout=90), strict=True)
     assert all(are_exact)
-    assert (
-        min(sum(faults)) < 1000
-    )  # about 2400 without relaying; `statistics` disturbs one step of each group
+    # About 2400 without relaying.  `statistics` disturbs one step of each group.
+    assert min(sum(faults)) < 1000
 
 
 def pass_a_flag(node, rounds):

@@ -192,6 +192,13 @@ def test_a_run_is_not_relayed_after_small_losses(lost, grants):
     assert lose(Planner(), lost, grants) == []
 
 
+def test_two_losses_that_are_far_apart_relay_nothing():
+    planner = Planner()
+    lose(planner, SCATTERED, 1)
+    planner.learn(100, SCATTERED, NOTHING)
+    assert not planned(planner, 0, RunKind.RELAYED)
+
+
 def test_a_relayed_run_drops_only_long_unused_parts():
     planner = Planner()
     lose(planner, SCATTERED, 2)

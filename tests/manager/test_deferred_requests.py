@@ -310,6 +310,16 @@ def test_the_node_with_most_of_a_relayed_run_goes_first(pair, number):
     assert has_run(first)
 
 
+def test_nodes_that_each_have_one_relayed_run_do_not_wait_for_each_other(pair):
+    for page in range(8):
+        assert pair.nodes[page > 4].access(page, True)
+    for node in pair.nodes:
+        node.plans.deferral_ns = 128 * RELAY_NS
+        node.plan(*[(page, True, 1, 0, RunKind.RELAYED) for page in (0, 4)], pages=4)
+    pair.barrier()
+    assert has_run(pair.root)
+
+
 def test_a_node_keeps_a_relayed_run_while_python_reads_its_report(pair):
     start_relay(pair, *[pair.root] * 8)
     pair.root.arrive()

@@ -357,7 +357,7 @@ def test_c_leaves_unusual_calls_to_python(hooks, field):
 
 
 @pytest.mark.parametrize(
-    ("tight_nodes", "backing_off"), [((1, 2), [15, 31]), ((1,), [])], ids=["convoy", "one tight loop"]
+    ("tight_nodes", "backing_off"), [((1, 2), [16, 33]), ((1,), [])], ids=["convoy", "one tight loop"]
 )
 def test_a_thread_in_a_convoy_is_asked_to_back_off(hooks, tight_nodes, backing_off):
     home = Node(0, hooks)
