@@ -53,9 +53,12 @@ LOG_RUNS = 256 * 1024
 #: A node asks to become a page's home after being the page's only writer for this many releases.
 SOLE_WRITER_RELEASES = 3
 #: A `release` region switches to multiple writers when its contention in one interval of a node reaches this
-#: limit.  A single page that another node takes for writing counts 1, and a write conflict has this weight.
+#: limit.  A single page that the node fetches for writing counts 1, unless it is untouched.
 CONTENTION_LIMIT = 512
+#: What a write conflict counts.
 CONFLICT_WEIGHT = 32
+#: What a single page counts if a worker has announced it.  Up to half of such pages may conflict.
+ANNOUNCED_WEIGHT = -CONFLICT_WEIGHT // 2
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES
 #: Size in bytes of the shortest run of pages that nodes on one host copy from each other's frames.

@@ -139,10 +139,22 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
   if (rest.asked.count) path->requests[path->request_count++] = rest;
 }
 
+/* AdaptiveRequester.install, for pages that arrive for writing. */
+static void measure_contention(struct dsm_short *path, region_t *region, const message_t *pages, bool is_announced) {
+  if (pages->count == 1 || pages->flags & PLANNED) {
+    memset(region->stamps + pages->page, current_stamp(region), pages->count);
+  }
+  int64_t weight = is_announced ? region->announced_weight : !(pages->flags & FRESH);
+  if (pages->count > 1 || !add_contention(region, weight)) return;
+  dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_CONTEST, .region = region->number});
+  perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);
+}
+
 void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_request *request, const message_t *answer) {
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
   uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
+  bool is_announced = request->announcer;
   close_pages(path, request, answer);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
@@ -152,9 +164,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->stamps && pages.flags & WRITE && (pages.count == 1 || pages.flags & PLANNED)) {
-      memset(region->stamps + pages.page, current_stamp(region), pages.count);
-    }
+    if (region->stamps && pages.flags & WRITE) measure_contention(path, region, &pages, is_announced);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       /* A plan must not hide false sharing from the page table. */

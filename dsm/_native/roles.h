@@ -90,6 +90,14 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
 /* AdaptiveRegion.current_stamp. */
 static inline uint8_t current_stamp(const region_t *region) { return (uint8_t)(*region->interval % 255 + 1); }
 
+/* AdaptiveRegion.add_contention.  Returns true at the limit, where the engine must ask for the switch. */
+static inline bool add_contention(region_t *region, int64_t weight) {
+  int64_t *sum = &region->contention[0], *interval = &region->contention[1];
+  *sum = (*interval == *region->interval ? *sum : 0) + weight;
+  *interval = *region->interval;
+  return *sum >= region->contention_limit;
+}
+
 static inline bool has_note(const region_t *region, const message_t *pages, uint8_t bits) {
   uint8_t all = 0;
   for (uint32_t i = 0; i < pages->count; i++) all |= region->notes[pages->page + i];

@@ -177,19 +177,14 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
   end_revocation(path, find_region(path, asked.region), &asked);
 }
 
-/* AdaptiveRegion.count_contention.  At the limit, the request goes to the engine, which asks for the switch. */
-static bool is_contended(struct dsm_short *path, region_t *region, const message_t *asked) {
-  if (!region->stamps || !takes_all(asked)) return false;
-  if (region->contention_interval != *region->interval) region->contention = 0;
-  region->contention_interval = *region->interval;
-  struct dsm_short_record record = {.kind = DSM_DID_CONTEST, .region = region->number};
-  bool is_conflict = memchr(region->stamps + asked->page, current_stamp(region), asked->count);
-  region->contention += is_conflict ? region->conflict_weight : asked->count == 1;
-  return region->contention >= region->contention_limit && dsm_log(path, record);
+/* AdaptiveHolder._start. */
+static bool is_conflict(const region_t *region, const message_t *asked) {
+  return region->stamps && takes_all(asked) &&
+         memchr(region->stamps + asked->page, current_stamp(region), asked->count);
 }
 
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
-  if (is_contended(path, region, asked)) return false;
+  if (is_conflict(region, asked) && add_contention(region, region->conflict_weight)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */

@@ -37,7 +37,8 @@ struct dsm_short_region {
   uint64_t *copysets;
   /* AdaptiveRegion, or `stamps` is NULL: */
   uint8_t *stamps;
-  uint32_t *interval, contention, contention_interval, contention_limit, conflict_weight;
+  uint32_t *interval;
+  int64_t *contention, contention_limit, conflict_weight, announced_weight;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;
   uint64_t run_pages, chunk_pages;

@@ -4,13 +4,16 @@ Sequential consistency is a valid implementation of release consistency, and it 
 vector times.  So most `release` arrays start with that protocol, and `switch` converts them to the
 multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel, 1997).
 
-`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when other nodes take
-too many of its pages for writing in one interval.  Two kinds of requests count towards this *contention*:
+`AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when too many pages move
+for writing in one interval.  Three kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
   synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
   not have written to them.
-* A request for a single page is part of a scattered write, which no read-ahead can combine with others.
+* A single page that this node takes for writing is part of a scattered write, which no read-ahead can
+  combine with others.  Untouched pages do not count.
+* A single page that a worker has announced lowers it, because only the single writer can fetch such pages
+  together.  Only the short path serves announcements.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ from dsm.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.types import RegionInfo, RegionOptions
 
 _WRITE, _PLANNED, _INVALIDATE = int(Flag.WRITE), int(Flag.PLANNED), int(Kind.INVALIDATE)
+_FRESH = int(Flag.FRESH)
 
 
 def can_start_single(options: RegionOptions) -> bool:
@@ -92,13 +96,15 @@ class AdaptiveRequester(Requester):
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
+        if message.count == 1 and message.flags & (_WRITE | _FRESH) == _WRITE:
+            region.add_contention(1)
         super().install(message)
         if region.is_frozen:
             region.engine.resume_later(region)
 
 
 class AdaptiveHolder(Holder):
-    """Measures the contention."""
+    """Counts write conflicts."""
 
     __slots__ = ()
 
@@ -110,8 +116,9 @@ class AdaptiveHolder(Holder):
 
     def _start(self, revocation: Revocation) -> None:
         message, region = revocation.message, self.region
-        if message.flags & _WRITE or message.kind == _INVALIDATE:
-            region.count_contention(message.page, message.count)
+        takes_all = message.flags & _WRITE or message.kind == _INVALIDATE
+        if takes_all and region.current_stamp in region.stamps[message.page : message.page + message.count]:
+            region.add_contention(CONFLICT_WEIGHT)
         super()._start(revocation)
 
 
@@ -120,7 +127,6 @@ class AdaptiveRegion(SequentialRegion):
 
     __slots__ = (
         "contention",
-        "contention_interval",
         "contention_limit",
         "info",
         "is_frozen",
@@ -140,8 +146,9 @@ class AdaptiveRegion(SequentialRegion):
         self.info = info
         #: For each page, the `current_stamp` with which `install` or C last stamped it; 0 if neither has.
         self.stamps = np.zeros(info.pages, np.uint8)
-        #: The contention in the interval `contention_interval`, and the value that calls for the switch.
-        self.contention = self.contention_interval = 0
+        #: The contention and the interval that it belongs to, shared with C.
+        self.contention = np.zeros(2, np.int64).data
+        #: The contention that calls for the switch.
         self.contention_limit = CONTENTION_LIMIT
         #: True once this node has asked for the switch, or the switch has begun.
         self.is_wanted = False
@@ -161,14 +168,12 @@ class AdaptiveRegion(SequentialRegion):
         """The stamp of the current interval, from 1 to 255."""
         return self.engine.interval[0] % 255 + 1
 
-    def count_contention(self, page: int, count: int) -> None:
-        """Record that another node takes pages for writing, and ask for the switch at the limit."""
-        interval = self.engine.interval[0]
-        if interval != self.contention_interval:
-            self.contention_interval, self.contention = interval, 0
-        is_conflict = self.current_stamp in self.stamps[page : page + count]
-        self.contention += CONFLICT_WEIGHT if is_conflict else count == 1
-        if self.contention >= self.contention_limit:
+    def add_contention(self, weight: int) -> None:
+        """Add to the contention of the current interval, and ask for the switch at the limit."""
+        contention, interval = self.contention, self.engine.interval[0]
+        contention[0] = (contention[0] if contention[1] == interval else 0) + weight
+        contention[1] = interval
+        if contention[0] >= self.contention_limit:
             self.want_switch()
 
     def want_switch(self) -> None:

@@ -30,7 +30,7 @@ from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import TABLES, State
 from dsm.coherence.streams import ONLY_FRESH, Proposal
 from dsm.coherence.transactions import DirectoryTransaction, Revocation
-from dsm.limits import CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
+from dsm.limits import ANNOUNCED_WEIGHT, CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.manager.plans import PlanTable
 from dsm.types import RegionInfo
 
@@ -89,7 +89,9 @@ class Reservations:
         if isinstance(region, AdaptiveRegion):
             fields["stamps"] = ffi.from_buffer("uint8_t[]", region.stamps)
             fields["interval"] = ffi.from_buffer("uint32_t[]", region.engine.interval)
-            fields |= {"contention_limit": region.contention_limit, "conflict_weight": CONFLICT_WEIGHT}
+            fields["contention"] = ffi.from_buffer("int64_t[]", region.contention)
+            fields["contention_limit"] = region.contention_limit
+            fields |= {"conflict_weight": CONFLICT_WEIGHT, "announced_weight": ANNOUNCED_WEIGHT}
         #: The region's `struct dsm_short_region`, which points into the arrays of `region`.
         self.native = ffi.new("struct dsm_short_region *", fields)
 

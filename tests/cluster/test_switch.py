@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.config import fast_path
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.companies import kill_node
@@ -88,6 +89,50 @@ def test_false_sharing_switches_the_array(two, pair):
     wait_until(has_shared_enough)
     two.all(barrier)
     assert two.all(read, slice(-1), slice(2)) == [[[1, 2]] * (PAGES - 1)] * 2
+
+
+def create_rows(node, rows):
+    array = node.array("table", (rows, ITEMS), "i8", consistency="release")
+    if node.rank == 1:
+        array[:] = 1
+    node.barrier()
+
+
+def add_to_rows(node, rows, is_fancy=True):
+    array = node.open("table")
+    for index in [rows] if is_fancy else rows.tolist():
+        array[index, node.rank] += 1
+
+
+def switches_after(two, steps, is_fancy=True):
+    """Add to each worker's rows in each step, and return whether the array then has multiple writers."""
+    two.all(create_rows, 40_000)
+    for step in steps:
+        for worker, rows in zip(two.workers, step, strict=False):
+            worker.call(add_to_rows, rows, is_fancy)
+        two.all(barrier)
+    for worker in (*two.workers, two.workers[0]):
+        worker.call(add_to_rows, np.array([-1]))
+    return two.workers[0].call(writers, "table") == 2
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path serves announcements")
+@pytest.mark.parametrize(("workers", "shared", "switches"), [(1, 0, False), (2, 100, False), (2, 1000, True)])
+def test_fancy_indices_switch_the_array_only_if_most_pages_conflict(two, pair, workers, shared, switches):
+    random = np.random.default_rng(0)
+    steps = [random.choice(19_000, (workers, 1000), replace=False) * 2 for _ in range(3)]
+    for step in steps:
+        step[1:, :shared] = step[0, :shared]
+    assert switches_after(two, steps) == switches
+
+
+def test_scattered_write_faults_switch_the_array(two, pair):
+    rows = np.random.default_rng(0).choice(19_000, 1000, replace=False) * 2
+    assert switches_after(two, [[rows]], is_fancy=False)
+
+
+def test_a_walk_down_a_column_switches_the_array(two, pair):
+    assert switches_after(two, [[np.arange(0, 39_000, 40)]], is_fancy=False)
 
 
 def test_a_pin_switches_the_array(pair):

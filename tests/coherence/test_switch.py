@@ -141,7 +141,7 @@ def test_a_few_conflicts_in_each_interval_do_not_add_up(nodes):
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_many_single_pages_in_one_interval_ask_for_the_switch_but_runs_do_not(nodes, count):
-    nodes.region(1).contention_limit = PAGES // 2
+    nodes.region(2).contention_limit = PAGES // 2
     nodes.fetch(1, 0, True, PAGES)
     nodes.engines[1].fence.count_synchronization()
     for page in range(0, PAGES, 2):

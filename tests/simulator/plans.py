@@ -283,7 +283,8 @@ class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
         self._infos[region.region] = region
         super().add_region(region, truth, fill)
         if region.region in self.handover.regions:
-            self.handover.regions[region.region].native.contention_limit = self.random.choice((32, 96, 512))
+            limit = self.engine.regions[region.region].contention_limit = self.random.choice((32, 96, 512))
+            self.handover.regions[region.region].native.contention_limit = limit
 
     def _begin_switch_step(self, region: int, step: SwitchStep, now: int) -> bool:
         is_begun = self._switch(region, step, now)
