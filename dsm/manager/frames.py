@@ -33,10 +33,11 @@ from dsm.types import RegionInfo
 
 #: Memory of discarded frames is returned to the system in portions of this size.
 RECLAIM_BYTES = 64 * 1024 * 1024
+#: Shorter runs keep their memory while there is enough, because freeing one takes about as long as moving it.
+SHORTEST_RECLAIMED_BYTES = 32 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024
 
-_INVALID_RUN = re.compile(rb"\x00+")
 _SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
 
 
@@ -267,13 +268,13 @@ class Frames:
         self._discarded += count * self.page_size
         return self._discarded >= RECLAIM_BYTES
 
-    def reclaim(self, states: npt.NDArray[np.uint8]) -> None:
-        """Free the memory of every frame whose state is INVALID (0)."""
+    def reclaim(self, states: npt.NDArray[np.uint8], shortest: int = 1) -> None:
+        """Free every run of frames whose state is INVALID (0), if it has at least `shortest` bytes."""
         self._discarded = 0
         size = self.page_size
         # Finding the next hole takes time in proportion to its distance, so later runs reuse the result.
         hole = self.region.size if self.allocates_ahead else 0
-        for run in _INVALID_RUN.finditer(states.data):
+        for run in re.finditer(rb"\x00{%d,}" % max(1, shortest // size), states.data):
             low, high = run.start() * size, run.end() * size
             if self._disk_map:
                 self._disk_map.free(low, high)

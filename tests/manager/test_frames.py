@@ -93,6 +93,16 @@ def test_memory_that_is_being_sent_is_not_freed(monkeypatch):
         assert memory.freeing
 
 
+def test_short_runs_can_keep_their_frames():
+    memory, states = Frames(_region(MIB)), np.ones(256, np.uint8)
+    memory.write(0, memoryview(bytes(MIB)))
+    states[1] = states[10:17] = states[20:28] = 0
+    memory.reclaim(states, 8 * 4096)
+    assert _allocated(memory.frames_fd) == MIB - 8 * 4096
+    assert os.lseek(memory.frames_fd, 0, os.SEEK_HOLE) == 20 * 4096
+    assert memory.close()
+
+
 def test_scattered_frames_are_reclaimed_with_one_search_for_each_hole():
     memory = Frames(_region(8 * MIB))
     for page in 0, 1024:
