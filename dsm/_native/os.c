@@ -40,16 +40,20 @@ SIGNAL_SAFE void dsm_pause(void) {
 
 /* A thread that yields to a computing thread loses the processor for a whole time slice.  An answer cannot wake it,
  * because it is not asleep.  So after a slow yield, the thread stops polling for a while.  Each new attempt may cost
- * another slice, so the backoff grows as long as the attempts fail. */
+ * another slice, so the backoff grows as long as the attempts fail.
+ *
+ * A yield is also slow when a manager runs Python, which is no reason to stop.  That is rare, so the time in quick
+ * yields is a credit that pays for slow ones. */
 #define SLOW_YIELD_NS 700000 /* the shortest default time slice; a manager needs less for a request */
 #define SHORTEST_BACKOFF_NS (SECOND / 64)
 #define LONGEST_BACKOFF_NS SECOND
-#define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded after this much time in quick yields */
+#define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded with this much credit */
+#define SLOW_YIELD_COST 2         /* times its duration */
 
-THREAD_LOCAL struct {
+THREAD_LOCAL struct polling {
   uint64_t resume_at;  /* when the last backoff ends */
   uint64_t backoff_ns; /* length of the last backoff */
-  uint64_t polled_ns;  /* time in quick yields since then */
+  uint64_t credit_ns;
 } polling;
 
 SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until) {
@@ -58,15 +62,20 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until) {
   sched_yield();
   uint64_t after = *now = dsm_now();
   if (after - before < SLOW_YIELD_NS) {
-    polling.polled_ns += after - before;
+    polling.credit_ns += after - before;
+    if (polling.credit_ns >= SUCCESS_NS) polling = (struct polling){.credit_ns = SUCCESS_NS};
     return true;
   }
-  if (!polling.backoff_ns || polling.polled_ns >= SUCCESS_NS) {
+  if (polling.credit_ns >= SLOW_YIELD_COST * (after - before)) {
+    polling.credit_ns -= SLOW_YIELD_COST * (after - before);
+    return true;
+  }
+  if (!polling.backoff_ns) {
     polling.backoff_ns = SHORTEST_BACKOFF_NS;
   } else if (polling.backoff_ns < LONGEST_BACKOFF_NS) {
     polling.backoff_ns *= 8;
   }
-  polling.polled_ns = 0;
+  polling.credit_ns = 0;
   polling.resume_at = after + polling.backoff_ns;
   return true;
 }

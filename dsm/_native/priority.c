@@ -18,7 +18,7 @@
 
 #define LONG_PAUSE_NS 200000
 #define LONG_PAUSES 4         /* this many raise the priority; fewer also occur before a burst of calls */
-#define SHORT_PAUSES 64       /* so many in a row restore the priority */
+#define SHORT_PAUSES 24       /* so many in a row restore the priority; fewer than FAULT_BATCH in short.c */
 #define SHORT_SLICE_NS 100000 /* the kernel's minimum */
 #define RAISED_NICE (-15)
 #define RESET_ON_FORK 1

@@ -67,5 +67,19 @@ def test_the_backoff_is_short_again_after_the_load_has_ended(polls):
     assert all(polls(after=SECOND, takes=SLICE) for _ in range(5))
     assert polls(after=SECOND)
     assert all(polls(takes=50 * US) for _ in range(200))
-    polls(takes=SLICE)
+    assert polls(takes=SLICE)
+    assert polls(takes=SLICE)
+    assert not polls()
     assert polls(after=20 * MS)
+
+
+def test_rare_slow_yields_do_not_stop_the_polling(polls):
+    """A manager runs Python for about 1 ms after 128 write faults."""
+    for _ in range(100):
+        assert all(polls(takes=40 * US) for _ in range(128))
+        assert polls(takes=MS)
+
+
+def test_a_long_quiet_time_excuses_only_one_slice(polls):
+    assert all(polls(takes=50 * US) for _ in range(10_000))
+    assert sum(polls(takes=SLICE) for _ in range(10)) == 2
