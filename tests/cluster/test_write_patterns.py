@@ -82,3 +82,25 @@ def write_from_a_moved_page(node):
 
 def test_homes_follow_a_writer_whose_first_page_has_already_moved(two):
     assert two.all(write_from_a_moved_page)[1] == {1}
+
+
+def write_half(node, megabytes):
+    """Return the write faults of filling one half of an array, and of a store far into the other half."""
+    array = node.array("long stream", (2, megabytes << 17), consistency="release", home=0)
+    node.barrier()
+    before = node.statistics().faults_write
+    if node.rank == 1:
+        array[0] = 1.0
+    faults = node.statistics().faults_write - before
+    if node.rank == 1:
+        array[1, megabytes << 16] = 1.0
+    beyond = node.statistics().faults_write - before - faults
+    node.barrier()
+    assert (array[0] == 1.0).all()
+    return faults, beyond
+
+
+def test_the_windows_of_a_long_stream_keep_growing(two):
+    faults, beyond = two.all(write_half, 64)[1]
+    assert faults < 70  # windows of 1 MiB take 135
+    assert beyond == 1

@@ -41,11 +41,11 @@ class Homes(Placement):
 
     __slots__ = (
         "_claim_pages",
-        "_first_touch",
         "_homes",
         "_region",
         "founders",
         "home",
+        "is_first_touch",
         "node",
         "on_claimed",
         "phase",
@@ -60,7 +60,7 @@ class Homes(Placement):
         self.phase = Phase.RUNNING
         #: Called with (page, count) when this node becomes the first home of untouched pages.
         self.on_claimed: Callable[[int, int], None] = lambda page, count: None
-        self._first_touch = region.options.home == "first-touch" and len(region.members) > 1
+        self.is_first_touch = region.options.home == "first-touch" and len(region.members) > 1
         self._claim_pages = max(1, CLAIM_BYTES // region.options.page_size)
         #: 1 + the home of each page, or 0 if the placement determines it.
         self._homes = np.zeros(region.pages, np.uint16)
@@ -78,11 +78,11 @@ class Homes(Placement):
         home = self.home[page]
         if home:
             return home == self.node + 1
-        return not self._first_touch and super().directory(page) == self.node
+        return not self.is_first_touch and super().directory(page) == self.node
 
     def is_unclaimed(self, page: int) -> bool:
         """Return whether this node is the arbiter of a page and has not chosen its home yet."""
-        return self._first_touch and not self.home[page] and super().directory(page) == self.node
+        return self.is_first_touch and not self.home[page] and super().directory(page) == self.node
 
     def claim_here(self, page: int) -> bool:
         """Return whether this node is the home of a page.  An arbiter claims an unclaimed page for itself."""
@@ -111,7 +111,7 @@ class Homes(Placement):
 
     def mine(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether this node is the home of each of `pages`."""
-        if self._first_touch:
+        if self.is_first_touch:
             return np.equal(self._homes[pages], self.node + 1)
         return np.equal(self.directories(pages), self.node)
 
@@ -140,7 +140,7 @@ class Homes(Placement):
 
     def claimed(self) -> Pages:
         """Return the pages that are known to have been claimed by a first touch."""
-        return np.flatnonzero(self._homes if self._first_touch else ())
+        return np.flatnonzero(self._homes if self.is_first_touch else ())
 
     def reset(
         self, leader: Callable[[int], int], dead: Collection[int], is_lost: Callable[[int], bool]
@@ -153,7 +153,7 @@ class Homes(Placement):
         since = (node for node in dead if node in members or (node > max(members) and is_lost(node)))
         lost = min((company for company in since if leader(company) in dead), default=None)
         # A dead arbiter may have assigned pages to the lost company, so they must not count as untouched.
-        self._members = members if self._first_touch and lost is not None else tuple(map(leader, members))
+        self._members = members if self.is_first_touch and lost is not None else tuple(map(leader, members))
         self._rule = leader(rule) if isinstance(rule, int) else rule
         self._homes = np.zeros(len(self._homes), np.uint16)
         self.home = memoryview(self._homes.data)

@@ -39,16 +39,19 @@ _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
 _GAPPED_FAULTS = 4
 #: A stream can cross pages that are already writable, up to this many times its largest window.
 _CROSSED_GROUPS = 4
+#: The window of a long stream may exceed that of read-ahead, up to this fraction of the stream.
+_WINDOW_SHARE = 4
 
 
 class _WriteStream:
-    __slots__ = ("end", "faults", "start", "window")
+    __slots__ = ("end", "faults", "origin", "start", "window")
 
     def __init__(self, page: int) -> None:
         #: The pages of the last window or, while `window` is 0, of the last fault.
         self.start, self.end = page, page + 1
         self.window = 0
         self.faults = 1
+        self.origin = page
 
 
 class AccessPatterns:
@@ -182,10 +185,20 @@ class AccessPatterns:
         if page > first and not stream.window and stream.faults < _GAPPED_FAULTS:
             stream.start, stream.end = page, page + 1
             return page, page
-        stream.window = min(max(self._min_window, 4 * stream.window, 4 * (page - first)), self._max_group)
+        wanted = max(self._min_window, 4 * stream.window, 4 * (page - first))
+        stream.window = min(wanted, self._largest_window(page - stream.origin))
         stream.start = max(first, page + 1)
         stream.end = min(stream.start + stream.window, self.region.table.pages)
         return first, stream.end
+
+    def _largest_window(self, length: int) -> int:
+        """Return the limit for the next window of a stream that has passed `length` pages.
+
+        The last window overshoots.  So windows stay small if they claim homes, or if savepoints copy them.
+        """
+        if self.region.replica or self.region.placement.is_first_touch:
+            return self._max_group
+        return max(self._max_group, min(length // _WINDOW_SHARE, self._max_refetch // 2))
 
     def _has_crossed(self, stream: _WriteStream, page: int) -> bool:
         """Return whether a stream has probably reached `page` across pages that were writable already.
