@@ -48,7 +48,7 @@ SIGNAL_SAFE void dsm_pause(void) {
 #define SHORTEST_BACKOFF_NS (SECOND / 64)
 #define LONGEST_BACKOFF_NS SECOND
 #define SUCCESS_NS (SECOND / 100) /* an attempt has succeeded with this much credit */
-#define SLOW_YIELD_COST 2         /* times its duration */
+#define SLOW_YIELD_COST 2         /* a slow yield costs this multiple of its duration */
 
 THREAD_LOCAL struct polling {
   uint64_t resume_at;  /* when the last backoff ends */

@@ -5,6 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from dsm.testing import Cluster
+
 pytestmark = pytest.mark.usefixtures("multiple_writers")
 
 ROWS = 600
@@ -104,3 +106,9 @@ def test_the_windows_of_a_long_stream_keep_growing(two):
     faults, beyond = two.all(write_half, 64)[1]
     assert faults < 70  # windows of 1 MiB take 135
     assert beyond == 1
+
+
+def test_the_windows_stay_small_under_a_memory_limit():
+    with Cluster(nodes=2, memory="1G") as cluster:
+        faults, _ = cluster.all(write_half, 64)[1]
+    assert 64 <= faults < 200

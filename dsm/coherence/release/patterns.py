@@ -37,9 +37,9 @@ _WRITE_MEMORY = 4
 _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
 #: Number of faults needed to start a stream with gaps.  Fewer would often be close together by chance.
 _GAPPED_FAULTS = 4
-#: A stream can cross pages that are already writable, up to this many times its largest window.
+#: A stream can cross pages that are already writable, up to this many of the largest read-ahead windows.
 _CROSSED_GROUPS = 4
-#: The window of a long stream may exceed that of read-ahead, up to this fraction of the stream.
+#: A window may exceed the largest one of read-ahead, up to the stream's length divided by this.
 _WINDOW_SHARE = 4
 
 
@@ -194,9 +194,10 @@ class AccessPatterns:
     def _largest_window(self, length: int) -> int:
         """Return the limit for the next window of a stream that has passed `length` pages.
 
-        The last window overshoots.  So windows stay small if they claim homes, or if savepoints copy them.
+        The last window overshoots, so windows stay small with first-touch homes, replicas or a memory limit.
         """
-        if self.region.replica or self.region.placement.is_first_touch:
+        region = self.region
+        if region.placement.is_first_touch or region.replica or region.engine.is_limited(region.number):
             return self._max_group
         return max(self._max_group, min(length // _WINDOW_SHARE, self._max_refetch // 2))
 
