@@ -108,7 +108,7 @@ def test_the_windows_of_a_long_stream_keep_growing(two):
     assert beyond == 1
 
 
-def test_the_windows_stay_small_under_a_memory_limit():
-    with Cluster(nodes=2, memory="1G") as cluster:
+def test_the_windows_stay_small_if_the_array_exceeds_the_memory_limit():
+    with Cluster(nodes=2, memory=[0, "112M"]) as cluster:
         faults, _ = cluster.all(write_half, 64)[1]
-    assert 64 <= faults < 200
+    assert 70 <= faults < 400
