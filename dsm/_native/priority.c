@@ -18,10 +18,13 @@
 
 #define LONG_PAUSE_NS 200000
 #define LONG_PAUSES 4         /* this many raise the priority; fewer also occur before a burst of calls */
+#define CLOSE_PAUSES 4        /* ... if at most this many short ones separate them */
 #define SHORT_PAUSES 24       /* so many in a row restore the priority; fewer than FAULT_BATCH in short.c */
 #define SHORT_SLICE_NS 100000 /* the kernel's minimum */
 #define RAISED_NICE (-15)
+#define BURST_LENGTH 16 /* commands with short pauses between them */
 #define RESET_ON_FORK 1
+#define KEEP_POLICY 8
 
 /* struct sched_attr, which older C libraries lack. */
 struct attributes {
@@ -106,10 +109,33 @@ void dsm_priority_restore(struct dsm_priority *priority) {
 
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
   if (pause_ns >= LONG_PAUSE_NS) {
-    if (!priority->countdown) priority->long_pauses = 0;
+    if (SHORT_PAUSES - priority->countdown > CLOSE_PAUSES) priority->long_pauses = 0;
     if (!priority->is_raised && ++priority->long_pauses == LONG_PAUSES) raise_priority(priority);
     priority->countdown = SHORT_PAUSES;
   } else if (priority->countdown && !--priority->countdown) {
     dsm_priority_restore(priority);
   }
+}
+
+/* ---- the service thread ---- */
+
+/* Another thread may be giving this one a real-time policy (expiry.c), which must not be undone. */
+static bool set_slice(uint64_t slice_ns) {
+  struct attributes attributes;
+  if (!get_attributes(&attributes)) return false;
+  attributes.slice_ns = slice_ns;
+  attributes.flags |= KEEP_POLICY;
+  return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
+}
+
+void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns) {
+  burst->length = pause_ns >= LONG_PAUSE_NS ? burst->length / 2 : burst->length + (burst->length < 2 * BURST_LENGTH);
+  if (!burst->has_short_slice || burst->length < BURST_LENGTH || !set_slice(0)) return;
+  burst->has_short_slice = false;
+  burst->must_shorten = true;
+}
+
+void dsm_burst_pause(struct dsm_burst *burst) {
+  if (burst->must_shorten) burst->has_short_slice = set_slice(SHORT_SLICE_NS);
+  burst->must_shorten = false;
 }

@@ -1,4 +1,4 @@
-/* The priority of the manager's thread.  priority.c explains when it changes. */
+/* The priorities of the manager's thread and of service threads.  priority.c explains when they change. */
 #ifndef DSM_PRIORITY_H
 #define DSM_PRIORITY_H
 
@@ -8,11 +8,22 @@
 /* Starts as zeros. */
 struct dsm_priority {
   uint32_t countdown;   /* short pauses until the latest long one is forgotten */
-  uint32_t long_pauses; /* since `countdown` was last 0 */
+  uint32_t long_pauses; /* in close succession */
   bool is_raised;
   bool has_nice; /* the nice value was lowered too */
 };
 
+/* A service thread sleeps with a short slice.  In a burst of commands, it gets the default one, so that it can poll. */
+struct dsm_burst {
+  uint32_t length; /* recent commands; a long pause halves it */
+  bool has_short_slice;
+  bool must_shorten; /* the slice, before the next sleep */
+};
+
+/* The service thread has run commands, this long after the previous ones. */
+void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns);
+/* The service thread is about to sleep. */
+void dsm_burst_pause(struct dsm_burst *burst);
 /* The manager has had no work for this long. */
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns);
 void dsm_priority_restore(struct dsm_priority *priority);

@@ -92,7 +92,7 @@ static void *serve(void *unused) {
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
   struct dsm_worker_board *board = dsm_worker.board;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  if (dsm_shorten_slice()) spin_ns = 0; /* with short slices, polling would delay the worker */
+  struct dsm_burst burst = {.has_short_slice = dsm_shorten_slice()};
   bool closed = false;
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);
@@ -100,7 +100,9 @@ static void *serve(void *unused) {
     if (dsm_has_commands()) {
       dsm_run_commands();
       dsm_ring();
+      uint64_t previous = last_work;
       last_work = dsm_now();
+      dsm_burst_count(&burst, last_work - previous);
       continue;
     }
     uint64_t now = dsm_now();
@@ -110,7 +112,10 @@ static void *serve(void *unused) {
       dsm_maps_reserve();
       now = last_upkeep = dsm_now();
     }
-    if (!load_relaxed(&dsm_worker.service_realtime) && dsm_poll_again(&now, last_work + spin_ns)) continue;
+    /* With a short slice, polling would delay the worker. */
+    bool may_poll = !burst.has_short_slice && !load_relaxed(&dsm_worker.service_realtime);
+    if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
+    dsm_burst_pause(&burst);
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;

@@ -1,0 +1,63 @@
+"""When a manager raises its priority, and when a service thread gives up its short time slice."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from helpers.c_source import NATIVE
+
+SHORT, LONG = 50_000, 1_000_000
+SOURCE = """
+#include "priority.c"
+#include <stdlib.h>
+/* Each argument is a pause in ns; 0 lets the service thread sleep. */
+int main(int count, char **words) {
+  struct dsm_priority priority = {0};
+  struct dsm_burst burst = {0};
+  bool is_manager = words[1][0] == 'm';
+  if (!is_manager && !(burst.has_short_slice = dsm_shorten_slice())) return puts("unsupported"), 0;
+  for (int i = 2; i < count; i++) {
+    uint64_t pause_ns = atoll(words[i]);
+    if (is_manager) dsm_priority_paused(&priority, pause_ns);
+    else if (pause_ns) dsm_burst_count(&burst, pause_ns);
+    else dsm_burst_pause(&burst);
+  }
+  struct attributes attributes;
+  get_attributes(&attributes);
+  puts((is_manager ? priority.is_raised : attributes.slice_ns == SHORT_SLICE_NS) ? "preempts" : "waits");
+}
+"""
+
+
+@pytest.fixture(scope="module")
+def preempts(tmp_path_factory):
+    built = tmp_path_factory.mktemp("priority") / "priority"
+    command = ["gcc", "-D_GNU_SOURCE", f"-I{NATIVE}", "-xc", "-", "-o", built]
+    subprocess.run(command, input=SOURCE, text=True, check=True)
+
+    def run(role, pauses):
+        answer = subprocess.check_output([built, role, *map(str, pauses)], text=True).strip()
+        if answer == "unsupported":
+            pytest.skip("needs Linux 6.12")
+        return answer == "preempts"
+
+    return run
+
+
+def test_only_frequent_long_pauses_raise_a_managers_priority(preempts):
+    assert preempts("manager", ([SHORT] * 4 + [LONG]) * 4)
+    assert not preempts("manager", ([SHORT] * 5 + [LONG]) * 20)
+
+
+def test_a_peers_python_does_not_keep_the_priority_raised(preempts):
+    assert preempts("manager", [LONG] * 4 + ([SHORT] * 16 + [LONG]) * 3)
+    assert not preempts("manager", [LONG] * 4 + ([SHORT] * 31 + [LONG]) * 3)
+
+
+def test_a_service_thread_has_the_default_slice_only_in_a_burst(preempts):
+    assert preempts("service", ([SHORT] * 4 + [LONG]) * 20)
+    assert not preempts("service", [SHORT] * 16)
+    assert preempts("service", [SHORT] * 16 + [0])
+    assert not preempts("service", [SHORT] * 40 + [0, LONG])
