@@ -17,6 +17,7 @@ HISTORY_RUNS ?= 10
 FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
+REVISION ?= HEAD
 VERSIONS ?= 3.14 3.13 3.12 3.11
 
 SHIM_SOURCES := $(wildcard dsm/_native/*.c dsm/_native/*.h dsm/_native/build_shim.py)
@@ -41,7 +42,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large dashboard fuzz bench clean stale
+.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -143,6 +144,9 @@ $(VENV)/.fuzzer: $(VENV)/.shim
 
 bench: setup  ## run the benchmarks: BENCH_ARGS="fault lock --json rows.json"
 	@$(BIN)/dsm bench $(BENCH_ARGS)
+
+compare: setup  ## compare benchmarks with those of another commit: REVISION=HEAD~3 BENCH_ARGS="fault lock"
+	@PYTHONPATH=tests $(BIN)/python -m helpers.side_by_side $(REVISION) $(BENCH_ARGS)
 
 clean:  ## remove everything that these commands have created
 	@rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png
