@@ -157,6 +157,7 @@ class RegionBase(abc.ABC):
         self.base = key_of(info.region, 0)
         size = self.page_size = info.options.page_size
         self.read_ahead = ReadAhead(size, self.has_one_writer, has_replicas=bool(info.options.replicas))
+        self.read_ahead.is_limited = lambda: engine.is_limited(info.region)
         #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
         self.marks: set[int] = set()
         #: Maximum number of pages that a prefetch or pin has in flight.

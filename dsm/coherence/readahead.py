@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
+from collections.abc import Callable
 
 from dsm.coherence.density import Density
 from dsm.coherence.streams import Proposal, Scan, Stride
@@ -59,7 +60,15 @@ class ReadAhead:
         True if speculative grants are read-only, because savepoints must learn of every written page.
     """
 
-    __slots__ = ("_densities", "_largest", "_largest_fresh", "_scan_step", "_smallest", "_trails")
+    __slots__ = (
+        "_densities",
+        "_largest",
+        "_largest_fresh",
+        "_scan_step",
+        "_smallest",
+        "_trails",
+        "is_limited",
+    )
 
     def __init__(self, page_size: int, has_one_writer: bool, has_replicas: bool = False) -> None:
         self._smallest, read, write, step = (
@@ -71,6 +80,8 @@ class ReadAhead:
                 SCAN_STEP_MAX_BYTES,
             )
         )
+        #: Returns whether the region may exceed this node's memory limit.
+        self.is_limited: Callable[[], bool] = lambda: False
         self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).
         self._largest = read, write if has_one_writer else read
@@ -166,4 +177,6 @@ class ReadAhead:
 
     def _scan(self, page: int, step: int, write: bool) -> Scan:
         """Begin a scan.  Untouched pages have no holder, so writes to them may use the windows of reads."""
-        return Scan(page, step, self._smallest, self._largest[write], write, self._largest_fresh)
+        scan = Scan(page, step, self._smallest, self._largest[write], write, self._largest_fresh)
+        scan.is_frugal = self.is_limited()
+        return scan

@@ -67,6 +67,8 @@ class Scan:
         self._smallest, self._largest = smallest * self._step, largest
         self._write = write
         self._largest_fresh = largest_fresh
+        #: True if memory is scarce.  A window is then at most a fraction of the distance covered.
+        self.is_frugal = False
         #: The last window is [start, end).  Its first use opens the next one.
         self._origin = self._start = self._end = page * self._sign
         self._window = 0
@@ -127,6 +129,8 @@ class Scan:
         self._is_fresh = has_outgrown and start >= self._fresh_from
         usual = self._largest_fresh if self._is_fresh else self._largest
         largest = min(max(usual, earned), _LONG_SCAN_FACTOR * usual)
+        if self.is_frugal:
+            largest = min(largest, max(self._smallest, earned))
         window = self._window = min(max(self._smallest, 2 * self._window), largest)
         self._start, self._end = start, start + window
         self._repeated = range(0)

@@ -144,3 +144,14 @@ def test_a_few_contended_pages_fetch_their_block_only_once():
 def test_random_writes_take_no_other_pages():
     pages = shuffled(range(0, 1024, 2))
     assert Walker(write=True).walk(pages)[1] == set(pages)
+
+
+@pytest.mark.parametrize("write", [False, True])
+@pytest.mark.parametrize("length", [40, 150, 600])
+def test_under_a_memory_limit_a_scan_overshoots_in_proportion_to_its_length(length, write):
+    ahead, end = ReadAhead(4096, True), 0
+    ahead.is_limited = lambda: True
+    for page in range(length):
+        runs = ahead.fault(page, 0, write) if page >= end else ahead.touched(page, 0)
+        end = max([end, *(first + count for first, count, _ in runs)])
+    assert length <= end <= 1.6 * length
