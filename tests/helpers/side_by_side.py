@@ -1,6 +1,6 @@
 """Compares rows of ``dsm bench`` between a git revision and this checkout (``make compare``).
 
-A shared machine changes its speed by half within seconds.  So both versions run at once and take turns round
+A shared machine changes its speed by half within seconds.  So both versions are started and take turns round
 by round, and each ratio comes from two adjacent rounds.  The scheduler's placement lasts for a whole cluster,
 so each row starts several times.
 """

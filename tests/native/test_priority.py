@@ -1,4 +1,4 @@
-"""When a manager raises its priority, and when a service thread gives up its short time slice."""
+"""When a manager raises its priority, and when a service thread takes the default time slice."""
 
 from __future__ import annotations
 
