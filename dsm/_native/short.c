@@ -10,8 +10,9 @@
  */
 #include "roles.h"
 
-#define FAULT_BATCH 32 /* read-ahead sees the faults after this many */
-#define SHORT_STEP 4   /* a fault this close to either end of a recent window continues it */
+#define FAULT_BATCH 32   /* read-ahead sees random reads after this many ... */
+#define MOST_DOUBLINGS 2 /* ... and the batch doubles this often while it proposes nothing */
+#define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
 
@@ -114,6 +115,13 @@ static bool is_near_window(const struct dsm_short *path, uint64_t key) {
   return false;
 }
 
+/* Count a random read.  Each call of Python also slows the next faults, because it displaces them from the caches. */
+static bool completes_batch(struct dsm_short *path, const region_t *region) {
+  if (++path->unseen_faults < (uint32_t)FAULT_BATCH << allows_bulk(path, region) * path->doublings) return false;
+  path->doublings += path->doublings < MOST_DOUBLINGS;
+  return true;
+}
+
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now) {
   set_time(path, now);
@@ -139,7 +147,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
     dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, detail});
-    if (lead == STRONG_LEAD || (!write && ++path->unseen_faults == FAULT_BATCH)) {
+    if (lead == STRONG_LEAD || (!write && completes_batch(path, region))) {
       perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
     }
   }
@@ -159,6 +167,7 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
 uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, uint32_t flags,
                          uint64_t mark, uint64_t window, uint64_t now) {
   set_time(path, now);
+  path->doublings = 0;
   memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
   path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count};
   region_t *region;

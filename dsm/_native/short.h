@@ -199,6 +199,7 @@ struct dsm_short {
   struct dsm_hold holds[128];
   struct dsm_short_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
   uint32_t record_count, unseen_faults;
+  uint32_t doublings; /* of the batch of faults, since read-ahead last proposed a window */
   struct dsm_window {
     uint64_t key, count;
   } windows[4]; /* the latest runs that read-ahead proposed, newest first */

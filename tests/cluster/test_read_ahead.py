@@ -77,6 +77,25 @@ def test_sparse_random_reads_fetch_one_page_each(walk):
     assert counts["faults"] == counts["pages_in"] == ROWS / 16
 
 
+def _read_sparsely(node, count):
+    array = node.array("sparse", (count, 16, 512), home=1)
+    if node.rank == 1:
+        array[:] = 1
+    node.barrier()
+    before = node.statistics().python_events
+    rows = np.random.default_rng(0).permutation(count).tolist() if node.rank == 0 else []
+    assert all(array[row, 0, 0] == 1 for row in rows)
+    events = node.statistics().python_events - before
+    node.barrier()
+    if node.rank == 0:
+        node.destroy("sparse")
+    return events
+
+
+def test_random_reads_that_read_ahead_cannot_predict_rarely_run_python(two):
+    assert two.all(_read_sparsely, 2048)[0] < 2048 / 64
+
+
 def test_no_store_faults_after_a_prefetch_for_writing(walk):
     counts = walk(512, ORDER, "prefetched")
     assert counts["faults"] == counts["faults_local"] == 0
