@@ -20,13 +20,7 @@
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/mman.h>
-#include <sys/prctl.h>
-#include <sys/syscall.h>
-#include <time.h>
-
-#ifndef SYS_epoll_pwait2
-#define SYS_epoll_pwait2 441
-#endif
+#include <sys/timerfd.h>
 
 /* The wait's latest work.  The time until the next work depends mostly on this. */
 enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
@@ -37,7 +31,9 @@ enum affinity { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
 struct dsm_board {
   struct dsm_node_board *node;
   int bell_fd;  /* wakes the manager */
-  int epoll_fd; /* where the bell is registered */
+  int timer_fd; /* ends its sleep at `timer_at` */
+  int epoll_fd; /* where both are registered */
+  uint64_t timer_at;
   uint32_t doorbell_seen;
   uint32_t interval; /* counts the workers' synchronization calls */
   bool unfinished;   /* the last collection ran out of room */
@@ -71,8 +67,10 @@ uint64_t dsm_worker_board_bytes(void) { return sizeof(struct dsm_worker_board); 
 struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   struct dsm_board *board = calloc(1, sizeof *board);
   if (!board) return NULL;
-  board->node = dsm_map_file(node_fd, sizeof *board->node, true);
+  board->timer_fd = timerfd_create(CLOCK_MONOTONIC, TFD_CLOEXEC);
+  if (board->timer_fd >= 0) board->node = dsm_map_file(node_fd, sizeof *board->node, true);
   if (!board->node) {
+    if (board->timer_fd >= 0) close(board->timer_fd);
     free(board);
     return NULL;
   }
@@ -80,7 +78,6 @@ struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
   board->bell_fd = bell_fd;
   board->epoll_fd = -1;
   board->paths.links = &board->links;
-  prctl(PR_SET_TIMERSLACK, 1); /* the default would double a hold time */
   return board;
 }
 
@@ -88,6 +85,7 @@ void dsm_board_free(struct dsm_board *board) {
   if (!board) return;
   while (board->count) dsm_board_remove(board, board->numbers[0]);
   munmap(board->node, sizeof *board->node);
+  close(board->timer_fd);
   dsm_links_clear(&board->links);
   dsm_priority_restore(&board->priority);
   free(board);
@@ -193,49 +191,52 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
   return found;
 }
 
-static int wait_epoll(int epoll_fd, struct epoll_event *events, int room, int64_t timeout_ns) {
-  static _Atomic int without_ns;
-  if (timeout_ns > 0 && !load_relaxed(&without_ns)) {
-    struct timespec limit = {timeout_ns / 1000000000, timeout_ns % 1000000000};
-    long count = syscall(SYS_epoll_pwait2, epoll_fd, events, room, &limit, NULL, (size_t)8);
-    /* The seccomp filters of some containers answer EPERM to calls that they do not know. */
-    if (count >= 0 || (errno != ENOSYS && errno != EPERM)) return (int)count;
-    store_relaxed(&without_ns, 1);
-  }
-  int64_t milliseconds = timeout_ns <= 0 ? timeout_ns : (timeout_ns + 999999) / 1000000;
-  return epoll_wait(epoll_fd, events, room, milliseconds > INT32_MAX ? INT32_MAX : (int)milliseconds);
-}
-
-#define MOST_READY 64
+#define MOST_READY 63
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
 #define RECHECK_NS 50000000
 #define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
 #define DELAY_NS 30000 /* how long a delayed message waits for another one */
+#define SOON_NS 2000000
+#define OWN_FDS 2 /* the bell and the timer */
 
-/* The bell is edge-triggered.  Each write to it is an edge, so it need not be read, which saves a system call. */
+/* The bell and the timer are edge-triggered, so they need not be read, which saves a system call. */
 static int use_epoll(struct dsm_board *board, int epoll_fd) {
   if (board->epoll_fd == epoll_fd) return 0;
-  struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.fd = board->bell_fd};
-  if (epoll_ctl(epoll_fd, EPOLL_CTL_ADD, board->bell_fd, &event) != 0 && errno != EEXIST) return -errno;
+  const int fds[OWN_FDS] = {board->bell_fd, board->timer_fd};
+  for (int i = 0; i < OWN_FDS; i++) {
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.fd = fds[i]};
+    if (epoll_ctl(epoll_fd, EPOLL_CTL_ADD, fds[i], &event) != 0 && errno != EEXIST) return -errno;
+  }
   board->epoll_fd = epoll_fd;
   return 0;
 }
 
-/* Poll the sockets, or sleep until one is ready or a worker rings.  Returns their number or a negative errno. */
-static int poll_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, int64_t sleep_ns) {
+/* Make the next sleep end at `until` or earlier.  Most sleeps are brief, and a timeout for each would add 2 % to a
+ * fault.  So the timer keeps running, unless it would expire too late, or soon and in vain. */
+static void set_timer(struct dsm_board *board, uint64_t until, uint64_t now) {
+  if (board->timer_at == until || (board->timer_at < until && board->timer_at > now + SOON_NS)) return;
+  board->timer_at = until;
+  struct itimerspec timer = {0};
+  if (until != UINT64_MAX) timer.it_value = dsm_timespec(until);
+  timerfd_settime(board->timer_fd, TFD_TIMER_ABSTIME, &timer, NULL);
+}
+
+/* Poll the sockets, or sleep until one is ready, a worker rings or the timer expires.  Returns the number of sockets or
+ * a negative errno. */
+static int poll_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, bool sleeps) {
   bool rung = false;
-  if (sleep_ns) {
+  if (sleeps) {
     store_ordered(&board->node->sleeping, 1);
     fence_ordered();
     rung = load_ordered(&board->node->doorbell) != board->doorbell_seen;
   }
-  if (room > MOST_READY - 1) room = MOST_READY - 1;
-  int count = wait_epoll(board->epoll_fd, ready, (int)room + 1, rung ? 0 : sleep_ns);
-  if (sleep_ns) store_ordered(&board->node->sleeping, 0);
+  if (room > MOST_READY) room = MOST_READY;
+  int count = epoll_wait(board->epoll_fd, ready, (int)room + OWN_FDS, sleeps && !rung ? -1 : 0);
+  if (sleeps) store_ordered(&board->node->sleeping, 0);
   if (count < 0) return -errno;
   uint32_t kept = 0;
   for (int i = 0; i < count && kept < room; i++) { /* level-triggered: the rest will be reported again */
-    if (ready[i].data.fd != board->bell_fd) ready[kept++] = ready[i];
+    if (ready[i].data.fd != board->bell_fd && ready[i].data.fd != board->timer_fd) ready[kept++] = ready[i];
   }
   return (int)kept;
 }
@@ -245,9 +246,9 @@ static struct dsm_link *link_of(struct dsm_board *board, int fd) {
 }
 
 /* Receive from the links that are ready.  Returns the number of sockets or a negative errno. */
-static int transfer_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, int64_t sleep_ns) {
+static int transfer_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, bool sleeps) {
   board->unpolled = 0;
-  int count = poll_ready(board, ready, room, sleep_ns);
+  int count = poll_ready(board, ready, room, sleeps);
   for (int i = 0; i < count; i++) {
     struct dsm_link *link = link_of(board, ready[i].data.fd);
     if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
@@ -333,14 +334,14 @@ static void end_pause(struct dsm_board *board, enum work work) {
 }
 
 /* Gather events and messages once, and offer them to the short paths.  Returns the number of events for Python. */
-static int serve(struct dsm_board *board, struct dsm_wait *wait, int64_t sleep_ns, bool is_polling) {
-  struct epoll_event ready[MOST_READY];
+static int serve(struct dsm_board *board, struct dsm_wait *wait, bool sleeps, bool is_polling) {
+  struct epoll_event ready[MOST_READY + OWN_FDS];
   int count = 0;
   uint32_t found = collect(board, wait->events, wait->max_events);
   bool is_due = ++board->unpolled == POLL_EVERY;
   if (!found || is_due) { /* usually, no system call delays a fault */
     struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(board) : NULL;
-    count = likely ? transfer_from(likely, ready) : transfer_ready(board, ready, wait->max_ready, found ? 0 : sleep_ns);
+    count = likely ? transfer_from(likely, ready) : transfer_ready(board, ready, wait->max_ready, sleeps && !found);
     if (count < 0 && !found) return count;
     found += collect(board, wait->events + 8 * (size_t)found, wait->max_events - found);
   }
@@ -381,16 +382,17 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
       return 0;
     }
     if (!board->idle_since) board->idle_since = now;
-    int64_t sleep_ns = 0;
+    bool sleeps = false;
     bool is_polling =
         !is_first && (all_are_waiting(board, now) ||
                       (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
     if (!is_first && !is_polling) {
       flush(board, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
-      sleep_ns = until == UINT64_MAX ? -1 : until > now ? (int64_t)(until - now) : 0;
+      sleeps = until > now;
+      if (sleeps) set_timer(board, until, now);
     }
-    int found = serve(board, wait, sleep_ns, is_polling);
+    int found = serve(board, wait, sleeps, is_polling);
     if (found < 0 || paths->to_python) return found;
   }
 }

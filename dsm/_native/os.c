@@ -5,7 +5,6 @@
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
-#include <time.h>
 
 #ifndef MAP_FIXED_NOREPLACE
 #define MAP_FIXED_NOREPLACE 0x100000
@@ -23,6 +22,10 @@ SIGNAL_SAFE uint64_t dsm_now(void) {
   struct timespec now;
   clock_gettime(CLOCK_MONOTONIC, &now);
   return (uint64_t)now.tv_sec * SECOND + (uint64_t)now.tv_nsec;
+}
+
+SIGNAL_SAFE struct timespec dsm_timespec(uint64_t ns) {
+  return (struct timespec){(time_t)(ns / SECOND), (long)(ns % SECOND)};
 }
 
 SIGNAL_SAFE uint64_t dsm_thread_id(void) { return (uint64_t)syscall(SYS_gettid); }
@@ -81,7 +84,7 @@ SIGNAL_SAFE bool dsm_poll_again(uint64_t *now, uint64_t until) {
 }
 
 SIGNAL_SAFE int dsm_futex_wait(_Atomic uint32_t *word, uint32_t value, uint64_t timeout_ns) {
-  struct timespec limit = {(time_t)(timeout_ns / SECOND), (long)(timeout_ns % SECOND)};
+  struct timespec limit = dsm_timespec(timeout_ns);
   return syscall(SYS_futex, word, FUTEX_WAIT, value, &limit, NULL, 0) == 0 ? 0 : -errno;
 }
 

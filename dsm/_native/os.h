@@ -17,6 +17,7 @@
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>
+#include <time.h>
 #include <ucontext.h>
 #include <unistd.h>
 
@@ -39,6 +40,7 @@
 #define fence_ordered() atomic_thread_fence(memory_order_seq_cst)
 
 SIGNAL_SAFE uint64_t dsm_now(void); /* CLOCK_MONOTONIC in ns */
+SIGNAL_SAFE struct timespec dsm_timespec(uint64_t ns);
 SIGNAL_SAFE uint64_t dsm_thread_id(void);
 /* Called while spinning on a lock: let its holder run. */
 SIGNAL_SAFE void dsm_pause(void);

@@ -76,7 +76,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
                           {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN}};
   if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
     uint64_t now = dsm_now(), rest = until > now ? until - now : 0;
-    struct timespec timeout = {.tv_sec = (time_t)(rest / SECOND), .tv_nsec = (long)(rest % SECOND)};
+    struct timespec timeout = dsm_timespec(rest);
     ppoll(fds, 2, &timeout, NULL);
   }
   dsm_expiry_awake();

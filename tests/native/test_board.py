@@ -26,6 +26,25 @@ def test_a_wait_ends_after_its_timeout(run):
     )
 
 
+def test_the_timer_of_an_earlier_wait_neither_shortens_nor_lengthens_a_wait(run):
+    run(
+        ALONE
+        + """
+        MS = 1_000_000
+        alarm, ring = os.pipe()
+        epoll.register(alarm, select.EPOLLIN)
+        for earlier, timeout in [(3_600_000 * MS, MS), (-1, MS), (200 * MS, 300 * MS)]:
+            threading.Timer(0.01, os.write, (ring, b"x")).start()
+            while not wait(earlier)[1]:
+                pass
+            os.read(alarm, 1)
+            start = time.monotonic_ns()
+            assert wait(timeout) == ([], [])
+            assert timeout <= time.monotonic_ns() - start < 10_000 * MS
+    """
+    )
+
+
 def test_descriptors_are_reported_and_the_bell_is_not(run):
     run(
         ALONE
