@@ -25,6 +25,7 @@
 #define MOST_PARTS 512 /* in one system call */
 /* How much to read beyond a long payload.  Another one usually follows, and its part in the buffer must be copied. */
 #define AFTER_SINK_BYTES 4096
+#define SPARE_BYTES 8192
 
 struct dsm_part {
   struct dsm_part *next;
@@ -68,6 +69,7 @@ void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch
 
 void dsm_links_clear(struct dsm_links *links) {
   for (struct dsm_stray *stray; (stray = links->strays); free(stray)) links->strays = stray->next;
+  free(links->spare);
   free(links->by_node);
   free(links->by_fd);
 }
@@ -146,7 +148,12 @@ static void drop_first(struct dsm_link *link) {
   if (!link->queue) link->tail = &link->queue;
   link->unread -= part->cost;
   link->referenced -= part->referenced;
-  free(part);
+  if (part->referenced || part->cost > SPARE_BYTES) {
+    free(part);
+  } else {
+    free(link->links->spare);
+    link->links->spare = part;
+  }
 }
 
 static void drop_output(struct dsm_link *link, int error) {
@@ -179,7 +186,12 @@ static void fail(struct dsm_link *link, int error) {
 /* Append a part with room for `own` bytes.  NULL if the link has failed. */
 static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) {
   if (link->send_error) return NULL;
-  struct dsm_part *part = malloc(sizeof *part + own);
+  struct dsm_part *part = link->links->spare;
+  if (part && part->cost == sizeof *part + own) {
+    link->links->spare = NULL;
+  } else {
+    part = malloc(sizeof *part + own);
+  }
   if (!part) {
     fail(link, ENOMEM);
     return NULL;
