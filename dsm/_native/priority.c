@@ -1,4 +1,4 @@
-/* Lets a manager preempt the workers that compute on its processor.
+/* Lets managers and service threads preempt the workers that compute on their processor.
  *
  * The kernel lets a running thread finish its time slice, which takes as long as dozens of messages.  A thread that
  * wakes up preempts it only if it has a shorter slice, and has not recently used more than its share of the processor
@@ -59,11 +59,6 @@ static void set_session_nice(int nice) {
   close(fd);
 }
 
-bool dsm_shorten_slice(void) {
-  struct attributes attributes;
-  return change(SHORT_SLICE_NS, 0, 0) && get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
-}
-
 bool dsm_arrives_elsewhere(int socket_fd) {
   int processor;
   cpu_set_t own;
@@ -96,7 +91,7 @@ static void raise_priority(struct dsm_priority *priority) {
   if (priority->has_nice) {
     set_session_nice(RAISED_NICE);
   } else {
-    dsm_shorten_slice();
+    change(SHORT_SLICE_NS, 0, 0);
   }
 }
 
@@ -119,7 +114,8 @@ void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
 
 /* ---- the service thread ---- */
 
-/* Another thread may be giving this one a real-time policy (expiry.c), which must not be undone. */
+/* Another thread may be giving this one a real-time policy (expiry.c).  This function must not undo that, nor set
+ * RESET_ON_FORK, which that thread could clear only with CAP_SYS_NICE. */
 static bool set_slice(uint64_t slice_ns) {
   struct attributes attributes;
   if (!get_attributes(&attributes)) return false;
@@ -128,14 +124,23 @@ static bool set_slice(uint64_t slice_ns) {
   return syscall(SYS_sched_setattr, 0, &attributes, 0) == 0;
 }
 
-void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns) {
-  burst->length = pause_ns >= LONG_PAUSE_NS ? burst->length / 2 : burst->length + (burst->length < 2 * BURST_LENGTH);
-  if (!burst->has_short_slice || burst->length < BURST_LENGTH || !set_slice(0)) return;
-  burst->has_short_slice = false;
-  burst->must_shorten = true;
+struct dsm_burst dsm_burst_init(void) {
+  struct attributes attributes;
+  bool is_short = set_slice(SHORT_SLICE_NS) && get_attributes(&attributes) && attributes.slice_ns == SHORT_SLICE_NS;
+  return (struct dsm_burst){.slice = is_short ? DSM_SLICE_SHORT : DSM_SLICE_FIXED};
 }
 
-void dsm_burst_pause(struct dsm_burst *burst) {
-  if (burst->must_shorten) burst->has_short_slice = set_slice(SHORT_SLICE_NS);
-  burst->must_shorten = false;
+void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns) {
+  burst->length = pause_ns >= LONG_PAUSE_NS ? burst->length / 2 : burst->length + (burst->length < 2 * BURST_LENGTH);
+  if (burst->slice == DSM_SLICE_ON_TRIAL) {
+    burst->slice = DSM_SLICE_DEFAULT;
+  } else if (burst->slice == DSM_SLICE_SHORT && burst->length >= BURST_LENGTH && set_slice(0)) {
+    burst->slice = DSM_SLICE_ON_TRIAL;
+  }
+}
+
+void dsm_burst_end(struct dsm_burst *burst) {
+  if (burst->slice == DSM_SLICE_FIXED || burst->slice == DSM_SLICE_SHORT) return;
+  if (burst->slice == DSM_SLICE_ON_TRIAL) burst->length = 0; /* or each command would change the slice twice */
+  burst->slice = set_slice(SHORT_SLICE_NS) ? DSM_SLICE_SHORT : DSM_SLICE_FIXED;
 }

@@ -92,7 +92,7 @@ static void *serve(void *unused) {
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
   struct dsm_worker_board *board = dsm_worker.board;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  struct dsm_burst burst = {.has_short_slice = dsm_shorten_slice()};
+  struct dsm_burst burst = dsm_burst_init();
   bool closed = false;
   while (!load_ordered(&dsm_worker.service_stops)) {
     close_if_lost(&closed);
@@ -113,9 +113,9 @@ static void *serve(void *unused) {
       now = last_upkeep = dsm_now();
     }
     /* With a short slice, polling would delay the worker. */
-    bool may_poll = !burst.has_short_slice && !load_relaxed(&dsm_worker.service_realtime);
+    bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
-    dsm_burst_pause(&burst);
+    dsm_burst_end(&burst);
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;

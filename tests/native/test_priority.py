@@ -15,17 +15,18 @@ SOURCE = """
 /* Each argument is a pause in ns; 0 lets the service thread sleep. */
 int main(int count, char **words) {
   struct dsm_priority priority = {0};
-  struct dsm_burst burst = {0};
   bool is_manager = words[1][0] == 'm';
-  if (!is_manager && !(burst.has_short_slice = dsm_shorten_slice())) return puts("unsupported"), 0;
+  struct dsm_burst burst = is_manager ? (struct dsm_burst){0} : dsm_burst_init();
+  if (!is_manager && burst.slice == DSM_SLICE_FIXED) return puts("unsupported"), 0;
   for (int i = 2; i < count; i++) {
     uint64_t pause_ns = atoll(words[i]);
     if (is_manager) dsm_priority_paused(&priority, pause_ns);
     else if (pause_ns) dsm_burst_count(&burst, pause_ns);
-    else dsm_burst_pause(&burst);
+    else dsm_burst_end(&burst);
   }
   struct attributes attributes;
   get_attributes(&attributes);
+  if (!is_manager && attributes.flags & RESET_ON_FORK) return 1; /* it would rule out SCHED_FIFO */
   puts((is_manager ? priority.is_raised : attributes.slice_ns == SHORT_SLICE_NS) ? "preempts" : "waits");
 }
 """
@@ -61,3 +62,8 @@ def test_a_service_thread_has_the_default_slice_only_in_a_burst(preempts):
     assert not preempts("service", [SHORT] * 16)
     assert preempts("service", [SHORT] * 16 + [0])
     assert not preempts("service", [SHORT] * 40 + [0, LONG])
+
+
+def test_a_service_thread_that_polled_in_vain_waits_for_a_new_burst(preempts):
+    assert preempts("service", [SHORT] * 16 + [0] + [SHORT] * 15)
+    assert not preempts("service", [SHORT] * 17 + [0, SHORT])
