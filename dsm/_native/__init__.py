@@ -148,7 +148,7 @@ class Board:
     def __init__(self, node_fd: int, bell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
         self._board = lib.dsm_board_new(node_fd, bell_fd)
         if not self._board:
-            check(-ffi.errno or -errno.EINVAL, "map the node board")
+            check(-ffi.errno or -errno.EINVAL, "set up the node board")
         self._events = ffi.new("uint64_t[]", EVENT_WORDS * max_events)
         self._ready = ffi.new("uint32_t[]", 2 * max_ready)
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))

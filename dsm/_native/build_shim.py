@@ -31,8 +31,13 @@ def declarations() -> str:
 
 
 def link_time_flags() -> list[str]:
-    """Return the flags for link-time optimization if the compiler has them.  They save 3 % of a fault."""
-    flags = ["-flto", "-flto-partition=one", "-fno-strict-aliasing"]
+    """Return the flags for link-time optimization, or none if the compiler rejects them."""
+    flags = [
+        "-flto",
+        "-flto-partition=one",  # needs no parallel jobs
+        "-ffat-lto-objects",  # also work with a linker that lacks GCC's plugin
+        "-fno-strict-aliasing",  # inlining exposes the pointer casts between files
+    ]
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC"))
     if not shutil.which(compiler[0]):
         return []

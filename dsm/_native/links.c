@@ -25,7 +25,7 @@
 #define MOST_PARTS 512 /* in one system call */
 /* How much to read beyond a long payload.  Another one usually follows, and its part in the buffer must be copied. */
 #define AFTER_SINK_BYTES 4096
-#define SPARE_BYTES 8192
+#define SPARE_BYTES 8192 /* the largest copy of a message that is kept for reuse */
 
 struct dsm_part {
   struct dsm_part *next;
@@ -148,7 +148,7 @@ static void drop_first(struct dsm_link *link) {
   if (!link->queue) link->tail = &link->queue;
   link->unread -= part->cost;
   link->referenced -= part->referenced;
-  if (part->referenced || part->cost > SPARE_BYTES) {
+  if (part->referenced || part->cost == sizeof *part || part->cost > SPARE_BYTES) {
     free(part);
   } else {
     free(link->links->spare);

@@ -194,10 +194,10 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
 #define MOST_READY 63
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
 #define RECHECK_NS 50000000
-#define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
-#define DELAY_NS 30000 /* how long a delayed message waits for another one */
-#define SOON_NS 2000000
-#define OWN_FDS 2 /* the bell and the timer */
+#define POLL_EVERY 8    /* poll all sockets at least in every eighth pass, even if questions keep coming */
+#define DELAY_NS 30000  /* how long a delayed message waits for another one */
+#define SOON_NS 2000000 /* a timer that would expire needlessly within this time is set again */
+#define OWN_FDS 2       /* the bell and the timer */
 
 /* The bell and the timer are edge-triggered, so they need not be read, which saves a system call. */
 static int use_epoll(struct dsm_board *board, int epoll_fd) {
@@ -212,7 +212,7 @@ static int use_epoll(struct dsm_board *board, int epoll_fd) {
 }
 
 /* Make the next sleep end at `until` or earlier.  Most sleeps are brief, and a timeout for each would add 2 % to a
- * fault.  So the timer keeps running, unless it would expire too late, or soon and in vain. */
+ * fault.  So the timer keeps running, unless it would expire after `until`, or needlessly within SOON_NS. */
 static void set_timer(struct dsm_board *board, uint64_t until, uint64_t now) {
   if (board->timer_at == until || (board->timer_at < until && board->timer_at > now + SOON_NS)) return;
   board->timer_at = until;

@@ -11,7 +11,7 @@
 #include "roles.h"
 
 #define FAULT_BATCH 32   /* read-ahead sees random reads after this many ... */
-#define MOST_DOUBLINGS 2 /* ... and the batch doubles this often while it proposes nothing */
+#define MOST_DOUBLINGS 2 /* ... and the batch doubles this often while it proposes nothing; dsm_log asks at 128 anyway */
 #define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
@@ -115,9 +115,10 @@ static bool is_near_window(const struct dsm_short *path, uint64_t key) {
   return false;
 }
 
-/* Count a random read.  Each call of Python also slows the next faults, because it displaces them from the caches. */
+/* Count a random read.  Calls of Python are batched, because each evicts the short path from the caches. */
 static bool completes_batch(struct dsm_short *path, const region_t *region) {
-  if (++path->unseen_faults < (uint32_t)FAULT_BATCH << allows_bulk(path, region) * path->doublings) return false;
+  uint32_t batch = FAULT_BATCH << (allows_bulk(path, region) ? path->doublings : 0);
+  if (++path->unseen_faults < batch) return false;
   path->doublings += path->doublings < MOST_DOUBLINGS;
   return true;
 }
