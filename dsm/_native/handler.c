@@ -27,7 +27,9 @@
 #include <asm/sigcontext.h>
 #endif
 
-#define RESIDENT_PAGES 16 /* this many resident OS pages in a row indicate a scan */
+#define RESIDENT_PAGES 16                   /* this many resident OS pages in a row indicate a scan */
+#define NEIGHBOUR_BYTES (UINT64_C(4) << 20) /* a fault maps at most this many bytes, in one mprotect */
+#define CACHED_BYTES (UINT64_C(512) << 10)  /* ... and this many of holes, so that their zeros are still in the cache */
 
 struct fault {
   struct dsm_region *region;
@@ -126,18 +128,28 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
   return level;
 }
 
+enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet */
+
+/* Find out whether a write to an unmapped page continues a scan, which would have left no holes behind. */
+SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t page) {
+  uint64_t offset = page << region->page_shift, behind = RESIDENT_PAGES * dsm_worker.os_page;
+  uint64_t ahead = page + (behind >> region->page_shift);
+  if (region->on_disk || offset < behind || ahead >= region->pages) return NO_SCAN;
+  if ((load_relaxed(&region->wanted[ahead]) & DSM_LEVEL) != DSM_WRITE) return NO_SCAN; /* saves the system call */
+  unsigned char is_resident[RESIDENT_PAGES + 1];
+  if (mincore((void *)(region->address + offset - behind), behind + dsm_worker.os_page, is_resident)) return NO_SCAN;
+  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
+    if (!(is_resident[i] & 1)) return NO_SCAN;
+  }
+  return is_resident[RESIDENT_PAGES] & 1 ? SCAN_OF_FRAMES : SCAN_OF_HOLES;
+}
+
 /* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
  * faults, except on the last pages: only real accesses to them show that the scan continues. */
-SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end) {
-  uint64_t offset = page << region->page_shift, bytes = (end - page) << region->page_shift;
-  uint64_t tail = RESIDENT_PAGES * dsm_worker.os_page;
-  if (region->on_disk || bytes <= tail || offset < tail) return;
-  unsigned char is_resident[RESIDENT_PAGES + 1];
-  if (mincore((void *)(region->address + offset - tail), tail + dsm_worker.os_page, is_resident)) return;
-  for (size_t i = 0; i < RESIDENT_PAGES; i++) {
-    if (!(is_resident[i] & 1)) return; /* a scan would have left no gaps */
-  }
-  dsm_populate((void *)(region->address + offset), bytes - tail, !(is_resident[RESIDENT_PAGES] & 1));
+SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end, enum scan scan) {
+  uint64_t bytes = (end - page) << region->page_shift, tail = RESIDENT_PAGES * dsm_worker.os_page;
+  if (bytes <= tail) return;
+  dsm_populate((void *)(region->address + (page << region->page_shift)), bytes - tail, scan == SCAN_OF_HOLES);
 }
 
 /* Map a page if its wanted level includes `need`.  Sets `marked` if the first use of the page must be reported. */
@@ -152,13 +164,16 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
   uint64_t first = page, end = page + 1;
   uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_RELEASE_HINTS);
-  if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, now);
+  bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
+  enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
+  uint64_t most_bytes = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
+  if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes, now);
   if (level != DSM_NONE && notes & DSM_PROBE) level = use_piece(region, first, end, level, need);
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_remember_passing(region, first, end);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
-  if (level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS)) prepare_writes(region, page, end);
+  if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
   return MAPPED;
 }
 

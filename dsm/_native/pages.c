@@ -10,8 +10,7 @@
 
 #include <sys/mman.h>
 
-#define NEIGHBOUR_PAGES 1024                /* a fault maps at most this many pages of the same level ... */
-#define NEIGHBOUR_BYTES (UINT64_C(4) << 20) /* ... and this many bytes, in one mprotect */
+#define NEIGHBOUR_PAGES 1024 /* a fault maps at most this many pages of the same level */
 #define SLAB_BYTES (UINT64_C(2) << 20)      /* as in diskmap.py */
 #define RUN_PAGES 4096                      /* pages that dsm_lock_run locks in one call */
 
@@ -96,8 +95,8 @@ SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page,
 }
 
 SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
-                                     uint64_t now) {
-  uint64_t page = *first, most = NEIGHBOUR_BYTES >> region->page_shift;
+                                     uint64_t most_bytes, uint64_t now) {
+  uint64_t page = *first, most = ((most_bytes - 1) >> region->page_shift) + 1;
   if (most > NEIGHBOUR_PAGES) most = NEIGHBOUR_PAGES;
   uint8_t probe = wanted >> DSM_PROBE_SHIFT;
   if (probe) most = UINT64_C(1) << (probe - 1);

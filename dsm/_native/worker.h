@@ -210,9 +210,9 @@ SIGNAL_SAFE uint8_t dsm_wanted_level(struct dsm_region *region, uint64_t page, u
 SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, bool lower,
                                   uint64_t now);
 /* The same for a fault: extend the locked page [first, end) by pages that cost little to map with it.  Their bytes in
- * the wanted table must equal `wanted`. */
+ * the wanted table must equal `wanted`.  Without a probe, the run grows by at most `most_bytes` in each direction. */
 SIGNAL_SAFE void dsm_lock_neighbours(struct dsm_region *region, uint64_t *first, uint64_t *end, uint8_t wanted,
-                                     uint64_t now);
+                                     uint64_t most_bytes, uint64_t now);
 /* Give the locked pages [page, end) this level and unlock them.  `pin` as in dsm_region_apply.  -ENOMEM if there are no
  * memory maps left; some of the pages may have changed then. */
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin);

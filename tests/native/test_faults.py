@@ -57,6 +57,19 @@ def test_a_page_that_is_already_wanted_is_mapped_without_the_manager(run):
     """)
 
 
+def test_a_scan_maps_new_frames_in_shorter_runs_than_existing_ones(run):
+    run("""
+        node = Node(); r = node.region(pages=2048)
+        with running(node) as manager:
+            r.frames[: 16 * PAGE] = r.frames[1008 * PAGE : 1025 * PAGE] = 1
+            manager.grant(1, 0, 2048, _native.WRITE)
+            r.bytes[16 * PAGE] = 1
+            assert np.count_nonzero(r.applied()) * PAGE == 512 << 10
+            r.bytes[1024 * PAGE] = 1
+            assert np.count_nonzero(r.applied()[1024:]) * PAGE == 4 << 20
+    """)
+
+
 def test_a_marked_page_ends_the_run_and_its_first_use_is_reported(run):
     run("""
         node = Node(); r = node.region(pages=64)
