@@ -11,7 +11,7 @@
 #include "roles.h"
 
 #define FAULT_BATCH 32   /* read-ahead sees random reads after this many ... */
-#define MOST_DOUBLINGS 2 /* ... and the batch doubles this often while it proposes nothing; dsm_log asks at 128 anyway */
+#define MOST_DOUBLINGS 2 /* ... which doubles this often while it proposes nothing; dsm_log asks at 128 anyway */
 #define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
