@@ -157,9 +157,9 @@ def _explain_break(cause: Cause, node: int, number: int) -> str:
         Cause.DIED: f"{_worker(number, node)} died",
         Cause.LEFT: f"{_worker(number, node)} exited while waiting",
         Cause.NODE_DIED: f"node {node} died, and one of the parties was running there",
-        Cause.STOPPED_WAITING: f"worker {number} on node {node} stopped waiting (timeout or interruption)",
-        Cause.RESET: f"worker {number} on node {node} reset the barrier",
-        Cause.ABORTED: f"worker {number} on node {node} aborted the barrier",
+        Cause.STOPPED_WAITING: f"a worker on node {node} stopped waiting (timeout or interruption)",
+        Cause.RESET: f"a worker on node {node} reset the barrier",
+        Cause.ABORTED: f"a worker on node {node} aborted the barrier",
     }.get(cause, "another party left before all had arrived")
     return f"{happened}. The barrier works again once every party has received this error"
 
