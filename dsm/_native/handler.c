@@ -29,7 +29,7 @@
 
 #define RESIDENT_PAGES 16                   /* this many resident OS pages in a row indicate a scan */
 #define NEIGHBOUR_BYTES (UINT64_C(4) << 20) /* a fault maps at most this many bytes, in one mprotect */
-#define CACHED_BYTES (UINT64_C(512) << 10)  /* ... and this many of holes, so that their zeros are still in the cache */
+#define CACHED_BYTES (UINT64_C(512) << 10)  /* the limit for new frames, whose zeros should stay in the cache */
 
 struct fault {
   struct dsm_region *region;
@@ -130,12 +130,13 @@ SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, u
 
 enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet */
 
-/* Find out whether a write to an unmapped page continues a scan, which would have left no holes behind. */
+/* Find out whether a write to an unmapped page continues a scan.  The pages before it must have frames, and enough
+ * pages after it must be granted for prepare_writes to help. */
 SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t page) {
   uint64_t offset = page << region->page_shift, behind = RESIDENT_PAGES * dsm_worker.os_page;
   uint64_t ahead = page + (behind >> region->page_shift);
   if (region->on_disk || offset < behind || ahead >= region->pages) return NO_SCAN;
-  if ((load_relaxed(&region->wanted[ahead]) & DSM_LEVEL) != DSM_WRITE) return NO_SCAN; /* saves the system call */
+  if ((load_relaxed(&region->wanted[ahead]) & DSM_LEVEL) != DSM_WRITE) return NO_SCAN;
   unsigned char is_resident[RESIDENT_PAGES + 1];
   if (mincore((void *)(region->address + offset - behind), behind + dsm_worker.os_page, is_resident)) return NO_SCAN;
   for (size_t i = 0; i < RESIDENT_PAGES; i++) {

@@ -148,6 +148,7 @@ static void drop_first(struct dsm_link *link) {
   if (!link->queue) link->tail = &link->queue;
   link->unread -= part->cost;
   link->referenced -= part->referenced;
+  /* Keep only a short copy of a message.  A part that refers to frames costs just its own size. */
   if (part->referenced || part->cost == sizeof *part || part->cost > SPARE_BYTES) {
     free(part);
   } else {

@@ -10,9 +10,9 @@
 
 #include <sys/mman.h>
 
-#define NEIGHBOUR_PAGES 1024 /* a fault maps at most this many pages of the same level */
-#define SLAB_BYTES (UINT64_C(2) << 20)      /* as in diskmap.py */
-#define RUN_PAGES 4096                      /* pages that dsm_lock_run locks in one call */
+#define NEIGHBOUR_PAGES 1024           /* a fault maps at most this many pages of the same level */
+#define SLAB_BYTES (UINT64_C(2) << 20) /* as in diskmap.py */
+#define RUN_PAGES 4096                 /* pages that dsm_lock_run locks in one call */
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page) {
   uint8_t old;

@@ -141,6 +141,6 @@ void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns) {
 
 void dsm_burst_end(struct dsm_burst *burst) {
   if (burst->slice == DSM_SLICE_FIXED || burst->slice == DSM_SLICE_SHORT) return;
-  if (burst->slice == DSM_SLICE_ON_TRIAL) burst->length = 0; /* or each command would change the slice twice */
+  if (burst->slice == DSM_SLICE_ON_TRIAL) burst->length = 0; /* polling did not help, so wait for a new burst */
   burst->slice = set_slice(SHORT_SLICE_NS) ? DSM_SLICE_SHORT : DSM_SLICE_FIXED;
 }

@@ -10,8 +10,8 @@
  */
 #include "roles.h"
 
-#define FAULT_BATCH 32   /* read-ahead sees random reads after this many ... */
-#define MOST_DOUBLINGS 2 /* ... which doubles this often while it proposes nothing; dsm_log asks at 128 anyway */
+#define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
+#define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
 #define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
