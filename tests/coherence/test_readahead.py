@@ -125,6 +125,12 @@ def test_dense_access_fetches_blocks_in_every_pass(is_same_order):
     assert walker.walk(shuffled(range(2048)))[0] < 2048 / 5
 
 
+def test_a_dense_block_lowers_the_threshold_only_for_its_neighbours():
+    before, after, distant = ([start + 7, start + 200, start + 90] for start in (0, 512, 768))
+    fetched = Walker().walk([*before, *shuffled(range(256, 512, 8)), *after, *distant])[1]
+    assert fetched == {*range(768), *distant}
+
+
 def test_a_small_working_set_fetches_a_small_block():
     assert Walker().walk([46, 32, 40, 36, 44, 34])[1] == set(range(32, 48))
 
