@@ -25,7 +25,7 @@
 #define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
 #define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
 #define LAST_RETRY 8192     /* ... to this one */
-#define LAST_WORK_NS 250000 /* a thread that computes for longer after a deferred page should not have waited */
+#define LAST_WORK_NS 100000 /* a thread that computes for longer after a deferred page should not have waited */
 #define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
 

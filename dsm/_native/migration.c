@@ -13,6 +13,7 @@
 #define MOST_STALL_NS 250000 /* on average for each task; then it is cheaper to fault than to wait for the holder */
 #define LONGEST_STALL_NS 1000000 /* counted between two events, because the holder may have been preempted */
 #define PAUSE_CALLS 512
+#define POPULATED_BYTES (256u << 10)
 
 static bool is_active(const struct dsm_migration *migration) {
   return migration->writes >= STEADY_WRITES && migration->idle_calls <= MOST_IDLE_CALLS && !migration->paused_calls;
@@ -41,6 +42,15 @@ void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now)
   plans->path->stand_until = is_atomic ? now + plans->timeout_ns : 0;
 }
 
+/* Allocating and mapping a single frame takes as long as a message, but much less in a batch. */
+static void populate_ahead(struct dsm_plans *plans, region_t *region) {
+  struct dsm_migration *migration = &plans->migration;
+  uint64_t page = migration->page + 1, count = MIN(POPULATED_BYTES / region->page_size, region->pages - page);
+  if (!count || migration->populated - page - 1 < count) return;
+  migration->populated = page + count;
+  perform(plans->path, DSM_DO_POPULATE, 0, region, &(message_t){.page = page, .count = (uint32_t)count});
+}
+
 /* If the writes move forwards, the next page travels along, so that its first writer finds it present. */
 static void request_pages(struct dsm_plans *plans, region_t *region) {
   struct dsm_short *path = plans->path;
@@ -65,7 +75,9 @@ void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   if (!migration->may_request || path->revocation_count) return;
   region_t *region = find_region(path, migration->region);
   if (!region || region->closed || !allows_bulk(path, region) || migration->page >= region->pages) return;
-  if (region->states[migration->page] != INVALID) return;
+  uint64_t count = MIN(1u + migration->advances, region->pages - migration->page);
+  if (!memchr(region->states + migration->page, INVALID, count)) return;
   migration->may_request = false;
+  if (migration->advances) populate_ahead(plans, region);
   request_pages(plans, region);
 }

@@ -68,6 +68,7 @@ struct dsm_migration {
   uint64_t region, page; /* of the latest write to a single page that was fetched */
   uint32_t writes;       /* in a row to that page or the one before */
   bool advances;         /* these writes have moved on to a next page */
+  uint64_t populated;    /* the end of the latest frames that were allocated ahead of them */
   bool may_request;
   uint32_t idle_calls, paused_calls;
   uint64_t called_at, stalled_since, stall_ns;

@@ -39,7 +39,8 @@ static uint8_t *frame_of(const region_t *region, uint64_t page) {
 
 /* The first access through the map costs a page fault, so the file is faster unless a plan keeps moving the page. */
 static bool prefers_map(const region_t *region, uint64_t page) {
-  return region->frames_fd >= 0 && region->notes[page] & DSM_NOTE_PLANNED && region->counters[DSM_COUNT_VERSIONS][page];
+  if (region->frames_fd < 0 || !(region->notes[page] & DSM_NOTE_PLANNED)) return false;
+  return region->counters[DSM_COUNT_VERSIONS][page] || region->notes[page] & DSM_NOTE_MIGRATORY;
 }
 
 static bool has_work(const struct dsm_short *path) {
@@ -140,6 +141,9 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
     case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
     case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
     case DSM_DO_DISCARD: discard(io, region, message); break;
+    case DSM_DO_POPULATE:
+      dsm_populate(frame_of(region, message->page), message->count * region->page_size, true);
+      break;
     case DSM_DO_WATCH: dsm_plans_watch(io->plans, region, message, argument); break;
     case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
     case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;

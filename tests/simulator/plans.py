@@ -68,7 +68,8 @@ class PlanningNode(ShortNode):
         self._habits: list[Access] = []
         self.performers |= {
             lib.DSM_DO_WATCH: self._watch,
-            lib.DSM_DO_PROBE: self._check_probe,
+            lib.DSM_DO_PROBE: self._check_pages,
+            lib.DSM_DO_POPULATE: self._check_pages,
             lib.DSM_DO_TAKE_USES: self._report_uses,
             lib.DSM_DO_END_PROBE: self._report_unused,
             lib.DSM_DO_RESUME: self._resume,
@@ -235,7 +236,8 @@ class PlanningNode(ShortNode):
     # -- findings ----------------------------------------------------------------------------------------
 
     def _perform(self, path: Any, effect: Any) -> bool:
-        if effect.kind in (lib.DSM_DO_PROBE, lib.DSM_DO_END_PROBE):  # their messages name only the pages
+        # The messages of these effects name only the pages.
+        if effect.kind in (lib.DSM_DO_PROBE, lib.DSM_DO_END_PROBE, lib.DSM_DO_POPULATE):
             effect.message.region = effect.region.number
         return super()._perform(path, effect)
 
@@ -244,9 +246,9 @@ class PlanningNode(ShortNode):
         run = {"page": pages.page, "count": pages.count, "flags": pages.flags}
         lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_short_message *", run), window)
 
-    def _check_probe(self, pages: Message, _: int) -> None:
-        if not 0 < pages.count <= self.live(pages.region, "a probe").pages - pages.page:
-            raise Violation(f"node {self.number}: C probes pages {pages.page}+{pages.count}")
+    def _check_pages(self, pages: Message, _: int) -> None:
+        if not 0 < pages.count <= self.live(pages.region, "a hint").pages - pages.page:
+            raise Violation(f"node {self.number}: C names pages {pages.page}+{pages.count}")
 
     def _report_uses(self, *_: Any) -> None:
         random, habits = self.random, self._habits
@@ -257,7 +259,7 @@ class PlanningNode(ShortNode):
                 lib.dsm_plans_found(self.plans, lib.DSM_FOUND_USED, *access)
 
     def _report_unused(self, pages: Message, _: int) -> None:
-        self._check_probe(pages, 0)
+        self._check_pages(pages, 0)
         if self.random.random() < 0.2:
             page = pages.page + self.random.randrange(pages.count)
             write = bool(pages.flags & Flag.WRITE)
