@@ -120,7 +120,9 @@ int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
   return 0;
 }
 
-struct dsm_links *dsm_board_links(struct dsm_board *board) { return &board->links; }
+struct dsm_links *dsm_board_links(struct dsm_board *board) {
+  return &board->links;
+}
 
 uint32_t *dsm_board_interval(struct dsm_board *board) { return &board->interval; }
 
@@ -133,7 +135,9 @@ int dsm_board_add_path(struct dsm_board *board, void *state) {
   return 0;
 }
 
-struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) { return &board->members[worker]; }
+struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) {
+  return &board->members[worker];
+}
 
 /* ---- waiting ---- */
 
@@ -193,11 +197,11 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
 
 #define MOST_READY 63
 #define WAITING_SPIN_NS 500000 /* how long the manager polls while all its workers wait */
-#define RECHECK_NS 50000000
-#define POLL_EVERY 8    /* poll all sockets at least in every eighth pass, even if questions keep coming */
-#define DELAY_NS 30000  /* how long a delayed message waits for another one */
-#define SOON_NS 2000000 /* a timer that would expire needlessly within this time is set again */
-#define OWN_FDS 2       /* the bell and the timer */
+#define RECHECK_NS 5000000
+#define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
+#define DELAY_NS 30000 /* how long a delayed message waits for another one */
+#define SOON_NS 600000 /* a timer that would expire needlessly within this time is set again */
+#define OWN_FDS 2      /* the bell and the timer */
 
 /* The bell and the timer are edge-triggered, so they need not be read, which saves a system call. */
 static int use_epoll(struct dsm_board *board, int epoll_fd) {
@@ -271,14 +275,20 @@ static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
   return link->bytes_in != before || link->ended;
 }
 
+/* Over loopback, the peer's acknowledgements arrive on this processor, so a single sample proves nothing against it. */
+static bool runs_elsewhere(struct dsm_link *link) {
+  link->samples = (uint8_t)(link->samples << 1 | dsm_arrives_elsewhere(link->fd));
+  return link->samples;
+}
+
 static enum affinity affinity_of(struct dsm_board *board, uint64_t now) {
   if (now < board->affinity_checked + RECHECK_NS) return board->affinity;
   board->affinity_checked = now;
   board->affinity = UNCONFINED;
   for (uint32_t node = 0; node < board->links.nodes; node++) {
-    const struct dsm_link *link = board->links.by_node[node];
+    struct dsm_link *link = board->links.by_node[node];
     if (!link) continue;
-    if (!dsm_arrives_elsewhere(link->fd)) {
+    if (!runs_elsewhere(link)) {
       board->affinity = dsm_shares_one_processor(link->fd) ? ONE_SHARED_PROCESSOR : UNCONFINED;
       break;
     }
@@ -322,12 +332,24 @@ static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
   return board->count && affinity_of(board, now) == OWN_PROCESSORS;
 }
 
+/* On its node's own processors, the manager competes only with its workers, and all_are_waiting replaces its polling.
+ */
+static void adjust_priority(struct dsm_board *board, uint64_t pause_ns) {
+  bool was_raised = board->priority.is_raised;
+  if (affinity_of(board, board->idle_since + pause_ns) == OWN_PROCESSORS) {
+    dsm_priority_raise(&board->priority);
+  } else {
+    dsm_priority_paused(&board->priority, pause_ns);
+  }
+  if (board->priority.is_raised != was_raised) store_relaxed(&board->node->preempts, !was_raised);
+}
+
 static void end_pause(struct dsm_board *board, enum work work) {
   uint8_t *count = &board->long_pauses[board->last_work];
   if (board->idle_since) {
     uint64_t pause_ns = dsm_now() - board->idle_since;
     *count = (uint8_t)(pause_ns > board->spin_ns ? *count + (*count < 3) : *count - (*count > 0));
-    if (board->links.fds) dsm_priority_paused(&board->priority, pause_ns);
+    if (board->links.fds) adjust_priority(board, pause_ns);
   }
   board->idle_since = 0;
   board->last_work = work;

@@ -5,7 +5,8 @@
  * (sched-eevdf in the kernel's documentation).  Any thread may shorten its slice, but a larger share needs a privilege.
  *
  * With a short slice or a larger share, the manager also keeps the processor when it yields.  That slows down workers
- * that only wait for it.  So it raises its priority only while it has long pauses, in which workers probably compute.
+ * that only wait for it.  So it raises its priority only while it has long pauses, in which workers probably compute,
+ * or while its node has its own processors (manager.c).
  */
 #include "priority.h"
 #include "os.h"
@@ -85,7 +86,9 @@ bool dsm_shares_one_processor(int socket_fd) {
   return is_within_host(socket_fd) && !dsm_arrives_elsewhere(socket_fd);
 }
 
-static void raise_priority(struct dsm_priority *priority) {
+void dsm_priority_raise(struct dsm_priority *priority) {
+  priority->countdown = SHORT_PAUSES;
+  if (priority->is_raised) return;
   priority->is_raised = true;
   priority->has_nice = change(SHORT_SLICE_NS, 0, RAISED_NICE);
   if (priority->has_nice) {
@@ -105,7 +108,7 @@ void dsm_priority_restore(struct dsm_priority *priority) {
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns) {
   if (pause_ns >= LONG_PAUSE_NS) {
     if (SHORT_PAUSES - priority->countdown > CLOSE_PAUSES) priority->long_pauses = 0;
-    if (!priority->is_raised && ++priority->long_pauses == LONG_PAUSES) raise_priority(priority);
+    if (++priority->long_pauses == LONG_PAUSES) dsm_priority_raise(priority);
     priority->countdown = SHORT_PAUSES;
   } else if (priority->countdown && !--priority->countdown) {
     dsm_priority_restore(priority);

@@ -32,6 +32,7 @@ void dsm_burst_count(struct dsm_burst *burst, uint64_t pause_ns);
 void dsm_burst_end(struct dsm_burst *burst);
 /* The manager has had no work for this long. */
 void dsm_priority_paused(struct dsm_priority *priority, uint64_t pause_ns);
+void dsm_priority_raise(struct dsm_priority *priority);
 void dsm_priority_restore(struct dsm_priority *priority);
 /* True if the socket's latest packet was handled on a processor that this thread may not use.  So a sender on this
  * machine runs elsewhere, as the nodes of `dsm run` do. */

@@ -102,7 +102,7 @@ static void *serve(void *unused) {
       dsm_ring();
       uint64_t previous = last_work;
       last_work = dsm_now();
-      dsm_burst_count(&burst, last_work - previous);
+      if (!load_relaxed(&dsm_worker.node->preempts)) dsm_burst_count(&burst, last_work - previous);
       continue;
     }
     uint64_t now = dsm_now();

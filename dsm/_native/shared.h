@@ -207,6 +207,7 @@ struct dsm_node_board {
   uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Atomic uint32_t has_peers;             /* this node has had a link to another one */
+  _Atomic uint32_t preempts;              /* the manager has raised its priority, because workers may compute */
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];

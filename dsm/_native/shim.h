@@ -98,6 +98,7 @@ struct dsm_link {
   _Bool blocked;       /* the socket is full, or there is none yet */
   _Bool is_awaited;    /* Python wants to know when the queue is empty */
   int send_error;      /* EOVERFLOW: the queue was too long */
+  uint8_t samples;     /* the latest results of dsm_arrives_elsewhere, a bit each */
 };
 
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
@@ -161,6 +162,9 @@ int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t cou
 int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited);
 /* Find out whether workers use these pages, in aligned pieces of 1 << order pages (shared.h). */
 void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order);
+/* Count the consecutive pages from `page` up or down to `last` that are writable, or were until another node read them.
+ * Returns 0 unless `page` itself was downgraded in this way. */
+uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last);
 /* Store 1 for each page that was probed and that no worker has used since, otherwise 0. */
 void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
 /* End the probe of a page.  True if it had one, and no worker has used its piece. */

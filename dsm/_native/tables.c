@@ -23,6 +23,7 @@ struct dsm_tables {
   _Atomic uint64_t *expiries; /* NULL: none */
   struct dsm_gate *gate;
   struct sharer *sharers;
+  bool is_downgraded[]; /* for each page: its latest revocation took only the write access */
 };
 
 /* ---- tables ---- */
@@ -31,7 +32,7 @@ uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES
 
 struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint64_t pages, int wanted_fd,
                                   int expires) {
-  struct dsm_tables *tables = calloc(1, sizeof *tables);
+  struct dsm_tables *tables = calloc(1, sizeof *tables + pages);
   if (!tables) return NULL;
   tables->board = board;
   tables->region = region;
@@ -103,6 +104,15 @@ void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, u
   }
 }
 
+uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last) {
+  uint64_t count = 0, step = last < page ? UINT64_MAX : 1;
+  for (uint64_t p = page; p != last + step && p < tables->pages; p += step, count++) {
+    bool is_writable = (load_relaxed(&tables->wanted[p]) & DSM_LEVEL) == DSM_WRITE;
+    if (!tables->is_downgraded[p] && (p == page || !is_writable)) break;
+  }
+  return count;
+}
+
 bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
   if (!(load_relaxed(&tables->wanted[page]) & DSM_PROBE)) return false;
   return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;
@@ -167,8 +177,10 @@ static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_
 
 static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   for (uint64_t p = page; p < page + count; p++) {
+    uint8_t wanted = load_relaxed(&tables->wanted[p]);
+    if ((wanted & DSM_LEVEL) > level) tables->is_downgraded[p] = level == DSM_READ;
     /* Levels are nested sets of bits.  This also clears the mark. */
-    store_release(&tables->wanted[p], load_relaxed(&tables->wanted[p]) & (uint8_t)(level | DSM_PROBE));
+    store_release(&tables->wanted[p], wanted & (uint8_t)(level | DSM_PROBE));
   }
 }
 

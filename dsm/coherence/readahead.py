@@ -146,6 +146,10 @@ class ReadAhead:
                     if isinstance(stream, Scan):
                         stream.declined(page)
 
+    def end_writes(self, worker: int) -> None:
+        """Drop the stream of a worker's latest write fault."""
+        del self._trails[True][worker].streams[:1]
+
     def forget(self, worker: int) -> None:
         """Drop the streams of a worker that has left."""
         for trails in self._trails:

@@ -299,7 +299,19 @@ class Handover:
             if not write or calls == self.native.trails[worker].calls:
                 # In `a += 1`, the next pages are unused only because their reads are still ahead.
                 is_update = write and region.read_ahead.is_reading(page, worker, calls)
+                if write and len(runs) == 1:
+                    runs = self._stop_at_border(region, page, worker, runs)
                 self._propose(number, runs, write, None if is_update else page)
+
+    def _stop_at_border(self, region: AnyRegion, page: int, worker: int, runs: Proposal) -> Proposal:
+        """End a scan that rewrites this node's pages where those of another writer begin."""
+        [(start, count, _)] = runs
+        furthest = max(0, start if start < page else start + count - 1)
+        reach = self.rewritable(region.number, page, furthest)
+        if not 0 < reach <= abs(furthest - page):
+            return runs
+        region.read_ahead.end_writes(worker)
+        return [(page + 1 - reach if start < page else page, reach, -1)]
 
     def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
         """Queue read-ahead.  Skip the pages that it has fetched in vain, unless `cause` is one of them."""
@@ -316,6 +328,10 @@ class Handover:
     def unused(self, region: int, page: int, count: int) -> bytes:
         """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
         return bytes(count)
+
+    def rewritable(self, region: int, page: int, last: int) -> int:
+        """Count the consecutive pages from `page` towards `last` whose latest writer is this node."""
+        return 0
 
     def _request_proposals(self, now: int) -> None:
         proposals, self._proposals = self._proposals, []

@@ -90,6 +90,10 @@ class ShortPages(Handover):
         lib.dsm_read_probes(self.regions[region].native.tables, page, count, probes)
         return bytes(ffi.buffer(probes))
 
+    def rewritable(self, region: int, page: int, last: int) -> int:
+        """Count the consecutive pages from `page` towards `last` whose latest writer is this node."""
+        return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
+
     def _before_wait(self) -> None:
         conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
         if conditions != self._conditions:
