@@ -67,6 +67,12 @@ SIGNAL_SAFE void dsm_reduce_access(struct dsm_region *region, uint64_t page, uin
 
 /* ---- running commands ---- */
 
+SIGNAL_SAFE static void run_and_leave(struct dsm_region *region, const struct dsm_command *command) {
+  dsm_widen_downgrade(region, command->page, command->count);
+  dsm_reduce_access(region, command->page, command->count, dsm_now());
+  dsm_region_leave(region);
+}
+
 /* Under dsm_lock, a region is either open or completely closed.  A closed one has no maps, so there is nothing to
  * revoke. */
 static void run_command(const struct dsm_command *command) {
@@ -74,17 +80,14 @@ static void run_command(const struct dsm_command *command) {
   struct dsm_region *region = dsm_registry_number(command->region);
   bool entered = region && dsm_region_enter(region, DSM_OPEN);
   pthread_mutex_unlock(&dsm_worker.mutex);
-  if (!entered) return;
-  dsm_reduce_access(region, command->page, command->count, dsm_now());
-  dsm_region_leave(region);
+  if (entered) run_and_leave(region, command);
 }
 
 /* A polling thread may be in a signal handler, so it cannot take dsm_lock.  False: the region may be closing. */
 SIGNAL_SAFE static bool try_command(const struct dsm_command *command) {
   struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[command->region % DSM_RECENT_REGIONS]);
   if (!region || region->number != command->region || !dsm_region_enter(region, DSM_OPEN)) return false;
-  dsm_reduce_access(region, command->page, command->count, dsm_now());
-  dsm_region_leave(region);
+  run_and_leave(region, command);
   return true;
 }
 

@@ -4,11 +4,17 @@
  *   - When a thread is done with pages that another node will probably take next, it drops its access to them in
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
+ *   - If the same pages are back when a thread gets its next grant, it maps them, which saves a signal.
+ *   - While other nodes keep reading a region that this worker has stopped writing, it drops write access around the
+ *     pages that they ask for.
  */
 #include "worker.h"
 
 #define SHORT_RUN 16
 #define KEPT_RELEASES 8
+#define EXACT_DOWNGRADES 3                /* after a write fault; further ones also cover the pages around them ... */
+#define FIRST_REACH (UINT64_C(256) << 10) /* ... up to this distance in bytes, which then doubles ... */
+#define MOST_DOUBLINGS 5                  /* ... this often */
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
   struct dsm_worker_board *board = dsm_worker.board;
@@ -31,43 +37,65 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
   store_release(&dsm_worker.passing_locked, 0);
 }
 
-/* The level that a page's hint suggests; the level of its locked byte `applied` if there is nothing to drop. */
-static uint8_t suggested(struct dsm_region *region, uint64_t page, uint8_t applied) {
-  uint8_t hint = applied & (DSM_PINNED | DSM_POISONED) ? 0 : load_relaxed(&region->wanted[page]) & DSM_RELEASE_HINTS;
-  return applied & (hint & DSM_LEAVES ? DSM_NONE : hint ? DSM_READ : DSM_LEVEL);
+/* ---- changing access in advance ---- */
+
+/* Returns the level that a page should have instead of `level`. */
+typedef uint8_t guess_t(struct dsm_region *region, uint64_t page, uint8_t level);
+
+SIGNAL_SAFE static uint8_t at_release(struct dsm_region *region, uint64_t page, uint8_t level) {
+  uint8_t hint = load_relaxed(&region->wanted[page]) & DSM_RELEASE_HINTS;
+  return level & (hint & DSM_LEAVES ? DSM_NONE : hint ? DSM_READ : DSM_LEVEL);
 }
 
-static void drop_access(struct dsm_region *region, uint64_t page, uint64_t end) {
-  while (page < end) {
+/* A page has a hint again only if it has come back.  With a probe or a mark, its first use must fault. */
+SIGNAL_SAFE static uint8_t at_grant(struct dsm_region *region, uint64_t page, uint8_t level) {
+  uint8_t wanted = load_relaxed(&region->wanted[page]);
+  if (!(wanted & DSM_RELEASE_HINTS) || wanted & (DSM_PROBE | DSM_MARK)) return level;
+  return level | dsm_wanted_level(region, page, DSM_NEVER);
+}
+
+SIGNAL_SAFE static uint8_t near_downgrade(struct dsm_region *region, uint64_t page, uint8_t level) {
+  return level & DSM_READ;
+}
+
+SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uint8_t applied, guess_t *guess) {
+  return applied & (DSM_PINNED | DSM_POISONED) ? applied & DSM_LEVEL : guess(region, page, applied & DSM_LEVEL);
+}
+
+/* Find the next page that seems to need a change, without locking it. */
+SIGNAL_SAFE static uint64_t next_change(struct dsm_region *region, uint64_t page, uint64_t end, guess_t *guess) {
+  for (; page < end; page++) {
+    uint8_t applied = load_relaxed(&region->applied[page]);
+    if (guessed(region, page, applied, guess) != (applied & DSM_LEVEL)) break;
+  }
+  return page;
+}
+
+SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, uint64_t end, guess_t *guess) {
+  while ((page = next_change(region, page, end, guess)) < end) {
     uint64_t first = page++;
-    uint8_t applied = dsm_page_lock(region, first), level = suggested(region, first, applied);
+    uint8_t applied = dsm_page_lock(region, first), level = guessed(region, first, applied, guess);
     if (level == (applied & DSM_LEVEL)) {
       dsm_page_unlock(region, first, applied);
       continue;
     }
     for (; page < end; page++) {
       uint8_t next = dsm_page_lock(region, page);
-      if (next == applied && suggested(region, page, next) == level) continue;
+      if ((next & DSM_LEVEL) != level && guessed(region, page, next, guess) == level) continue;
       dsm_page_unlock(region, page, next);
       break;
     }
     /* Only once, or a program that keeps using the pages would pay for each of its calls. */
-    for (uint64_t p = first; p < page; p++) atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_RELEASE_HINTS);
+    for (uint64_t p = first; guess == at_release && p < page; p++) {
+      atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_RELEASE_HINTS);
+    }
     dsm_change_access(region, first, page, level, -1);
   }
 }
 
-static bool has_access_to_drop(struct dsm_region *region, uint64_t page, uint64_t end) {
-  for (; page < end; page++) {
-    uint8_t applied = load_relaxed(&region->applied[page]);
-    if (suggested(region, page, applied) != (applied & DSM_LEVEL)) return true;
-  }
-  return false;
-}
-
 /* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
  * blocked only to lock pages: a handler that faults before that skips the list, and can enter the region too. */
-void dsm_drop_passing(void) {
+static void change_passing(guess_t *guess) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   sigset_t mask;
   bool is_blocked = false;
@@ -75,16 +103,31 @@ void dsm_drop_passing(void) {
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
     struct dsm_passing run = dsm_worker.passing[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
-    if (has_access_to_drop(run.region, run.page, run.end)) {
+    if (next_change(run.region, run.page, run.end, guess) < run.end) {
       if (!is_blocked) dsm_block_signals(&mask);
       is_blocked = true;
-      drop_access(run.region, run.page, run.end);
+      apply_guess(run.region, run.page, run.end, guess);
+      run.releases = 0;
     }
     dsm_region_leave(run.region);
-    bool is_kept = run.end - run.page <= SHORT_RUN && ++run.releases < KEPT_RELEASES && kept < DSM_PASSING_RUNS / 2;
-    if (is_kept) dsm_worker.passing[kept++] = run;
+    bool is_short = run.end - run.page <= SHORT_RUN && kept < DSM_PASSING_RUNS / 2;
+    if (guess == at_grant || (is_short && ++run.releases <= KEPT_RELEASES)) dsm_worker.passing[kept++] = run;
   }
   store_relaxed(&dsm_worker.passing_count, kept);
   store_release(&dsm_worker.passing_locked, 0);
   if (is_blocked) dsm_restore_signals(&mask);
+}
+
+void dsm_drop_passing(void) { change_passing(at_release); }
+
+void dsm_map_passing(void) { change_passing(at_grant); }
+
+SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {
+  if (page >= region->pages || region->on_disk || region->expiries) return;
+  if (dsm_wanted_level(region, page, 0) != DSM_READ) return;
+  uint32_t earlier = load_relaxed(&region->downgrades);
+  store_relaxed(&region->downgrades, earlier + (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS));
+  if (earlier < EXACT_DOWNGRADES) return;
+  uint64_t reach = FIRST_REACH << (earlier - EXACT_DOWNGRADES) >> region->page_shift, end = page + count + reach;
+  apply_guess(region, page > reach ? page - reach : 0, end < region->pages ? end : region->pages, near_downgrade);
 }

@@ -279,10 +279,15 @@ int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t
 
 int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
   uint32_t generation = load_ordered(&dsm_worker.generation), slot;
-  if (find_slot(call, generation, &slot)) return dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
-  *status = load_relaxed(&dsm_worker.status_closed);
-  *result = 0;
-  return 1;
+  if (!find_slot(call, generation, &slot)) {
+    *status = load_relaxed(&dsm_worker.status_closed);
+    *result = 0;
+    return 1;
+  }
+  int outcome = dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
+  bool has_answer = outcome == 1 && !*status && dsm_worker.board;
+  if (has_answer && dsm_is_among(dsm_worker.board->slots[slot].op, DSM_WAITING_CALLS)) dsm_map_passing();
+  return outcome;
 }
 
 void dsm_call_end(uint32_t call) {

@@ -84,6 +84,7 @@ struct dsm_region {
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
+  _Atomic uint32_t downgrades;      /* commands since the latest write fault or prefetch (hints.c) */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages; more after a refusal */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
@@ -231,6 +232,9 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
 SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
 void dsm_drop_passing(void); /* before a call that releases memory */
+void dsm_map_passing(void);  /* after a grant */
+/* Call this before running a command for these pages of a region that was entered. */
+SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
 
 /* ---- maps.c ---- */
 
