@@ -19,15 +19,15 @@
 #define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16
-#define MOST_FAILURES 3     /* after so many in a row, a run is not requested early until the next retry */
-#define MOST_CREDIT 16      /* a run's successes excuse later failures, which may be due to a busy machine ... */
-#define FAILURE_CREDIT 2    /* ... at this rate */
-#define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
-#define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
-#define LAST_RETRY 8192     /* ... to this one */
-#define LAST_WORK_NS 100000 /* a thread that computes for longer after a deferred page should not have waited */
-#define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
-#define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
+#define MOST_FAILURES 3    /* after so many in a row, a run is not requested early until the next retry */
+#define MOST_CREDIT 16     /* a run's successes excuse later failures, which may be due to a busy machine ... */
+#define FAILURE_CREDIT 2   /* ... at this rate */
+#define MOST_LOSSES 8      /* in a step, or the roots of two barriers could take a page from each other forever */
+#define FIRST_RETRY 512    /* all nodes retry in the same rounds, whose distances double from this one ... */
+#define LAST_RETRY 8192    /* ... to this one */
+#define LAST_WORK_NS 75000 /* a thread that computes for longer after a deferred page should not have waited */
+#define GATHER_NS 200000   /* how long a barrier's message waits for revocations */
+#define MARGIN_NS 1000000  /* added to each estimate of a step's duration */
 
 typedef struct dsm_planned_run run_t;
 

@@ -5,16 +5,16 @@
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
  *   - If the same pages are back when a thread gets its next grant, it maps them, which saves a signal.
- *   - While other nodes keep reading a region that this worker has stopped writing, it drops write access around the
+ *   - While other nodes keep reading a region without write faults in this worker, it drops write access around the
  *     pages that they ask for.
  */
 #include "worker.h"
 
 #define SHORT_RUN 16
 #define KEPT_RELEASES 8
-#define EXACT_DOWNGRADES 3                /* after a write fault; further ones also cover the pages around them ... */
-#define FIRST_REACH (UINT64_C(256) << 10) /* ... up to this distance in bytes, which then doubles ... */
-#define MOST_DOUBLINGS 5                  /* ... this often */
+#define EXACT_DOWNGRADES 3                /* after a write fault, this many are not widened */
+#define FIRST_REACH (UINT64_C(256) << 10) /* bytes that the next one adds on either side */
+#define MOST_DOUBLINGS 5                  /* of that reach */
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
   struct dsm_worker_board *board = dsm_worker.board;
@@ -39,54 +39,45 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
 
 /* ---- changing access in advance ---- */
 
-/* Returns the level that a page should have instead of `level`. */
-typedef uint8_t guess_t(struct dsm_region *region, uint64_t page, uint8_t level);
+enum occasion { AT_RELEASE, AT_GRANT, NEAR_DOWNGRADE };
 
-SIGNAL_SAFE static uint8_t at_release(struct dsm_region *region, uint64_t page, uint8_t level) {
-  uint8_t hint = load_relaxed(&region->wanted[page]) & DSM_RELEASE_HINTS;
-  return level & (hint & DSM_LEAVES ? DSM_NONE : hint ? DSM_READ : DSM_LEVEL);
-}
-
-/* A page has a hint again only if it has come back.  With a probe or a mark, its first use must fault. */
-SIGNAL_SAFE static uint8_t at_grant(struct dsm_region *region, uint64_t page, uint8_t level) {
+/* The level that a page with the byte `applied` will probably need next. */
+SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uint8_t applied, enum occasion when) {
+  uint8_t level = applied & DSM_LEVEL;
+  if (applied & (DSM_PINNED | DSM_POISONED)) return level;
+  if (when == NEAR_DOWNGRADE) return level & DSM_READ;
   uint8_t wanted = load_relaxed(&region->wanted[page]);
-  if (!(wanted & DSM_RELEASE_HINTS) || wanted & (DSM_PROBE | DSM_MARK)) return level;
-  return level | dsm_wanted_level(region, page, DSM_NEVER);
-}
-
-SIGNAL_SAFE static uint8_t near_downgrade(struct dsm_region *region, uint64_t page, uint8_t level) {
-  return level & DSM_READ;
-}
-
-SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uint8_t applied, guess_t *guess) {
-  return applied & (DSM_PINNED | DSM_POISONED) ? applied & DSM_LEVEL : guess(region, page, applied & DSM_LEVEL);
+  if (!(wanted & DSM_RELEASE_HINTS)) return level;
+  if (when == AT_RELEASE) return wanted & DSM_LEAVES ? DSM_NONE : level & DSM_READ;
+  /* A new hint suggests that the page has come back.  With a probe or a mark, its first use must fault. */
+  return wanted & (DSM_PROBE | DSM_MARK) ? level : level | dsm_wanted_level(region, page, DSM_NEVER);
 }
 
 /* Find the next page that seems to need a change, without locking it. */
-SIGNAL_SAFE static uint64_t next_change(struct dsm_region *region, uint64_t page, uint64_t end, guess_t *guess) {
+SIGNAL_SAFE static uint64_t next_change(struct dsm_region *region, uint64_t page, uint64_t end, enum occasion when) {
   for (; page < end; page++) {
     uint8_t applied = load_relaxed(&region->applied[page]);
-    if (guessed(region, page, applied, guess) != (applied & DSM_LEVEL)) break;
+    if (guessed(region, page, applied, when) != (applied & DSM_LEVEL)) break;
   }
   return page;
 }
 
-SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, uint64_t end, guess_t *guess) {
-  while ((page = next_change(region, page, end, guess)) < end) {
+SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, uint64_t end, enum occasion when) {
+  while ((page = next_change(region, page, end, when)) < end) {
     uint64_t first = page++;
-    uint8_t applied = dsm_page_lock(region, first), level = guessed(region, first, applied, guess);
+    uint8_t applied = dsm_page_lock(region, first), level = guessed(region, first, applied, when);
     if (level == (applied & DSM_LEVEL)) {
       dsm_page_unlock(region, first, applied);
       continue;
     }
     for (; page < end; page++) {
       uint8_t next = dsm_page_lock(region, page);
-      if ((next & DSM_LEVEL) != level && guessed(region, page, next, guess) == level) continue;
+      if ((next & DSM_LEVEL) != level && guessed(region, page, next, when) == level) continue;
       dsm_page_unlock(region, page, next);
       break;
     }
     /* Only once, or a program that keeps using the pages would pay for each of its calls. */
-    for (uint64_t p = first; guess == at_release && p < page; p++) {
+    for (uint64_t p = first; when == AT_RELEASE && p < page; p++) {
       atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_RELEASE_HINTS);
     }
     dsm_change_access(region, first, page, level, -1);
@@ -95,7 +86,7 @@ SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, ui
 
 /* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
  * blocked only to lock pages: a handler that faults before that skips the list, and can enter the region too. */
-static void change_passing(guess_t *guess) {
+static void change_passing(enum occasion when) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   sigset_t mask;
   bool is_blocked = false;
@@ -103,31 +94,33 @@ static void change_passing(guess_t *guess) {
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
     struct dsm_passing run = dsm_worker.passing[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
-    if (next_change(run.region, run.page, run.end, guess) < run.end) {
+    if (next_change(run.region, run.page, run.end, when) < run.end) {
       if (!is_blocked) dsm_block_signals(&mask);
       is_blocked = true;
-      apply_guess(run.region, run.page, run.end, guess);
+      apply_guess(run.region, run.page, run.end, when);
       run.releases = 0;
     }
     dsm_region_leave(run.region);
     bool is_short = run.end - run.page <= SHORT_RUN && kept < DSM_PASSING_RUNS / 2;
-    if (guess == at_grant || (is_short && ++run.releases <= KEPT_RELEASES)) dsm_worker.passing[kept++] = run;
+    if (when == AT_GRANT || (is_short && ++run.releases <= KEPT_RELEASES)) dsm_worker.passing[kept++] = run;
   }
   store_relaxed(&dsm_worker.passing_count, kept);
   store_release(&dsm_worker.passing_locked, 0);
   if (is_blocked) dsm_restore_signals(&mask);
 }
 
-void dsm_drop_passing(void) { change_passing(at_release); }
+void dsm_drop_passing(void) { change_passing(AT_RELEASE); }
 
-void dsm_map_passing(void) { change_passing(at_grant); }
+void dsm_map_passing(void) { change_passing(AT_GRANT); }
 
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {
   if (page >= region->pages || region->on_disk || region->expiries) return;
   if (dsm_wanted_level(region, page, 0) != DSM_READ) return;
   uint32_t earlier = load_relaxed(&region->downgrades);
-  store_relaxed(&region->downgrades, earlier + (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS));
+  if (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS) add_relaxed(&region->downgrades, 1);
   if (earlier < EXACT_DOWNGRADES) return;
-  uint64_t reach = FIRST_REACH << (earlier - EXACT_DOWNGRADES) >> region->page_shift, end = page + count + reach;
-  apply_guess(region, page > reach ? page - reach : 0, end < region->pages ? end : region->pages, near_downgrade);
+  /* The command may span gaps that stay writable, so widen only its ends. */
+  uint64_t reach = FIRST_REACH << (earlier - EXACT_DOWNGRADES) >> region->page_shift, end = page + count;
+  apply_guess(region, page > reach ? page - reach : 0, page + 1, NEAR_DOWNGRADE);
+  apply_guess(region, end, end + reach < region->pages ? end + reach : region->pages, NEAR_DOWNGRADE);
 }

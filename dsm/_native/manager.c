@@ -120,9 +120,7 @@ int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
   return 0;
 }
 
-struct dsm_links *dsm_board_links(struct dsm_board *board) {
-  return &board->links;
-}
+struct dsm_links *dsm_board_links(struct dsm_board *board) { return &board->links; }
 
 uint32_t *dsm_board_interval(struct dsm_board *board) { return &board->interval; }
 
@@ -135,9 +133,7 @@ int dsm_board_add_path(struct dsm_board *board, void *state) {
   return 0;
 }
 
-struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) {
-  return &board->members[worker];
-}
+struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) { return &board->members[worker]; }
 
 /* ---- waiting ---- */
 
@@ -275,7 +271,7 @@ static int transfer_from(struct dsm_link *link, struct epoll_event *ready) {
   return link->bytes_in != before || link->ended;
 }
 
-/* Over loopback, the peer's acknowledgements arrive on this processor, so a single sample proves nothing against it. */
+/* Acknowledgements over loopback arrive on this processor, so one sample does not show that the peer runs here. */
 static bool runs_elsewhere(struct dsm_link *link) {
   link->samples = (uint8_t)(link->samples << 1 | dsm_arrives_elsewhere(link->fd));
   return link->samples;
@@ -332,8 +328,7 @@ static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
   return board->count && affinity_of(board, now) == OWN_PROCESSORS;
 }
 
-/* On its node's own processors, the manager competes only with its workers, and all_are_waiting replaces its polling.
- */
+/* On its own processors, the manager competes only with its workers, and all_are_waiting replaces its polling. */
 static void adjust_priority(struct dsm_board *board, uint64_t pause_ns) {
   bool was_raised = board->priority.is_raised;
   if (affinity_of(board, board->idle_since + pause_ns) == OWN_PROCESSORS) {

@@ -24,6 +24,7 @@ void dsm_migration_wrote(struct dsm_plans *plans, uint64_t region, uint64_t page
   if (region != migration->region || page - migration->page > 1) migration->writes = migration->advances = 0;
   migration->advances |= migration->writes && page != migration->page;
   migration->writes += migration->writes < STEADY_WRITES;
+  if (region != migration->region) migration->populated = 0;
   migration->region = region;
   migration->page = page;
   migration->idle_calls = 0;
@@ -46,7 +47,7 @@ void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now)
 static void populate_ahead(struct dsm_plans *plans, region_t *region) {
   struct dsm_migration *migration = &plans->migration;
   uint64_t page = migration->page + 1, count = MIN(POPULATED_BYTES / region->page_size, region->pages - page);
-  if (!count || migration->populated - page - 1 < count) return;
+  if (!count || (page < migration->populated && migration->populated <= page + count)) return;
   migration->populated = page + count;
   perform(plans->path, DSM_DO_POPULATE, 0, region, &(message_t){.page = page, .count = (uint32_t)count});
 }
@@ -75,8 +76,7 @@ void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   if (!migration->may_request || path->revocation_count) return;
   region_t *region = find_region(path, migration->region);
   if (!region || region->closed || !allows_bulk(path, region) || migration->page >= region->pages) return;
-  uint64_t count = MIN(1u + migration->advances, region->pages - migration->page);
-  if (!memchr(region->states + migration->page, INVALID, count)) return;
+  if (region->states[migration->page] != INVALID) return;
   migration->may_request = false;
   if (migration->advances) populate_ahead(plans, region);
   request_pages(plans, region);

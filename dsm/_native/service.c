@@ -114,6 +114,7 @@ static void *serve(void *unused) {
     }
     /* With a short slice, polling would delay the worker. */
     bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
+    may_poll &= burst.slice == DSM_SLICE_FIXED || !load_relaxed(&dsm_worker.node->preempts);
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
     dsm_burst_end(&burst);
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);

@@ -84,7 +84,7 @@ struct dsm_region {
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
-  _Atomic uint32_t downgrades;      /* commands since the latest write fault or prefetch (hints.c) */
+  _Atomic uint32_t downgrades;      /* since the latest write fault or prefetch (hints.c) */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages; more after a refusal */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
@@ -97,7 +97,7 @@ struct dsm_region {
 struct dsm_passing {
   struct dsm_region *region;
   uint64_t page, end;
-  uint32_t releases; /* since then */
+  uint32_t releases; /* since their access last changed */
 };
 
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h

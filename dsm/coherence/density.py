@@ -2,7 +2,7 @@
 
 Blocks are aligned and have three sizes.  A block of n pages is dense after faults on 1.5 √n different pages:
 6 of 16, 12 of 64, or 24 of 256.  A working set rarely ends at the border of a block, so the neighbours of a
-dense block of the largest size need only an eighth as many.
+dense block of the largest size need only three.
 
 Two rules keep a node from fetching contended pages over and over:
 
@@ -21,8 +21,8 @@ from dsm.limits import DENSE_BLOCK_BYTES
 
 #: Maximum number of blocks of the largest size to keep track of.
 _MAX_BLOCKS = 8192
-#: Next to a dense block, each fault counts this many times.
-_NEIGHBOUR_WEIGHT = 8
+#: Next to a dense block, this many faults are enough.
+_NEIGHBOUR_FAULTS = 3
 _ONES = re.compile("1+")
 
 
@@ -86,7 +86,7 @@ class Density:
         start, (size, enough) = page - offset, levels[0]
         if count >= enough:
             return self._spread(start)
-        if block.is_near_dense and count * _NEIGHBOUR_WEIGHT >= enough:
+        if block.is_near_dense and count >= _NEIGHBOUR_FAULTS:
             return block.propose(start, _mask(0, size))
         for pages, enough in levels[1:]:
             if count >= enough:
@@ -98,12 +98,12 @@ class Density:
 
     def _spread(self, start: int) -> Proposal:
         """Propose a dense block of the largest size, and those of its neighbours that have enough faults."""
-        size, enough = self._levels[0]
+        size = self._levels[0][0]
         runs = []
         for each in start, start - size, start + size:
             block = self._blocks.setdefault(each, _BlockFaults())
             block.is_near_dense = True
-            if block.counted.bit_count() * _NEIGHBOUR_WEIGHT >= enough:
+            if block.counted.bit_count() >= _NEIGHBOUR_FAULTS:
                 runs += block.propose(each, _mask(0, size))
         return runs
 

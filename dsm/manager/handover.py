@@ -308,10 +308,11 @@ class Handover:
         [(start, count, _)] = runs
         furthest = max(0, start if start < page else start + count - 1)
         reach = self.rewritable(region.number, page, furthest)
-        if not 0 < reach <= abs(furthest - page):
+        if count <= 0 or not 0 < reach <= abs(furthest - page):
             return runs
         region.read_ahead.end_writes(worker)
-        return [(page + 1 - reach if start < page else page, reach, -1)]
+        low, end = max(start, page + 1 - reach), min(start + count, page + reach)
+        return [(low, end - low, -1)] if low < end else []
 
     def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
         """Queue read-ahead.  Skip the pages that it has fetched in vain, unless `cause` is one of them."""
@@ -330,7 +331,7 @@ class Handover:
         return bytes(count)
 
     def rewritable(self, region: int, page: int, last: int) -> int:
-        """Count the consecutive pages from `page` towards `last` whose latest writer is this node."""
+        """Count the consecutive pages from `page` towards `last` that this node could write to last."""
         return 0
 
     def _request_proposals(self, now: int) -> None:

@@ -91,7 +91,7 @@ class ShortPages(Handover):
         return bytes(ffi.buffer(probes))
 
     def rewritable(self, region: int, page: int, last: int) -> int:
-        """Count the consecutive pages from `page` towards `last` whose latest writer is this node."""
+        """Count the consecutive pages from `page` towards `last` that this node could write to last."""
         return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
 
     def _before_wait(self) -> None:
