@@ -12,7 +12,7 @@
 
 #define SHORT_RUN 16
 #define KEPT_RELEASES 8
-#define EXACT_DOWNGRADES 3                /* after a write fault, this many are not widened */
+#define EXACT_DOWNGRADES 4                /* not widened after a write fault; one revocation may have as many */
 #define FIRST_REACH (UINT64_C(256) << 10) /* bytes that the next one adds on either side */
 #define MOST_DOUBLINGS 5                  /* of that reach */
 
