@@ -268,9 +268,9 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
     dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0);
     return;
   }
-  if (fault->need == DSM_WRITE) store_relaxed(&fault->region->downgrades, 0);
   bool marked = false;
   enum outcome outcome = map_page(fault->region, fault->page, fault->need, &marked);
+  if (fault->need == DSM_WRITE) dsm_stop_widening(fault->region, outcome == MAPPED);
   if (outcome == NOT_WANTED) {
     ask_manager(fault);
     return;

@@ -15,6 +15,8 @@
 #define EXACT_DOWNGRADES 4                /* not widened after a write fault; one revocation may have as many */
 #define FIRST_REACH (UINT64_C(256) << 10) /* bytes that the next one adds on either side */
 #define MOST_DOUBLINGS 5                  /* of that reach */
+#define PENALTY 4                         /* further exact downgrades for each fault that widening may have caused */
+#define MOST_PENALTY 4096
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
   struct dsm_worker_board *board = dsm_worker.board;
@@ -116,11 +118,19 @@ void dsm_map_passing(void) { change_passing(AT_GRANT); }
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {
   if (page >= region->pages || region->on_disk || region->expiries) return;
   if (dsm_wanted_level(region, page, 0) != DSM_READ) return;
-  uint32_t earlier = load_relaxed(&region->downgrades);
-  if (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS) add_relaxed(&region->downgrades, 1);
+  int32_t earlier = load_relaxed(&region->downgrades);
+  if (earlier < EXACT_DOWNGRADES + MOST_DOUBLINGS) store_relaxed(&region->downgrades, earlier + 1);
   if (earlier < EXACT_DOWNGRADES) return;
+  store_relaxed(&region->has_widened, true);
   /* The command may span gaps that stay writable, so widen only its ends. */
   uint64_t reach = FIRST_REACH << (earlier - EXACT_DOWNGRADES) >> region->page_shift, end = page + count;
   apply_guess(region, page > reach ? page - reach : 0, page + 1, NEAR_DOWNGRADE);
   apply_guess(region, end, end + reach < region->pages ? end + reach : region->pages, NEAR_DOWNGRADE);
+}
+
+SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_needless) {
+  int32_t downgrades = load_relaxed(&region->downgrades);
+  if (downgrades > 0) downgrades = 0;
+  if (is_needless && load_relaxed(&region->has_widened) && downgrades > -MOST_PENALTY) downgrades -= PENALTY;
+  store_relaxed(&region->downgrades, downgrades);
 }

@@ -297,7 +297,7 @@ static bool is_writable(struct dsm_region *region, uint64_t page, uint64_t end) 
 
 int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int pin) {
   uint32_t attempt = 0;
-  store_relaxed(&region->downgrades, 0);
+  dsm_stop_widening(region, false);
   while (page < end) {
     dsm_maps_check();
     dsm_page_lock(region, page);
