@@ -28,6 +28,10 @@
 #define LAST_WORK_NS 75000 /* a thread that computes for longer after a deferred page should not have waited */
 #define GATHER_NS 200000   /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000  /* added to each estimate of a step's duration */
+/* With a distant deadline, the manager need not set its timer in every step.  So deferrals may last longer, by
+ * 1 / CALM_SHARE of the time since this node last missed a deadline. */
+#define CALM_SHARE 8
+#define MOST_EXTRA_NS 6000000
 
 typedef struct dsm_planned_run run_t;
 
@@ -53,8 +57,7 @@ static bool is_wanted(const struct dsm_plans *plans, const region_t *region, con
 /* Count the outcome of the run's previous request, and return true if that was one failure too many. */
 static bool count_outcome(run_t *run) {
   if (!run->has_failed) {
-    if (run->failures >= MOST_FAILURES) return false;
-    run->failures = 0;
+    run->failures -= run->failures % MOST_FAILURES; /* a last turn stays with its second kind of attempt */
     run->credit += run->credit < MOST_CREDIT;
     return false;
   }
@@ -92,7 +95,7 @@ static void request_next_step(struct dsm_plans *plans) {
   uint32_t round = (uint32_t)plans->early.round;
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (is_retry) run->failures = run->has_failed = 0;
+    if (is_retry && run->failures >= MOST_FAILURES) run->failures = run->credit = run->has_failed = 0;
     if (run->kind == DSM_RUN_IRREGULAR || run->kind == DSM_RUN_RELAYED) continue;
     if (has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
     region_t *region = dsm_due_region(plans, run, plan->grant + 1);
@@ -157,6 +160,7 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
                                    : last.quick_rounds - MIN(last.quick_rounds, STEADY_ROUNDS / 2);
     /* A step that waited for a deferral to end must not make the next deferral much longer. */
     early->longest_ns = MAX(last.longest_ns - last.longest_ns / 16, MIN(step_ns, last.longest_ns + MARGIN_NS / 2));
+    early->calm_ns = is_late ? 0 : MIN(last.calm_ns + step_ns, CALM_SHARE * MOST_EXTRA_NS);
   }
   if (is_quick && early->quick_rounds >= STEADY_ROUNDS && !early->is_disturbed) {
     early->grant = plans->current->grant + (children > 0);
@@ -164,8 +168,22 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   perform(path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before new requests make the pages look planned */
 
   path->next_round = round_key(barrier, round + 1);
-  path->defer_until = now + MIN(plans->deferral_ns, 3 * early->longest_ns + MARGIN_NS);
+  path->defer_until = now + MIN(plans->deferral_ns, 3 * early->longest_ns + MARGIN_NS + early->calm_ns / CALM_SHARE);
   dsm_short_tick(path, now);
+}
+
+/* If the root's upgrade crosses the child's and loses, it becomes a request for the last turn.  Otherwise, the
+ * directory drops its round (serving.c). */
+void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t page) {
+  struct dsm_short *path = plans->path;
+  if (!plans->early.grant || plans->early.children != 1 || !plans->current) return;
+  region_t *region = find_region(path, number);
+  run_t *run = region ? dsm_find_run(plans, DSM_RUN_SHARED, region, page) : NULL;
+  if (!run || !has_last_turn(plans, run) || run->failures >= 2 * MOST_FAILURES) return;
+  if (region->closed || region->is_paused || !allows_bulk(path, region) || path->is_stuck || !has_room(path)) return;
+  if (region->states[page] != SHARED || count_outcome(run)) return;
+  dsm_ask_ahead(path, region, &(message_t){.page = page, .flags = WRITE, .value = path->next_round}, page + 1);
+  dsm_drain(path);
 }
 
 /* The round that the open request for this page names; 0 without such a request. */

@@ -54,6 +54,7 @@ struct dsm_early {
   uint32_t children;     /* of this node, if it is the barrier's root */
   uint64_t quick_rounds; /* of that barrier; slow rounds reduce the count */
   uint64_t longest_ns;   /* of the recent steps */
+  uint64_t calm_ns;      /* for how long this node has arrived before its deadlines */
   bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */
   bool has_requested;
@@ -131,6 +132,8 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, ui
 
 /* All threads of this node have arrived at a round of a lent barrier.  `children` is 0 except at the root. */
 void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round, uint32_t children, uint64_t now);
+/* Call this before dsm_short_fault for a write. */
+void dsm_early_will_write(struct dsm_plans *plans, uint64_t region, uint64_t page);
 /* A thread has faulted on a page. */
 void dsm_early_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
 /* Call this after dsm_plans_advance.  If it returns a time, it has more to send: hold back all messages, and call it

@@ -49,8 +49,10 @@ static void begin_transaction(struct dsm_short *path, region_t *region, const me
     uint64_t spared = transaction->upgrade ? 0 : BIT(region->owners[get->page] - 1);
     transaction->awaiting = copyset & ~BIT(get->node) & ~spared;
   }
+  message_t about = *get;
+  if (!(get->flags & PLANNED)) about.value = 0; /* a fault waits only for a writer */
   for (uint64_t nodes = transaction->awaiting; nodes; nodes &= nodes - 1) {
-    tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, get);
+    tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, &about);
   }
   if (!transaction->awaiting) transfer(path, region, transaction);
 }

@@ -223,6 +223,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
   dsm_path_recorded(hooks);
+  if (write) dsm_early_will_write(io->plans, event->object, event->a);
   if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io))) {
     return false;
   }

@@ -210,20 +210,20 @@ def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
 
 # -- counts --------------------------------------------------------------------------------------------------
 
-#: The counters are read after the warm-up, and after each of several windows of steps.
-WARM_UP, WINDOW, WINDOWS = 60, 10, 48
+#: The counters are read after the warm-up, and after windows of so many steps.
+WARM_UP, WINDOWS = 60, [10] * 48 + [100] * 3
 
 
 def _count_kernel(node, name, size):
     """Return the growth of this node's Python events, sent pages and planned pages in each window."""
-    counters = []
+    counters, ends = [], np.cumsum([WARM_UP, *WINDOWS]).tolist()
 
     def on_step(step):
-        if step >= WARM_UP and (step - WARM_UP) % WINDOW == 0:
+        if step in ends:
             it = node.statistics()
             counters.append((it.python_events, it.pages_out, it.pages_planned))
 
-    report = run_shared(node, name, "sequential", size, WARM_UP + WINDOWS * WINDOW + 10, on_step)
+    report = run_shared(node, name, "sequential", size, ends[-1] + 10, on_step)
     if node.rank == 0:
         report.check()
     return np.diff(counters, axis=0).T.tolist()
@@ -237,10 +237,11 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers):
     with Cluster(nodes=nodes, workers=workers, direct_copy=False) as cluster:
         counts = np.array(cluster.all(_count_kernel, name, size)[::workers])
     events, sent, planned = counts.transpose(1, 0, 2)  # by node and window
-    steps = WINDOWS * WINDOW
+    steps = sum(WINDOWS)
     assert planned.sum() >= steps
     # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
-    assert (events == 0).any(axis=1).all(), events
+    # A short window can miss the timers.  A long one is needed if each call finds early requests to adopt.
+    assert (10 * events < WINDOWS).any(axis=1).all(), events
     if name == "stencil":
         # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps

@@ -75,11 +75,16 @@ class Node:
         if self.states[page] == State.EXCLUSIVE or (not write and self.states[page] == State.SHARED):
             return True
         self.demands += self.states[page] in (State.INVALID, State.SHARED)
-        self.is_waiting = True
-        assert lib.dsm_short_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
-        lib.dsm_early_faulted(self.plans, REGION, page)
+        self.fault(page, write)
         self.pair.settle()
         return not self.is_waiting
+
+    def fault(self, page, write):
+        self.is_waiting = True
+        if write:
+            lib.dsm_early_will_write(self.plans, REGION, page)
+        assert lib.dsm_short_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
+        lib.dsm_early_faulted(self.plans, REGION, page)
 
     def call(self, is_atomic=True):
         lib.dsm_short_called(self.path, 0, self.pair.now)
@@ -163,6 +168,14 @@ def test_a_deferral_ends_if_the_holder_never_arrives(pair):
     assert not pair.root.is_waiting
 
 
+def test_deferrals_grow_until_the_holder_misses_a_deadline(pair):
+    exchange(pair, pair.child, pair.root, steps=200)
+    longest = pair.child.path.defer_until - pair.now
+    pair.settle(longest)
+    pair.barrier()
+    assert pair.child.path.defer_until - pair.now < longest / 2 < PLAN_DEFERRAL_NS / 2
+
+
 def test_a_deferral_ends_if_the_holder_needs_the_page(pair):
     exchange(pair, pair.root, pair.child, steps=31)
     assert pair.root.states[0] == State.UPGRADING
@@ -229,6 +242,44 @@ def test_a_long_success_excuses_a_few_failures_but_not_many(pair):
     assert write_in_turn(pair, 100, work_ns=STEP_NS) <= 15
 
 
+def share_border(pair):
+    """Begin a step in which both nodes have a copy of a shared page, and neither has requested it."""
+    for _ in range(20):
+        pair.barrier()
+    assert pair.child.access(0, True) and pair.root.access(0, False)
+    for node in pair.nodes:
+        node.plan((0, True, 1, 0, RunKind.SHARED))
+
+
+def test_the_root_takes_the_last_turn_if_its_upgrade_loses_to_the_childs():
+    pair = Pair(home=1)
+    share_border(pair)
+    pair.root.fault(0, True)
+    assert pair.child.access(0, True)
+    assert pair.child.states[0] == State.EXCLUSIVE and pair.root.is_waiting
+    pair.child.arrive()
+    assert not pair.root.is_waiting
+
+
+def test_the_roots_upgrade_does_not_wait_for_a_child_that_only_reads(pair):
+    share_border(pair)
+    assert pair.root.access(0, True)
+
+
+def test_occasional_failures_do_not_end_the_last_turns_after_the_childs_faults(pair):
+    for node in pair.nodes:
+        node.plan((0, True, 1, 0, RunKind.SHARED))
+        node.plans.plans[BARRIER].runs[0].failures = 3  # no more requests at the start of a step
+    for step in range(100):
+        assert pair.child.access(0, True)
+        has_waited = not pair.root.access(0, True)
+        pair.child.arrive()
+        pair.settle(10_000 if step % 10 else STEP_NS)
+        pair.root.arrive()
+        pair.proceed()
+    assert has_waited
+
+
 # -- standing requests ---------------------------------------------------------------------------------------
 
 
@@ -244,6 +295,16 @@ def run_tasks(pair, tasks, rows_per_page=10):
 def test_a_page_of_results_travels_with_the_atomic_calls(pair):
     run_tasks(pair, 70)
     assert pair.root.demands + pair.child.demands < 15
+
+
+def test_a_row_that_is_written_backwards_across_two_pages_causes_no_demand(pair):
+    run_tasks(pair, 30)
+    demands = pair.root.demands + pair.child.demands
+    assert pair.root.access(3, True) and pair.root.access(2, True)
+    for node, other in [(pair.root, pair.child), (pair.child, pair.root)] * 3:
+        node.call()
+        assert other.access(3, True)
+    assert pair.root.demands + pair.child.demands == demands
 
 
 def test_idle_nodes_do_not_pass_a_page_around(pair):

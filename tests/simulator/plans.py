@@ -101,6 +101,8 @@ class PlanningNode(ShortNode):
         return super().offers() | {self._grant: self._grant}
 
     def _offer_fault(self, what: tuple[Thread, int, int, bool]) -> bool:
+        if what[3]:
+            self.call_c(lib.dsm_early_will_write, self.plans, *what[1:3])
         is_taken = super()._offer_fault(what)
         if is_taken:
             lib.dsm_plans_faulted(self.plans, *what[1:3])
@@ -153,7 +155,8 @@ class PlanningNode(ShortNode):
         edges = [edge for it in accesses for edge in (it.page, it.page + min(it.pages, longest))]
         self._grants += 1
         runs = ffi.new("uint64_t[]", edges)
-        announcement = self._grants, accesses[0].region, accesses[0].write, runs, len(accesses)
+        fields = self._grants, accesses[0].region, accesses[0].write, runs, len(accesses)
+        announcement = ffi.new("struct dsm_announcement *", fields)[0]  # a tuple would leave the rest unset
         if lib.dsm_gather_add(self.plans, announcement, worker, self.world.now):
             self._announced[self._grants] = runs
 
