@@ -5,13 +5,16 @@
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
  *   - If the same pages are back when a thread gets its next grant, it maps them, which saves a signal.
+ *   - At a barrier, a forecast replaces both guesses for pages that move periodically (forecast.h).
  *   - While other nodes keep reading a region without write faults in this worker, it drops write access around the
  *     pages that they ask for.
  */
 #include "worker.h"
 
-#define SHORT_RUN 16
+#include <sys/mman.h>
+
 #define KEPT_RELEASES 8
+#define STEADY_CHANGES 3                  /* after which the pages of a short run get their own memory maps */
 #define EXACT_DOWNGRADES 4                /* not widened after a write fault; one revocation may have as many */
 #define FIRST_REACH (UINT64_C(256) << 10) /* bytes that the next one adds on either side */
 #define MOST_DOUBLINGS 5                  /* of that reach */
@@ -31,9 +34,11 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
   struct dsm_passing *run = dsm_worker.passing, *last = run + load_relaxed(&dsm_worker.passing_count);
   while (run < last && (run->region != region || run->page > end || page > run->end)) run++;
   if (run < last) {
-    *run = (struct dsm_passing){region, page < run->page ? page : run->page, end > run->end ? end : run->end, 0};
+    if (page < run->page) run->page = page;
+    if (end > run->end) run->end = end;
+    run->releases = 0;
   } else if (load_relaxed(&dsm_worker.passing_count) < DSM_PASSING_RUNS) {
-    *run = (struct dsm_passing){region, page, end, 0};
+    *run = (struct dsm_passing){.region = region, .page = page, .end = end};
     add_relaxed(&dsm_worker.passing_count, 1);
   }
   store_release(&dsm_worker.passing_locked, 0);
@@ -41,7 +46,7 @@ SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, 
 
 /* ---- changing access in advance ---- */
 
-enum occasion { AT_RELEASE, AT_GRANT, NEAR_DOWNGRADE };
+enum occasion { AT_RELEASE = 1, AT_GRANT = 2, NEAR_DOWNGRADE = 4, WITH_FORECAST = 8 /* added to the first two */ };
 
 /* The level that a page with the byte `applied` will probably need next. */
 SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uint8_t applied, enum occasion when) {
@@ -49,10 +54,16 @@ SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uin
   if (applied & (DSM_PINNED | DSM_POISONED)) return level;
   if (when == NEAR_DOWNGRADE) return level & DSM_READ;
   uint8_t wanted = load_relaxed(&region->wanted[page]);
-  if (!(wanted & DSM_RELEASE_HINTS)) return level;
-  if (when == AT_RELEASE) return wanted & DSM_LEAVES ? DSM_NONE : level & DSM_READ;
-  /* A new hint suggests that the page has come back.  With a probe or a mark, its first use must fault. */
-  return wanted & (DSM_PROBE | DSM_MARK) ? level : level | dsm_wanted_level(region, page, DSM_NEVER);
+  int kept = -ENOENT;
+  if (when & WITH_FORECAST) kept = dsm_forecast(&dsm_worker.node->forecasts, region->number, page, when & AT_RELEASE);
+  if (kept < 0) {
+    if (!(wanted & DSM_RELEASE_HINTS)) return level;
+    /* At a grant, a new hint suggests that the page has come back. */
+    kept = when & AT_GRANT ? DSM_WRITE : wanted & DSM_LEAVES ? DSM_NONE : DSM_READ;
+  }
+  if (when & AT_RELEASE) return level & (uint8_t)kept;
+  if (wanted & (DSM_PROBE | DSM_MARK)) return level; /* its first use must fault */
+  return level | (dsm_wanted_level(region, page, DSM_NEVER) & (uint8_t)kept);
 }
 
 /* Find the next page that seems to need a change, without locking it. */
@@ -64,7 +75,11 @@ SIGNAL_SAFE static uint64_t next_change(struct dsm_region *region, uint64_t page
   return page;
 }
 
-SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, uint64_t end, enum occasion when) {
+SIGNAL_SAFE static uint32_t bit_of(uint64_t page) { return 1u << page % 32; }
+
+/* Returns the bits of the pages that it changed one at a time. */
+SIGNAL_SAFE static uint32_t apply_guess(struct dsm_region *region, uint64_t page, uint64_t end, enum occasion when) {
+  uint32_t singles = 0;
   while ((page = next_change(region, page, end, when)) < end) {
     uint64_t first = page++;
     uint8_t applied = dsm_page_lock(region, first), level = guessed(region, first, applied, when);
@@ -79,41 +94,75 @@ SIGNAL_SAFE static void apply_guess(struct dsm_region *region, uint64_t page, ui
       break;
     }
     /* Only once, or a program that keeps using the pages would pay for each of its calls. */
-    for (uint64_t p = first; when == AT_RELEASE && p < page; p++) {
+    for (uint64_t p = first; when & AT_RELEASE && p < page; p++) {
       atomic_fetch_and(&region->wanted[p], (uint8_t)~DSM_RELEASE_HINTS);
     }
     dsm_change_access(region, first, page, level, -1);
+    if (page == first + 1) singles |= bit_of(first);
+  }
+  return singles;
+}
+
+/* ---- passing runs ---- */
+
+static void advise(const struct dsm_region *region, uint64_t page, uint64_t end, int advice) {
+  if (end > region->pages) end = region->pages;
+  if (page >= end || region->on_disk) return; /* on a disk, advice controls the kernel's read-ahead (pages.c) */
+  madvise((void *)(region->address + (page << region->page_shift)), (end - page) << region->page_shift, advice);
+}
+
+/* For a single page, half of an mprotect's time goes into splitting and merging memory maps.  The kernel does not merge
+ * maps with different advice, so give other advice to the even page at or before each of `singles`, and to the next. */
+static void isolate(struct dsm_passing *run, uint32_t singles) {
+  for (uint64_t page = run->page & ~UINT64_C(1); page < run->end + 2; page += 2) {
+    uint32_t near = bit_of(page - 2) | bit_of(page - 1) | bit_of(page) | bit_of(page + 1);
+    if (!(singles & near) || run->isolated & bit_of(page)) continue;
+    advise(run->region, page, page + 1, MADV_RANDOM);
+    run->isolated |= bit_of(page);
   }
 }
 
 /* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
  * blocked only to lock pages: a handler that faults before that skips the list, and can enter the region too. */
-static void change_passing(enum occasion when) {
+static void change_passing(enum occasion occasion, bool is_barrier) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
+  /* A barrier within the node begins no interval. */
+  uint32_t interval = load_relaxed(&dsm_worker.node->forecasts.interval);
+  bool has_forecasts = is_barrier && interval != dsm_worker.arrived_in;
+  if (is_barrier && occasion == AT_RELEASE) dsm_worker.arrived_in = interval;
   sigset_t mask;
   bool is_blocked = false;
   uint32_t kept = 0;
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
     struct dsm_passing run = dsm_worker.passing[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
+    bool is_short = run.end - run.page <= DSM_SHORT_RUN;
+    enum occasion when = is_short && has_forecasts ? occasion | WITH_FORECAST : occasion;
     if (next_change(run.region, run.page, run.end, when) < run.end) {
       if (!is_blocked) dsm_block_signals(&mask);
       is_blocked = true;
-      apply_guess(run.region, run.page, run.end, when);
+      uint32_t singles = apply_guess(run.region, run.page, run.end, when);
+      if (is_short && ++run.changes >= STEADY_CHANGES) isolate(&run, singles);
       run.releases = 0;
     }
+    bool may_stay = is_short && kept < DSM_PASSING_RUNS / 2;
+    if (occasion == AT_GRANT || (may_stay && ++run.releases <= KEPT_RELEASES)) {
+      dsm_worker.passing[kept++] = run;
+    } else if (run.isolated) {
+      advise(run.region, run.page & ~UINT64_C(1), run.end + 2, MADV_NORMAL);
+    }
     dsm_region_leave(run.region);
-    bool is_short = run.end - run.page <= SHORT_RUN && kept < DSM_PASSING_RUNS / 2;
-    if (when == AT_GRANT || (is_short && ++run.releases <= KEPT_RELEASES)) dsm_worker.passing[kept++] = run;
   }
   store_relaxed(&dsm_worker.passing_count, kept);
   store_release(&dsm_worker.passing_locked, 0);
   if (is_blocked) dsm_restore_signals(&mask);
 }
 
-void dsm_drop_passing(void) { change_passing(AT_RELEASE); }
+void dsm_drop_passing(bool is_barrier) { change_passing(AT_RELEASE, is_barrier); }
 
-void dsm_map_passing(void) { change_passing(AT_GRANT); }
+void dsm_map_passing(bool is_barrier) { change_passing(AT_GRANT, is_barrier); }
+
+/* ---- widened downgrades ---- */
 
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count) {
   if (page >= region->pages || region->on_disk || region->expiries) return;

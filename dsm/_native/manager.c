@@ -135,6 +135,8 @@ int dsm_board_add_path(struct dsm_board *board, void *state) {
 
 struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) { return &board->members[worker]; }
 
+struct dsm_forecasts *dsm_board_forecasts(struct dsm_board *board) { return &board->node->forecasts; }
+
 /* ---- waiting ---- */
 
 static void free_slot(struct dsm_worker_board *board, uint32_t slot) {
@@ -185,6 +187,7 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
   for (uint32_t i = 0; i < found; i++) {
     uint64_t op = events[8 * (size_t)i + 2];
     board->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
+    if (op == DSM_OP_GATHERED) add_relaxed(&board->node->forecasts.interval, 1);
   }
   board->first++; /* so that no worker is always the last one */
   board->unfinished = found == room;

@@ -13,5 +13,6 @@ struct dsm_member {
 };
 
 struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker);
+struct dsm_forecasts *dsm_board_forecasts(struct dsm_board *board);
 
 #endif

@@ -43,6 +43,7 @@
 #define DSM_SHARED_H
 
 #include "calls.h"
+#include "forecast.h"
 #include "os.h"
 
 #include <stdatomic.h>
@@ -212,6 +213,7 @@ struct dsm_node_board {
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];
   struct dsm_meetings meetings;
+  struct dsm_forecasts forecasts;
   char refusals[DSM_REFUSALS][1024]; /* a ring: why the latest accesses got no memory */
 };
 

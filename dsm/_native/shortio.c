@@ -93,6 +93,9 @@ static void raise_level(const region_t *region, const message_t *pages, uint64_t
 static bool lower_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint32_t level) {
   uint64_t awaited[2 * DSM_WORKERS];
   int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
+  if (io->plans->current && io->plans->current->run_count) {
+    dsm_record_loss(dsm_board_forecasts(io->hooks.board), region->number, pages->page, pages->count, level);
+  }
   if (level && pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
     dsm_raise(region->tables, pages->page, 1, DSM_LEAVES, NO_MARK);
   }

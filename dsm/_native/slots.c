@@ -262,7 +262,7 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
 int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing();
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT);
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
@@ -285,8 +285,9 @@ int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t 
     return 1;
   }
   int outcome = dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
-  bool has_answer = outcome == 1 && !*status && dsm_worker.board;
-  if (has_answer && dsm_is_among(dsm_worker.board->slots[slot].op, DSM_WAITING_CALLS)) dsm_map_passing();
+  if (outcome != 1 || *status || !dsm_worker.board) return outcome;
+  uint32_t op = dsm_worker.board->slots[slot].op;
+  if (dsm_is_among(op, DSM_WAITING_CALLS)) dsm_map_passing(op == DSM_OP_BARRIER_WAIT);
   return outcome;
 }
 

@@ -6,6 +6,7 @@
  *   registry.c   the regions of this process, by address and by number
  *   expiry.c     when the service thread must look for expired pages
  *   pages.c      page locks, and changing the access to locked pages
+ *   forecast.c   predicting when the node will lose a page
  *   hints.c      the worker's part in prefetch plans
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
@@ -99,6 +100,8 @@ struct dsm_passing {
   struct dsm_region *region;
   uint64_t page, end;
   uint32_t releases; /* since their access last changed */
+  uint32_t changes;  /* of their access, in advance */
+  uint32_t isolated; /* the pages that have their own memory maps: a bit for each, modulo 32 */
 };
 
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h
@@ -127,6 +130,7 @@ struct dsm_worker {
   /* hints.c */
   _Atomic int passing_locked; /* guards the rest; if it is taken, threads skip their turn */
   _Atomic uint32_t passing_count;
+  uint32_t arrived_in; /* the interval of this worker's latest arrival at a barrier (forecast.h) */
   struct dsm_passing passing[DSM_PASSING_RUNS];
 
   /* maps.c */
@@ -232,8 +236,8 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
 SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
-void dsm_drop_passing(void); /* before a call that releases memory */
-void dsm_map_passing(void);  /* after a grant */
+void dsm_drop_passing(bool is_barrier); /* before a call that releases memory */
+void dsm_map_passing(bool is_barrier);  /* after a grant */
 /* Call this before running a command for these pages of a region that was entered. */
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
 /* The worker writes to the region again.  `is_needless`: it had to fault although it was allowed to write. */

@@ -1,6 +1,7 @@
 """Workers change their access in advance, and write-ahead stays within a worker's share."""
 
 import os
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -110,3 +111,33 @@ def _signals_of_exchanges(node, steps):
 def test_planned_pages_are_mapped_without_a_signal(cluster):
     cluster.all(_signals_of_exchanges, 50)
     assert max(cluster.all(_signals_of_exchanges, 200)) < 200
+
+
+def _signals_of_repeated_reads(node, steps):
+    rows, before = _rows(node), _count(node, "faults_local")
+    for step in range(steps):
+        rows[100 + 101 * node.rank] = step
+        node.barrier()
+        for _ in range(4):
+            assert rows[201 - 101 * node.rank, 0] == step
+            node.barrier()
+    return _count(node, "faults_local") - before
+
+
+def test_a_page_stays_mapped_until_the_last_barrier_before_it_leaves(cluster):
+    cluster.all(_signals_of_repeated_reads, 50)
+    assert max(cluster.all(_signals_of_repeated_reads, 200)) < 150
+
+
+def _isolated_pages(node, barriers):
+    for _ in range(barriers):
+        node.barrier()
+    lines = Path("/proc/self/smaps").read_text().splitlines()
+    return sum(line.startswith("VmFlags:") and "rr" in line.split() for line in lines)
+
+
+def test_pages_have_their_own_memory_maps_only_while_they_keep_moving(cluster):
+    before = sum(cluster.all(_isolated_pages, 0))
+    cluster.all(_signals_of_repeated_reads, 50)
+    assert sum(cluster.all(_isolated_pages, 0)) > before
+    assert sum(cluster.all(_isolated_pages, 500)) == before
