@@ -33,7 +33,7 @@ _SEARCH_EVERY = 8
 class _Trail:
     """The read faults or the write faults of one worker."""
 
-    __slots__ = ("calls", "misses", "pages", "streams")
+    __slots__ = ("calls", "changed_at", "misses", "pages", "streams")
 
     def __init__(self) -> None:
         #: Most recently used first.
@@ -44,6 +44,8 @@ class _Trail:
         self.misses = 0
         #: How often the worker had synchronized at its latest fault, if that is known.
         self.calls = 0
+        #: The same when it last needed a page that read-ahead had fetched in vain before.
+        self.changed_at = -1
 
 
 class ReadAhead:
@@ -124,6 +126,19 @@ class ReadAhead:
             trail.streams[:] = [
                 it for it in trail.streams if not (isinstance(it, Scan) and it.has_ended(page))
             ]
+
+    def note_change(self, page: int, worker: int, write: bool, calls: int) -> None:
+        """Record a fault on a page that went unused before.  Its scan has skipped it, and must start again."""
+        trail = self._trails[write][worker]
+        if trail.changed_at != calls:
+            trail.changed_at = calls
+            trail.streams[:] = [
+                it for it in trail.streams if not (isinstance(it, Scan) and it.low <= page <= it.high)
+            ]
+
+    def has_changed(self, worker: int, write: bool, calls: int) -> bool:
+        """Return whether the worker has had such a fault in this step."""
+        return self._trails[write][worker].changed_at == calls
 
     def is_reading(self, page: int, worker: int, calls: int) -> bool:
         """Return whether a read scan covers `page`, and the worker has had a read fault in this step."""

@@ -270,7 +270,8 @@ class Handover:
                 case lib.DSM_DID_ANNOUNCE:
                     self.engine.turns.observe(region, page, bool(b), a, now)
                 case lib.DSM_DID_TOUCH:
-                    self._propose(number, region.read_ahead.touched(page, a), False, page)
+                    has_changed = region.read_ahead.has_changed(a, False, native.trails[a].calls)
+                    self._propose(number, region.read_ahead.touched(page, a), False, not has_changed)
                 case lib.DSM_DID_MISS:
                     region.read_ahead.declined(page)
                 case lib.DSM_DID_OVERFLOW:
@@ -290,6 +291,8 @@ class Handover:
         group = None
         if not was_requested:
             region.read_ahead.forget_ended(page, worker, write, calls)
+            if any(self.unused(number, page, 1)):
+                region.read_ahead.note_change(page, worker, write, calls)
             group = self.plans.take_group(number, page, write)
         if group:
             self._propose(number, [(group.page, group.pages, -1)], write)
@@ -301,7 +304,8 @@ class Handover:
                 is_update = write and region.read_ahead.is_reading(page, worker, calls)
                 if write and len(runs) == 1:
                     runs = self._stop_at_border(region, page, worker, runs)
-                self._propose(number, runs, write, None if is_update else page)
+                needs_all = is_update or region.read_ahead.has_changed(worker, write, calls)
+                self._propose(number, runs, write, not needs_all)
 
     def _stop_at_border(self, region: AnyRegion, page: int, worker: int, runs: Proposal) -> Proposal:
         """End a scan that rewrites this node's pages where those of another writer begin."""
@@ -314,10 +318,10 @@ class Handover:
         low, end = max(start, page + 1 - reach), min(start + count, page + reach)
         return [(low, end - low, -1)] if low < end else []
 
-    def _propose(self, region: int, runs: Proposal, write: bool, cause: int | None = None) -> None:
-        """Queue read-ahead.  Skip the pages that it has fetched in vain, unless `cause` is one of them."""
+    def _propose(self, region: int, runs: Proposal, write: bool, skips_unused: bool = False) -> None:
+        """Queue read-ahead.  With `skips_unused`, leave out the pages that it has fetched in vain before."""
         window = sum(count for _, count, _ in runs)
-        if runs and cause is not None and not any(self.unused(region, cause, 1)):
+        if skips_unused:
             runs = [
                 (max(0, page) + part.start(), len(part[0]), mark)
                 for page, count, mark in runs

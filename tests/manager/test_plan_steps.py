@@ -83,11 +83,12 @@ def test_a_probe_stays_due_while_its_pages_are_present():
     assert lib.DSM_DO_PROBE in node.effects
 
 
-def _read_ahead(cause):
-    """Return the pages that a window requests after a fault on `cause`.  Pages 1, 4 and 5 went unused."""
+def _read_ahead(faults, unused):
+    """Return the pages that read-ahead requests after these faults."""
     node, requested = Reader(), []
-    node.handover.unused = lambda _, page, count: bytes([0, 1, 0, 0, 1, 1, 0, 0])[page : page + count]
-    node.handover._propose(1, [(2, 6, -1)], False, cause)
+    node.handover.unused = lambda _, page, count: bytes(it in unused for it in range(page, page + count))
+    for page in faults:
+        node.handover._saw_fault(node.handover.engine.regions[1], page, 0, False, 0, False)
     node.handover.hand_over(0)
     native = node.handover.native
     for request in native.requests[0 : native.request_count]:
@@ -96,11 +97,15 @@ def _read_ahead(cause):
 
 
 def test_read_ahead_skips_pages_that_went_unused():
-    assert _read_ahead(0) == [2, 3, 6, 7]
+    assert _read_ahead([0, 1], unused={3, 4}) == [2, 5]
 
 
 def test_a_fault_on_a_page_that_went_unused_gets_its_whole_window():
-    assert _read_ahead(1) == [2, 3, 4, 5, 6, 7]
+    assert _read_ahead([0, 1], unused={1, 3, 4}) == [2, 3, 4, 5]
+
+
+def test_a_scan_starts_again_when_it_needs_the_pages_that_it_has_skipped():
+    assert {4, 5} <= set(_read_ahead([0, 1, 2, 3], unused={2, 3, 4, 5}))
 
 
 @pytest.mark.parametrize(
