@@ -57,7 +57,7 @@ static bool is_wanted(const struct dsm_plans *plans, const region_t *region, con
 /* Count the outcome of the run's previous request, and return true if that was one failure too many. */
 static bool count_outcome(run_t *run) {
   if (!run->has_failed) {
-    run->failures -= run->failures % MOST_FAILURES; /* a last turn stays with its second kind of attempt */
+    run->failures -= run->failures % MOST_FAILURES; /* this does not re-enable requests at the start of a step */
     run->credit += run->credit < MOST_CREDIT;
     return false;
   }
@@ -123,6 +123,8 @@ uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now) {
   const struct dsm_plan *plan = plans->current;
   struct dsm_early *early = &plans->early;
   if (early->is_stalled) early->stalled_until = now;
+  /* An upgrade was not deferred unless the root lost its copy first. */
+  if (early->is_stalled && !path->wait_count && path->last_token < early->upgrade_token) early->stalled = NULL;
   early->is_stalled &= path->wait_count > 0;
   if (!early->grant || !plan || plan->grant != early->grant || plan->object != early->round >> 32) return 0;
   if (!early->has_requested) {
@@ -218,6 +220,7 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
     if (round != plans->path->next_round || early->stalled) return;
     early->stalled = shared;
     early->is_stalled = true;
+    early->upgrade_token = region->states[page] == UPGRADING ? plans->path->last_token + 1 : 0;
   } else if (shared && !(region->notes[page] & DSM_NOTE_PLANNED)) {
     shared->has_failed = true;
   }

@@ -2,7 +2,7 @@
 #include "shared.h"
 
 #define BITS 2           /* for each interval */
-#define LONGEST_PERIOD 8 /* as for plans; so many intervals must also repeat */
+#define LONGEST_PERIOD 8 /* as for plans; also the number of intervals that must match */
 #define RECENT ((UINT64_C(1) << BITS * LONGEST_PERIOD) - 1)
 
 /* Consecutive pages get consecutive keys, and borders at round distances get different places. */
@@ -18,7 +18,7 @@ SIGNAL_SAFE static uint64_t losses_until(struct dsm_forecasts *all, uint32_t key
 }
 
 void dsm_record_loss(struct dsm_forecasts *all, uint32_t region, uint64_t page, uint64_t count, uint32_t level) {
-  uint32_t interval = load_relaxed(&all->interval);
+  uint32_t interval = load_relaxed(&all->arrivals);
   for (uint64_t end = page + count; count <= DSM_SHORT_RUN && page < end; page++) {
     uint32_t key = key_of(region, page);
     struct dsm_history *history = &all->histories[key % DSM_HISTORIES];
@@ -29,7 +29,7 @@ void dsm_record_loss(struct dsm_forecasts *all, uint32_t region, uint64_t page, 
 }
 
 SIGNAL_SAFE int dsm_forecast(struct dsm_forecasts *all, uint32_t region, uint64_t page, bool is_next) {
-  uint64_t losses = losses_until(all, key_of(region, page), load_relaxed(&all->interval) + is_next);
+  uint64_t losses = losses_until(all, key_of(region, page), load_relaxed(&all->arrivals) + is_next);
   uint64_t past = losses >> BITS;
   for (uint32_t period = 1; past & RECENT && period <= LONGEST_PERIOD; period++) {
     if ((past ^ past >> BITS * period) & RECENT) continue;

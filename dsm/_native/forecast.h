@@ -1,6 +1,6 @@
 /* Forecasts: after which barriers will this node lose a page (docs/internals/plans.md)?
  *
- * An *interval* lasts from one arrival of the node at a lent barrier until the next.  For the pages of short runs, the
+ * An *interval* lasts from one arrival of the node at a tree barrier until the next.  For the pages of short runs, the
  * manager records which access it revoked in each recent interval.  If that history is periodic, a worker can keep a
  * page mapped until the last barrier before its revocation (hints.c).  A race can only spoil a guess.
  */
@@ -13,7 +13,7 @@
 #define DSM_HISTORIES 256
 
 struct dsm_forecasts {
-  _Alignas(64) _Atomic uint32_t interval;
+  _Alignas(64) _Atomic uint32_t arrivals; /* the number of the current interval */
   struct dsm_history {
     _Atomic uint32_t key;      /* a hash of the region and the page */
     _Atomic uint32_t interval; /* of the latest loss */

@@ -165,6 +165,7 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   need |= applied & level & DSM_LEVEL; /* another thread may have pinned the page for writing meanwhile */
   uint64_t first = page, end = page + 1;
   uint8_t notes = load_relaxed(&region->wanted[page]) & (DSM_PROBE | DSM_RELEASE_HINTS);
+  if (need == DSM_WRITE) dsm_stop_widening(region, (applied & DSM_LEVEL) == DSM_READ && !notes);
   bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
   enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
   uint64_t most_bytes = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
@@ -270,7 +271,6 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
   }
   bool marked = false;
   enum outcome outcome = map_page(fault->region, fault->page, fault->need, &marked);
-  if (fault->need == DSM_WRITE) dsm_stop_widening(fault->region, outcome == MAPPED);
   if (outcome == NOT_WANTED) {
     ask_manager(fault);
     return;

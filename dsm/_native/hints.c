@@ -54,16 +54,16 @@ SIGNAL_SAFE static uint8_t guessed(struct dsm_region *region, uint64_t page, uin
   if (applied & (DSM_PINNED | DSM_POISONED)) return level;
   if (when == NEAR_DOWNGRADE) return level & DSM_READ;
   uint8_t wanted = load_relaxed(&region->wanted[page]);
-  int kept = -ENOENT;
-  if (when & WITH_FORECAST) kept = dsm_forecast(&dsm_worker.node->forecasts, region->number, page, when & AT_RELEASE);
-  if (kept < 0) {
+  int limit = -ENOENT;
+  if (when & WITH_FORECAST) limit = dsm_forecast(&dsm_worker.node->forecasts, region->number, page, when & AT_RELEASE);
+  if (limit < 0) {
     if (!(wanted & DSM_RELEASE_HINTS)) return level;
     /* At a grant, a new hint suggests that the page has come back. */
-    kept = when & AT_GRANT ? DSM_WRITE : wanted & DSM_LEAVES ? DSM_NONE : DSM_READ;
+    limit = when & AT_GRANT ? DSM_WRITE : wanted & DSM_LEAVES ? DSM_NONE : DSM_READ;
   }
-  if (when & AT_RELEASE) return level & (uint8_t)kept;
+  if (when & AT_RELEASE) return level & (uint8_t)limit;
   if (wanted & (DSM_PROBE | DSM_MARK)) return level; /* its first use must fault */
-  return level | (dsm_wanted_level(region, page, DSM_NEVER) & (uint8_t)kept);
+  return level | (dsm_wanted_level(region, page, DSM_NEVER) & (uint8_t)limit);
 }
 
 /* Find the next page that seems to need a change, without locking it. */
@@ -112,7 +112,8 @@ static void advise(const struct dsm_region *region, uint64_t page, uint64_t end,
 }
 
 /* For a single page, half of an mprotect's time goes into splitting and merging memory maps.  The kernel does not merge
- * maps with different advice, so give other advice to the even page at or before each of `singles`, and to the next. */
+ * maps with different advice, so change the advice of the even pages around `singles`.  These maps, a few hundred at
+ * most, come out of the reserve above `map_limit`. */
 static void isolate(struct dsm_passing *run, uint32_t singles) {
   for (uint64_t page = run->page & ~UINT64_C(1); page < run->end + 2; page += 2) {
     uint32_t near = bit_of(page - 2) | bit_of(page - 1) | bit_of(page) | bit_of(page + 1);
@@ -127,7 +128,7 @@ static void isolate(struct dsm_passing *run, uint32_t singles) {
 static void change_passing(enum occasion occasion, bool is_barrier) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   /* A barrier within the node begins no interval. */
-  uint32_t interval = load_relaxed(&dsm_worker.node->forecasts.interval);
+  uint32_t interval = load_relaxed(&dsm_worker.node->forecasts.arrivals);
   bool has_forecasts = is_barrier && interval != dsm_worker.arrived_in;
   if (is_barrier && occasion == AT_RELEASE) dsm_worker.arrived_in = interval;
   sigset_t mask;
@@ -177,9 +178,10 @@ SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, u
   apply_guess(region, end, end + reach < region->pages ? end + reach : region->pages, NEAR_DOWNGRADE);
 }
 
-SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_needless) {
+/* A race with dsm_widen_downgrade can only spoil a guess. */
+SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_penalized) {
   int32_t downgrades = load_relaxed(&region->downgrades);
   if (downgrades > 0) downgrades = 0;
-  if (is_needless && load_relaxed(&region->has_widened) && downgrades > -MOST_PENALTY) downgrades -= PENALTY;
+  if (is_penalized && load_relaxed(&region->has_widened) && downgrades > -MOST_PENALTY) downgrades -= PENALTY;
   store_relaxed(&region->downgrades, downgrades);
 }

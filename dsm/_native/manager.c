@@ -187,7 +187,7 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
   for (uint32_t i = 0; i < found; i++) {
     uint64_t op = events[8 * (size_t)i + 2];
     board->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
-    if (op == DSM_OP_GATHERED) add_relaxed(&board->node->forecasts.interval, 1);
+    if (op == DSM_OP_GATHERED) add_relaxed(&board->node->forecasts.arrivals, 1);
   }
   board->first++; /* so that no worker is always the last one */
   board->unfinished = found == room;

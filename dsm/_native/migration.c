@@ -22,7 +22,7 @@ static bool is_active(const struct dsm_migration *migration) {
 void dsm_migration_wrote(struct dsm_plans *plans, uint64_t region, uint64_t page) {
   struct dsm_migration *migration = &plans->migration;
   /* A row may cross a border between pages, and memcpy may write its first bytes last. */
-  if (region == migration->region && page + 1 == migration->page && migration->advances) return;
+  if (region == migration->region && page + 1 == migration->page && !migration->idle_calls) return;
   if (region != migration->region || page - migration->page > 1) migration->writes = migration->advances = 0;
   migration->advances |= migration->writes && page != migration->page;
   migration->writes += migration->writes < STEADY_WRITES;

@@ -62,6 +62,7 @@ struct dsm_early {
   struct dsm_planned_run *stalled; /* a thread has faulted on it before the root's turn ... */
   bool is_stalled;                 /* ... and is still waiting ... */
   uint64_t stalled_until;          /* ... or has waited until this time */
+  uint64_t upgrade_token;          /* if the fault is an upgrade: the token of the next revocation */
 };
 
 /* The state of migration.c. */

@@ -86,7 +86,7 @@ struct dsm_region {
   _Atomic uint64_t unrestored;     /* OS pages that could not be restored yet: first | end << 32; 0: none */
 
   _Atomic int32_t downgrades;       /* since the latest write fault or prefetch, less any penalties (hints.c) */
-  _Atomic bool has_widened;         /* one of them */
+  _Atomic bool has_widened;         /* true once a downgrade was widened */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages; more after a refusal */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
@@ -240,8 +240,8 @@ void dsm_drop_passing(bool is_barrier); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier);  /* after a grant */
 /* Call this before running a command for these pages of a region that was entered. */
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
-/* The worker writes to the region again.  `is_needless`: it had to fault although it was allowed to write. */
-SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_needless);
+/* The worker writes to the region again.  `is_penalized`: widening may have caused this fault. */
+SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_penalized);
 
 /* ---- maps.c ---- */
 

@@ -44,7 +44,7 @@ class _Trail:
         self.misses = 0
         #: How often the worker had synchronized at its latest fault, if that is known.
         self.calls = 0
-        #: The same when it last needed a page that read-ahead had fetched in vain before.
+        #: The value of `calls` when it last needed a page that read-ahead had fetched in vain before.
         self.changed_at = -1
 
 
@@ -128,7 +128,7 @@ class ReadAhead:
             ]
 
     def note_change(self, page: int, worker: int, write: bool, calls: int) -> None:
-        """Record a fault on a page that went unused before.  Its scan has skipped it, and must start again."""
+        """Record a fault on a page that went unused before.  The scan that skipped it starts again."""
         trail = self._trails[write][worker]
         if trail.changed_at != calls:
             trail.changed_at = calls
@@ -137,7 +137,7 @@ class ReadAhead:
             ]
 
     def has_changed(self, worker: int, write: bool, calls: int) -> bool:
-        """Return whether the worker has had such a fault in this step."""
+        """Return whether the worker has faulted on an unused page in this step."""
         return self._trails[write][worker].changed_at == calls
 
     def is_reading(self, page: int, worker: int, calls: int) -> bool:

@@ -264,6 +264,9 @@ def test_the_root_takes_the_last_turn_if_its_upgrade_loses_to_the_childs():
 def test_the_roots_upgrade_does_not_wait_for_a_child_that_only_reads(pair):
     share_border(pair)
     assert pair.root.access(0, True)
+    pair.settle(STEP_NS)
+    pair.root.arrive()
+    assert not pair.root.plans.plans[BARRIER].runs[0].has_failed
 
 
 def test_occasional_failures_do_not_end_the_last_turns_after_the_childs_faults(pair):
