@@ -5,7 +5,7 @@
 #define LONGEST_PERIOD 8 /* as for plans; also the number of intervals that must match */
 #define RECENT ((UINT64_C(1) << BITS * LONGEST_PERIOD) - 1)
 
-/* Consecutive pages get consecutive keys, and borders at round distances get different places. */
+/* The hash keeps pages that are a multiple of DSM_HISTORIES apart from always sharing a history. */
 SIGNAL_SAFE static uint32_t key_of(uint32_t region, uint64_t page) {
   return (uint32_t)(page + ((page / DSM_HISTORIES + ((uint64_t)region << 20)) * UINT64_C(0x9E3779B97F4A7C15) >> 32));
 }
@@ -18,8 +18,9 @@ SIGNAL_SAFE static uint64_t losses_until(struct dsm_forecasts *all, uint32_t key
 }
 
 void dsm_record_loss(struct dsm_forecasts *all, uint32_t region, uint64_t page, uint64_t count, uint32_t level) {
+  if (count > DSM_SHORT_RUN) return;
   uint32_t interval = load_relaxed(&all->arrivals);
-  for (uint64_t end = page + count; count <= DSM_SHORT_RUN && page < end; page++) {
+  for (uint64_t end = page + count; page < end; page++) {
     uint32_t key = key_of(region, page);
     struct dsm_history *history = &all->histories[key % DSM_HISTORIES];
     store_relaxed(&history->losses, losses_until(all, key, interval) | (DSM_LEVEL & ~level));
@@ -34,7 +35,8 @@ SIGNAL_SAFE int dsm_forecast(struct dsm_forecasts *all, uint32_t region, uint64_
   for (uint32_t period = 1; past & RECENT && period <= LONGEST_PERIOD; period++) {
     if ((past ^ past >> BITS * period) & RECENT) continue;
     uint64_t expected = losses >> BITS * period & DSM_LEVEL;
-    return (int)(expected & ~losses ? DSM_LEVEL & ~expected : DSM_WRITE);
+    bool is_pending = expected & ~losses;
+    return (int)(is_pending ? DSM_LEVEL & ~expected : DSM_WRITE);
   }
   return -ENOENT;
 }

@@ -54,7 +54,7 @@ struct dsm_early {
   uint32_t children;     /* of this node, if it is the barrier's root */
   uint64_t quick_rounds; /* of that barrier; slow rounds reduce the count */
   uint64_t longest_ns;   /* of the recent steps */
-  uint64_t calm_ns;      /* for how long this node has arrived before its deadlines */
+  uint64_t calm_ns;      /* since this node last missed a deferral's deadline */
   bool is_disturbed;     /* before the arrival, this node may have served early requests too soon */
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */
   bool has_requested;

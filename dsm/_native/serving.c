@@ -50,7 +50,7 @@ static void begin_transaction(struct dsm_short *path, region_t *region, const me
     transaction->awaiting = copyset & ~BIT(get->node) & ~spared;
   }
   message_t about = *get;
-  if (!(get->flags & PLANNED)) about.value = 0; /* a fault waits only for a writer */
+  if (!(get->flags & PLANNED)) about.value = 0; /* readers must not defer a fault's request */
   for (uint64_t nodes = transaction->awaiting; nodes; nodes &= nodes - 1) {
     tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, &about);
   }

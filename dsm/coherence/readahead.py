@@ -47,6 +47,10 @@ class _Trail:
         #: The value of `calls` when it last needed a page that read-ahead had fetched in vain before.
         self.changed_at = -1
 
+    def drop_scans(self, is_obsolete: Callable[[Scan], bool]) -> None:
+        """Drop the scans that meet a condition."""
+        self.streams[:] = [it for it in self.streams if not (isinstance(it, Scan) and is_obsolete(it))]
+
 
 class ReadAhead:
     """The access patterns of one node's workers in one region.
@@ -123,18 +127,14 @@ class ReadAhead:
         trail = self._trails[write][worker]
         if trail.calls != calls:
             trail.calls = calls
-            trail.streams[:] = [
-                it for it in trail.streams if not (isinstance(it, Scan) and it.has_ended(page))
-            ]
+            trail.drop_scans(lambda scan: scan.has_ended(page))
 
     def note_change(self, page: int, worker: int, write: bool, calls: int) -> None:
         """Record a fault on a page that went unused before.  The scan that skipped it starts again."""
         trail = self._trails[write][worker]
         if trail.changed_at != calls:
             trail.changed_at = calls
-            trail.streams[:] = [
-                it for it in trail.streams if not (isinstance(it, Scan) and it.low <= page <= it.high)
-            ]
+            trail.drop_scans(lambda scan: scan.low <= page <= scan.high)
 
     def has_changed(self, worker: int, write: bool, calls: int) -> bool:
         """Return whether the worker has faulted on an unused page in this step."""

@@ -98,13 +98,14 @@ def test_a_worker_that_rewrites_its_share_takes_no_pages_beyond_it(cluster, step
     assert writer.call(_count, "pages_in") == before
 
 
-def _signals_of_exchanges(node, steps):
+def _signals_of_exchanges(node, steps, reads=1):
     rows, before = _rows(node), _count(node, "faults_local")
     for step in range(steps):
-        rows[100 * node.rank] = step
+        rows[101 * node.rank] = step  # an even and an odd page
         node.barrier()
-        assert rows[100 * (1 - node.rank), 0] == step
-        node.barrier()
+        for _ in range(reads):
+            assert rows[101 * (1 - node.rank), 0] == step
+            node.barrier()
     return _count(node, "faults_local") - before
 
 
@@ -113,20 +114,9 @@ def test_planned_pages_are_mapped_without_a_signal(cluster):
     assert max(cluster.all(_signals_of_exchanges, 200)) < 200
 
 
-def _signals_of_repeated_reads(node, steps):
-    rows, before = _rows(node), _count(node, "faults_local")
-    for step in range(steps):
-        rows[100 + 101 * node.rank] = step
-        node.barrier()
-        for _ in range(4):
-            assert rows[201 - 101 * node.rank, 0] == step
-            node.barrier()
-    return _count(node, "faults_local") - before
-
-
 def test_a_page_stays_mapped_until_the_last_barrier_before_it_leaves(cluster):
-    cluster.all(_signals_of_repeated_reads, 50)
-    assert max(cluster.all(_signals_of_repeated_reads, 200)) < 150
+    cluster.all(_signals_of_exchanges, 50, 4)
+    assert max(cluster.all(_signals_of_exchanges, 200, 4)) < 150
 
 
 def _isolated_pages(node, barriers):
@@ -138,6 +128,6 @@ def _isolated_pages(node, barriers):
 
 def test_pages_have_their_own_memory_maps_only_while_they_keep_moving(cluster):
     before = sum(cluster.all(_isolated_pages, 0))
-    cluster.all(_signals_of_repeated_reads, 50)
+    cluster.all(_signals_of_exchanges, 50, 4)
     assert sum(cluster.all(_isolated_pages, 0)) > before
     assert sum(cluster.all(_isolated_pages, 500)) == before
