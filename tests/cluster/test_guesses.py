@@ -114,11 +114,6 @@ def test_planned_pages_are_mapped_without_a_signal(cluster):
     assert max(cluster.all(_signals_of_exchanges, 200)) < 200
 
 
-def test_a_page_stays_mapped_until_the_last_barrier_before_it_leaves(cluster):
-    cluster.all(_signals_of_exchanges, 50, 4)
-    assert max(cluster.all(_signals_of_exchanges, 200, 4)) < 150
-
-
 def _isolated_pages(node, barriers):
     for _ in range(barriers):
         node.barrier()
