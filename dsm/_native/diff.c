@@ -345,6 +345,23 @@ int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shif
   return 0;
 }
 
+void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
+                     uint64_t length, const uint64_t *runs, uint64_t count) {
+  struct selection selection = {runs, runs + 2 * count};
+  for (const uint8_t *at = payload; at < payload + length;) {
+    struct part part = part_at(at);
+    uint64_t page = part.entry.block >> (page_shift - DSM_BLOCK_SHIFT);
+    uint8_t *twin = (uint8_t *)(twins + ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT));
+    at = part.next;
+    if (states[page] != DSM_TWIN_LIVE || !selected(&selection, page)) continue;
+    if (part.entry.encoding == MASK && at < payload + length) { /* dsm_blend reads into the next entry */
+      dsm_blend(part.body, twin, part.body + MASK_BYTES);
+    } else {
+      store(twin, &part);
+    }
+  }
+}
+
 /* ---- selecting and listing pages ---- */
 
 int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
@@ -376,4 +393,51 @@ int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *paylo
     at = part.next;
   }
   return (int64_t)count;
+}
+
+/* ---- comparing two diffs ---- */
+
+static void set_bits(uint64_t *mask, struct run run) {
+  for (uint32_t at = run.offset, end = at + run.length; at < end; at = (at | 63) + 1) {
+    uint64_t ones = end - at < 64 ? (UINT64_C(1) << (end - at)) - 1 : UINT64_MAX;
+    mask[at / 64] |= ones << at % 64;
+  }
+}
+
+static void changed_bytes(const struct part *part, uint64_t *mask) {
+  if (part->entry.encoding == MASK) {
+    memcpy(mask, part->body, MASK_BYTES);
+    return;
+  }
+  memset(mask, part->entry.encoding == FULL ? 0xff : 0, MASK_BYTES);
+  uint16_t count = 0;
+  if (part->entry.encoding == RUNS) memcpy(&count, part->body, sizeof count);
+  for (uint32_t i = 0; i < count; i++) {
+    struct run run;
+    memcpy(&run, part->body + sizeof count + i * sizeof run, sizeof run);
+    set_bits(mask, run);
+  }
+}
+
+static bool parts_overlap(const struct part *first, const struct part *second) {
+  uint64_t masks[2][DSM_WORDS], common = 0;
+  changed_bytes(first, masks[0]);
+  changed_bytes(second, masks[1]);
+  for (uint32_t i = 0; i < DSM_WORDS; i++) common |= masks[0][i] & masks[1][i];
+  return common;
+}
+
+uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t first_length, const uint8_t *second,
+                           uint64_t second_length, uint64_t *runs) {
+  const uint8_t *first_end = first + first_length, *second_end = second + second_length;
+  uint64_t count = 0;
+  while (first < first_end && second < second_end) {
+    struct part a = part_at(first), b = part_at(second);
+    if (a.entry.block == b.entry.block && parts_overlap(&a, &b)) {
+      note_page(a.entry.block >> (page_shift - DSM_BLOCK_SHIFT), runs, &count);
+    }
+    if (a.entry.block <= b.entry.block) first = a.next;
+    if (b.entry.block <= a.entry.block) second = b.next;
+  }
+  return count;
 }

@@ -25,7 +25,7 @@ ENTRY_MAX: int = lib.dsm_entry_max()
 #: Size of the smallest entry.
 _ENTRY_MIN = 16
 #: The state of a page that has a twin (``twin.c``).
-_LIVE = 1
+_LIVE: int = lib.DSM_TWIN_LIVE
 _ALIKE = re.compile(b"(%c+)|[^%c]+" % (_LIVE, _LIVE))
 
 
@@ -74,9 +74,10 @@ class TwinTable:
         code = lib.dsm_twin_check(self._states, self._pages, words(runs), len(runs))
         return code != -errno.ENOENT and check(code, "check twins") == 0
 
-    def exist(self, pages: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-        """Return whether each of `pages` has a twin."""
-        return np.equal(np.frombuffer(ffi.buffer(self._states), np.uint8)[pages], _LIVE)
+    def patch(self, payload: Buffer, runs: Runs) -> None:
+        """Apply a valid diff to the twins that the pages in `runs` have."""
+        table = self.twins, self._states, self._shift
+        lib.dsm_patch_twins(*table, _bytes(payload), len(payload), words(runs), len(runs))
 
     def has_any(self, page: int, count: int) -> bool:
         """Return whether any page of a range has a twin."""
@@ -158,11 +159,22 @@ def pages_of(pages: int, page_size: int, payload: Buffer) -> Runs:
     WireError
         The diff is malformed, or has pages outside the region.
     """
-    runs: Runs = np.empty((len(payload) // _ENTRY_MIN, 2), np.int64)
+    runs = _room_for_runs(pages, payload)
     shift = page_size.bit_length() - 1
     out = words(runs)
     count = lib.dsm_patch_runs(pages, shift, _bytes(payload), len(payload), out)
     return runs[: _checked(count)].copy()
+
+
+def overlap(pages: int, page_size: int, first: Buffer, second: Buffer) -> Runs:
+    """Return the pages in which two diffs change the same byte.  Both must be valid."""
+    runs, shift = _room_for_runs(pages, first), page_size.bit_length() - 1
+    count = lib.dsm_patch_overlap(shift, _bytes(first), len(first), _bytes(second), len(second), words(runs))
+    return runs[:count]
+
+
+def _room_for_runs(pages: int, payload: Buffer) -> Runs:
+    return np.empty((min(pages, len(payload) // _ENTRY_MIN), 2), np.int64)
 
 
 class PatchTarget:

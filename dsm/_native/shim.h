@@ -209,11 +209,18 @@ int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t pa
  * first zero: whether its frame has memory. */
 int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shift, uint8_t *prepared,
               const uint8_t *payload, uint64_t length, const uint64_t *runs, uint64_t count);
+/* The same for the twins that these pages have.  The payload must be valid. */
+enum { DSM_TWIN_LIVE = 1 }; /* in `states` */
+void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
+                     uint64_t length, const uint64_t *runs, uint64_t count);
 /* Copy the entries of the pages in the runs to `out`, which has `length` bytes; returns the bytes copied. */
 int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
                          const uint64_t *runs, uint64_t count, uint8_t *out);
 /* List the pages of a payload as rows, at most one for each 16 bytes, and return their number. */
 int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs);
+/* The same for the pages in which two valid payloads change the same byte. */
+uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t first_length, const uint8_t *second,
+                           uint64_t second_length, uint64_t *runs);
 
 /* ---- copies (copy.c) -------------------------------------------------------------------------------- */
 

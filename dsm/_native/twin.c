@@ -10,7 +10,7 @@
 #include <fcntl.h>
 #include <sys/mman.h>
 
-enum state { NONE, LIVE, ENDED /* its memory is still allocated */ };
+enum state { NONE, LIVE = DSM_TWIN_LIVE, ENDED /* its memory is still allocated */ };
 
 static bool all_live(const uint8_t *states, uint64_t page, uint64_t count) {
   for (uint64_t p = page; p < page + count; p++) {

@@ -34,6 +34,7 @@ from dsm.coherence.messages import (
 )
 from dsm.coherence.release.fence import Fence
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.release.updates import Overlap
 from dsm.coherence.rows import Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.switch import RegionSwitch
@@ -279,7 +280,7 @@ class Engine(EngineBase):
     # -- other nodes -------------------------------------------------------------------------------------
 
     def message(self, message: Message, now: int) -> None:
-        """Handle a message of any kind except DATA and DIFF."""
+        """Handle a message of any kind except DATA, DIFF and UPDATE."""
         self.now = now
         self.inbox.append(message)
         self._drain()
@@ -318,6 +319,13 @@ class Engine(EngineBase):
             self._recent.append(message)
             region.home.patch(message, runs, payload)
             self._drain()
+
+    def update_arrived(self, sender: int, message: Message, part: DiffPart, overlap: Overlap) -> None:
+        """Apply an UPDATE that has arrived completely."""
+        region = self.regions.get(message.region)
+        if isinstance(region, ReleaseRegion):
+            self._recent.append(message)
+            region.writer.updates.receive(sender, message, *part, overlap)
 
     # -- the driver --------------------------------------------------------------------------------------
 

@@ -92,11 +92,15 @@ class Kind(IntEnum):
     TURN = 28
     #: That node to the arbiter: I have ended my turn, or no longer want it.
     END_TURN = 29
+    #: H to C: the payload of a carried `DIFF` from `node`, which may be H itself.  It has no answer.
+    UPDATE = 30
 
 
 #: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
 TURN_KINDS = frozenset(map(int, (Kind.WANT_TURN, Kind.TURN, Kind.END_TURN)))
 NO_REGION = 0
+#: The kinds of messages whose payload is a diff.
+DIFF_KINDS = frozenset(map(int, (Kind.DIFF, Kind.UPDATE)))
 
 
 class Flag(IntFlag):
@@ -134,6 +138,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
     #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
+    #: `DIFF` and `UPDATE`: the writer's interval if this is a carried diff, or else 0.
     #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
     #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
     #: `EVICT`, `PROBE` and `KEEPER`: a bit mask that selects pages of the range, or 0 for all.
@@ -293,7 +298,7 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
-    If `node` is this node, nothing is sent.
+    If `node` is this node, nothing is sent, and payloads are made only for replicas or with `is_carried`.
 
     The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
     With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
@@ -305,6 +310,7 @@ class SendDiff(msgspec.Struct, frozen=True, gc=False):
     runs: Runs
     request: int
     keep: bool = False
+    is_carried: bool = False
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
@@ -315,12 +321,13 @@ class Apply(msgspec.Struct, frozen=True, gc=False):
     payload: object
 
 
-class ResendDiff(msgspec.Struct, frozen=True, gc=False):
+class SendPayload(msgspec.Struct, frozen=True, gc=False):
     """Send the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
 
     node: int
     message: Message
-    runs: Runs
+    #: None for all of a payload that this node has made, which then needs no copy.
+    runs: Runs | None
     payload: object
 
 
@@ -420,7 +427,7 @@ Effect = (
     | Twin
     | SendDiff
     | Apply
-    | ResendDiff
+    | SendPayload
     | Replicate
     | Released
     | Acquired

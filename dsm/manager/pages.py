@@ -32,6 +32,7 @@ from dsm._native import (
 )
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
+    DIFF_KINDS,
     TURN_KINDS,
     Discard,
     Effect,
@@ -68,7 +69,7 @@ from dsm.wire.header import Family, Fields, pack_coherence, unpack_coherence
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
-_DATA, _CONFIRM, _DIFF = int(Kind.DATA), int(Kind.CONFIRM), int(Kind.DIFF)
+_DATA, _CONFIRM = int(Kind.DATA), int(Kind.CONFIRM)
 
 #: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
 SLOT_BITS = 16
@@ -196,8 +197,8 @@ class PageDriver:
             Discard: self._discard,
             WhenSafe: self._when_safe,
         }
-        #: Called with each complete DIFF message, its payload and the frames of its region.
-        self.on_diff: Callable[[Message, memoryview, Frames], None]
+        #: Called with the sender, header and payload of each DIFF or UPDATE, and the frames of its region.
+        self.on_diff: Callable[[int, Message, memoryview, Frames], None]
         #: Called with the number of each region that was dropped.
         self.on_dropped: Callable[[int], None]
         #: Called with the number and the source of each new region that has one.
@@ -360,10 +361,10 @@ class PageDriver:
         if kind == _DATA:
             self._install(message, payload)
             return
-        if kind == _DIFF:
+        if kind in DIFF_KINDS:
             frames = self.frames.get(message.region)
             if frames is not None:
-                self.on_diff(message, payload, frames)
+                self.on_diff(link.node, message, payload, frames)
             return
         if kind in (_FETCH, _INVALIDATE):
             self.poll_applied()
@@ -387,9 +388,9 @@ class PageDriver:
         message = self._checked(link, fields)
         if message.kind == _DATA:
             self._frames_of(message, fields[7])
-        elif message.kind != _DIFF:
+        elif message.kind not in DIFF_KINDS:
             raise WireError(
-                f"malformed message of kind {message.kind}: only DATA and DIFF may have a payload"
+                f"malformed message of kind {message.kind}: only DATA, DIFF and UPDATE may have a payload"
             )
         self._payloads.begin(link, message, fields[7])
 
@@ -403,7 +404,7 @@ class PageDriver:
         if diff is None:
             self._installed(message, frames)
         else:
-            self.on_diff(message, diff, frames)
+            self.on_diff(link.node, message, diff, frames)
 
     def _borrow(self, link: Link, fields: Fields) -> None:
         """Handle a `DATA` message whose pages are still in the frames of a node on this host."""

@@ -8,11 +8,9 @@ wanted are copied from there to their frames (ordering rule 5).  A diff always g
 from __future__ import annotations
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Kind, Message
+from dsm.coherence.messages import DIFF_KINDS, Message
 from dsm.manager.frames import Frames
 from dsm.manager.link import Link
-
-_DIFF = int(Kind.DIFF)
 
 
 class _Payload:
@@ -54,7 +52,7 @@ class Payloads:
         frames = self._frames.get(message.region)
         target: memoryview | None = None
         scratch: bytearray | None = None
-        if frames is not None and message.kind == _DIFF:
+        if frames is not None and message.kind in DIFF_KINDS:
             scratch, self._spare = self._spare, bytearray()
             if len(scratch) < length:
                 scratch = bytearray(length)
@@ -80,7 +78,7 @@ class Payloads:
         frames = self._frames.get(message.region)
         if frames is None or scratch is None:
             return message, None
-        if message.kind == _DIFF:
+        if message.kind in DIFF_KINDS:
             self._spare = scratch
             return message, memoryview(scratch)[:length]
         size = frames.page_size

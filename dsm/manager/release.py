@@ -12,11 +12,12 @@ from collections.abc import Callable
 from dsm.coherence.messages import (
     Acquired,
     Apply,
+    Kind,
     LowerRuns,
     Message,
     Released,
-    ResendDiff,
     SendDiff,
+    SendPayload,
     Twin,
 )
 from dsm.coherence.release.flushes import diff_header
@@ -25,6 +26,8 @@ from dsm.manager.pages import PageDriver
 from dsm.manager.twins import Twins
 from dsm.vector_time import Time
 from dsm.wire.header import pack_coherence
+
+_DIFF = int(Kind.DIFF)
 
 
 class ReleaseDriver:
@@ -49,7 +52,7 @@ class ReleaseDriver:
                 Twin: self._twin,
                 SendDiff: self._diff,
                 Apply: self._apply,
-                ResendDiff: self._resend,
+                SendPayload: self._send_payload,
                 Released: self._released,
                 Acquired: self._acquired,
             }
@@ -75,8 +78,8 @@ class ReleaseDriver:
 
     # -- diffs from other nodes --------------------------------------------------------------------------
 
-    def _arrived(self, message: Message, payload: memoryview, frames: Frames) -> None:
-        """Report a complete DIFF to the engine.
+    def _arrived(self, sender: int, message: Message, payload: memoryview, frames: Frames) -> None:
+        """Report a complete DIFF or UPDATE to the engine.
 
         Raises
         ------
@@ -84,7 +87,10 @@ class ReleaseDriver:
             Its payload is malformed.
         """
         runs = frames.named(payload)
-        self._pages.engine.diff_arrived(message, runs, payload, time.monotonic_ns())
+        if message.kind == _DIFF:
+            self._pages.engine.diff_arrived(message, runs, payload, time.monotonic_ns())
+        else:
+            self._pages.engine.update_arrived(sender, message, (runs, payload), frames.overlap)
         self._pages.perform()
 
     # -- regions -----------------------------------------------------------------------------------------
@@ -118,11 +124,11 @@ class ReleaseDriver:
         pages = self._pages
         frames = pages.frames[effect.region]
         twins, node = self.twins_of(effect.region), pages.engine.node
-        if effect.node != node or frames.region.options.replicas:
+        if effect.node != node or effect.is_carried or frames.region.options.replicas:
             payloads, changed = twins.diff(effect.runs, effect.keep)
         else:
             payloads, changed = [], twins.compare(effect.runs, effect.keep)
-        parts = [(frames.named(payload), payload) for payload in payloads]
+        parts = [(changed if len(payloads) == 1 else frames.named(payload), payload) for payload in payloads]
         for runs, payload in parts if effect.node != node else ():
             self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
@@ -133,11 +139,12 @@ class ReleaseDriver:
         if effect.region in self._twins:
             self._twins[effect.region].patch(effect.payload, effect.runs)
 
-    def _resend(self, effect: ResendDiff) -> None:
+    def _send_payload(self, effect: SendPayload) -> None:
         assert isinstance(effect.payload, memoryview)
-        message = effect.message
-        payload = self._pages.frames[message.region].forwarded(effect.payload, effect.runs)
-        self.send(effect.node, message, memoryview(payload))
+        message, payload = effect.message, effect.payload
+        if effect.runs is not None:
+            payload = memoryview(self._pages.frames[message.region].forwarded(payload, effect.runs))
+        self.send(effect.node, message, payload)
 
     def send(self, node: int, message: Message, payload: memoryview) -> None:
         """Send a message with a payload immediately."""

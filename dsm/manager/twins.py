@@ -19,7 +19,6 @@ import numpy.typing as npt
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
-from dsm.coherence.release.runs import pages_of, runs_of
 from dsm.errors import InternalError, LimitError
 from dsm.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.manager.frames import Frames
@@ -31,7 +30,7 @@ _FRUGAL_KEPT_BYTES = 512 * 1024
 #: Payloads up to this size are copied out of a large buffer, so that the buffer can be used again.
 SMALL_BYTES = 256 * 1024
 #: Number of large buffers to keep.  New memory costs about as much as the diff that fills it.
-_SPARE_BUFFERS = 2
+_SPARE_BUFFERS = 4
 #: `mmap` lacks this constant before Python 3.13.  Its value is the same on every architecture that the shim
 #: supports.
 _MAP_NORESERVE = 0x4000
@@ -50,7 +49,6 @@ class Twins:
         self._frames = frames
         self._map: mmap.mmap | None = None
         self._table: diffs.TwinTable | None = None
-        self._target: diffs.PatchTarget | None = None
         #: Upper bound for the memory of dropped twins; never more than `KEPT_BYTES`.
         self._kept = 0
         #: Large buffers that no payload uses any more.
@@ -162,15 +160,8 @@ class Twins:
 
     def patch(self, payload: memoryview, runs: Runs) -> None:
         """Apply another node's diff to existing twins, so that they differ only by this node's writes."""
-        table, frames = self._table, self._frames
-        if table is None:
-            return
-        pages = pages_of(runs)
-        pages = pages[table.exist(pages)]
-        if len(pages):
-            if self._target is None:
-                self._target = diffs.PatchTarget(table.twins, -1, frames.region.pages, frames.page_size)
-            self._target.patch(payload, runs_of(pages))
+        if self._table is not None:
+            self._table.patch(payload, runs)
 
     def has_any(self, page: int, count: int) -> bool:
         """Return whether any of these pages has a twin."""
@@ -212,7 +203,7 @@ class Twins:
 
     def close(self) -> None:
         """Free all memory."""
-        self._table = self._target = None
+        self._table = None
         self._spares.clear()
         if self._map is not None:
             self._map.close()

@@ -63,6 +63,7 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
     Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
     Family.COHERENCE << 8 | Kind.DIFF: MAX_DIFF_BYTES,
+    Family.COHERENCE << 8 | Kind.UPDATE: MAX_DIFF_BYTES,
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},

@@ -119,8 +119,8 @@ def test_pages_under_release_consistency(two):
         here, other = table[table["page"] == 0]
         assert (here["home"], other["home"], here["owner"], other["owner"]) == (0, 0, 0, 0)
         assert (here["copyset"], other["copyset"]) == (2, 2)
-        # At each barrier, node 1 sends its writes to the home, and fetches those of the home.
-        assert other["faults_read"] + other["faults_write"] >= 6 and other["version"] >= 6
+        # At each barrier, node 1 sends its writes to the home, and receives those of the home.
+        assert other["faults_write"] >= 1 and other["version"] >= 6
         assert here["version"] >= 6
         untouched = table[table["page"] == 199]
         assert set(untouched["state"].tolist()) == {"INVALID"} and set(untouched["copyset"].tolist()) == {0}

@@ -82,14 +82,14 @@ def run(node, program):
     for step in range(program.steps):
         if step == WARM_UP:
             node.barrier()
-            before = node.statistics().bytes_in
+            before = node.statistics().message_bytes_in
             node.barrier()
         for index in program.indices(node.rank, node.size, step, True):
             matrix[index] = step * node.size + node.rank + 1
         node.barrier()
         sums.append(sum(matrix[index].sum() for index in program.indices(node.rank, node.size, step, False)))
         node.barrier()
-    received = node.statistics().bytes_in - before
+    received = node.statistics().message_bytes_in - before
     node.barrier()
     if node.rank == 0:
         node.destroy("matrix")

@@ -24,6 +24,7 @@ from simulator.mutants import (
     Mutants,
     adaptive,
     bounded,
+    carried,  # noqa: F401 (adds mutants to the model "release")
     companies,
     eviction,  # noqa: F401 (adds mutants to several models)
     metadata,

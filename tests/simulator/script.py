@@ -51,11 +51,11 @@ from dsm.coherence.messages import (
     Lower,
     LowerRuns,
     Message,
-    ResendDiff,
     Runs,
     Send,
     SendDiff,
     SendPages,
+    SendPayload,
 )
 from dsm.coherence.release.intervals import Log
 from dsm.coherence.states import State
@@ -343,7 +343,7 @@ class ReleaseScript(Script):
             for effect in effects:
                 if isinstance(effect, LowerRuns):
                     self.lowering[engine.node].append(effect.token)
-                elif isinstance(effect, ResendDiff):
+                elif isinstance(effect, SendPayload):
                     self._send_diff(engine.node, effect.node, effect.message, effect.runs)
                 elif isinstance(effect, SendDiff):
                     self._diff(engine, effect)

@@ -22,11 +22,11 @@ from dsm.coherence.messages import (
     Message,
     Raise,
     Released,
-    ResendDiff,
     Runs,
     Send,
     SendDiff,
     SendPages,
+    SendPayload,
     Twin,
     Wake,
 )
@@ -173,7 +173,9 @@ def effect_text(effect: object) -> str:
             return f"Diff to n{node}: r{region} {runs_text(runs)} #{request}{tail}"
         case Apply(region, runs):
             return f"Apply r{region} {runs_text(runs)}"
-        case ResendDiff(node, message, runs):
+        case SendPayload(node, message, None):
+            return f"Payload to n{node}: {message_text(message)}"
+        case SendPayload(node, message, runs):
             return f"Resend to n{node}: {message_text(message)}, {runs_text(runs)}"
         case Released(ticket, time):
             return f"Released ticket {ticket}, time {time_text(time)}"

@@ -17,9 +17,10 @@ import numpy as np
 
 from dsm.coherence.messages import Discard, Kind, Level, LowerRuns, Message, Raise, Runs
 from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.intervals import Interval
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.release.runs import Pages, below, gaps_of, merged, pages_of, runs_of
+from dsm.coherence.release.runs import NONE, Pages, below, gaps_of, merged, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import HOLDING, State
 
@@ -82,6 +83,16 @@ class Acquirer:
         """True while a pin prevents this node from dropping a copy."""
         return self._pinned is not None
 
+    def stale(self, interval: Interval) -> Runs:
+        """Read the write notices of an interval, once, and return those that invalidate copies."""
+        region = self.region
+        runs = interval.pages.get(region.number, NONE)
+        if region.replica or not len(runs):
+            return runs
+        pages = pages_of(below(runs, region.table.pages))
+        region.sharing.note_others(pages)
+        return runs_of(self._writer.updates.unpatched(interval, pages[~region.placement.mine(pages)]))
+
     def invalidate(self, runs: Runs | None) -> None:
         """Invalidate the copies of these pages.  None means all pages whose home is another node."""
         region = self.region
@@ -117,14 +128,16 @@ class Acquirer:
         self._lower(pages)
 
     def _bridged(self, pages: Pages) -> Pages:
-        """Add the clean copies in short gaps, so that workers unmap and refetch a few long runs."""
+        """Add the clean or carried copies in short gaps, so that workers unmap and refetch long runs."""
         region = self.region
         gaps = gaps_of(pages, self._patterns.gap)
         if not len(gaps):
             return pages
         # A copy whose home is dead could not be fetched again.
         kept = np.isin(region.placement.directories(gaps), (region.node, *region.engine.dead))
-        return merged(pages, gaps[_AT_REST.take(region.table.states[gaps]) & ~kept & ~region.pinned(gaps)])
+        states = region.table.states[gaps]
+        is_cheap = _AT_REST.take(states) | ((states == _EXCLUSIVE) & region.sharing.shared(gaps))
+        return merged(pages, gaps[is_cheap & ~kept & ~region.pinned(gaps)])
 
     def _revoke(self, pages: Pages) -> None:
         region = self.region

@@ -9,17 +9,21 @@ from dsm.coherence.base import RegionBase
 from dsm.coherence.release.homes import Homes
 from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.runs import Pages
+from dsm.coherence.release.sharing import WriteSharing
 
 
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("replica",)
+    __slots__ = ("replica", "sharing", "sources")
 
     has_one_writer = False
     placement: Homes
     #: None if the region has no replicas.
     replica: RegionReplica | None
+    sharing: WriteSharing
+    #: For each copy, 1 + the only home that may update it, or 0 (ordering rule 82).
+    sources: npt.NDArray[np.uint16]
 
     def orphaned(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether the home of each of `pages` is dead, so that this node could not fetch it again."""

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dsm.coherence.base import EngineBase
-from dsm.coherence.messages import Acquired, Released
+from dsm.coherence.messages import Acquired, Released, Runs
 from dsm.coherence.release.eviction import ReleaseEvictions
 from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.intervals import Interval, Log
@@ -168,7 +168,7 @@ class Fence:
             self._current.append(queue.popleft())
         if is_release:
             for region in self.regions.values():
-                region.begin_round()
+                region.begin_round(at(self.time, self._engine.node) + 1)
             if self.savepoint:  # ordering rule 36
                 self._is_saving = True
                 self.savepoint(self._saved)
@@ -183,8 +183,8 @@ class Fence:
             self.log.skip(self._target)
             return
         intervals = self.log.since(self.time, self._target)
-        for number, region in self.regions.items():
-            runs = union(interval.pages[number] for interval in intervals if number in interval.pages)
+        for region in self.regions.values():
+            runs = union(map(region.acquirer.stale, intervals))
             if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
 
@@ -196,14 +196,16 @@ class Fence:
         current, self._current = self._current, []
         effects = self._engine.effects
         if current[0].time is None:
-            self._close_interval()
+            regions = self.regions.items()
+            # Carried diffs have an interval of their own (ordering rule 81).
+            self._close_interval({number: it.writer.carrier.end_round() for number, it in regions})
+            self._close_interval({number: it.writer.end_round() for number, it in regions})
             effects += [Released(ticket.number, self.time) for ticket in current]
         else:
             self.time = join(self.time, self._target)
             effects += [Acquired(ticket.number) for ticket in current if ticket.number != _INTERNAL]
 
-    def _close_interval(self) -> None:
-        changed = {number: region.writer.end_round() for number, region in self.regions.items()}
+    def _close_interval(self, changed: dict[int, Runs]) -> None:
         pages = {number: runs for number, runs in changed.items() if len(runs)}
         if pages:
             node = self._engine.node

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from dsm.coherence.messages import DiffPart, Flag, Kind, Message, ResendDiff, Runs
+from dsm.coherence.messages import DiffPart, Flag, Kind, Message, Runs, SendPayload
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.runs import Pages, common, count_of
 
@@ -21,14 +21,16 @@ _DIFF, _HOME = int(Kind.DIFF), int(Flag.HOME)
 class Flush:
     """The diffs of a set of pages.  If this node is their home, only its backups receive anything."""
 
-    __slots__ = ("detours", "home", "in_round", "left", "pages", "parts", "refusers")
+    __slots__ = ("detours", "home", "in_round", "interval", "left", "pages", "parts", "refusers")
 
-    def __init__(self, home: int, pages: Pages, in_round: bool) -> None:
+    def __init__(self, home: int, pages: Pages, in_round: bool, interval: int = 0) -> None:
         #: The receiver and the pages of the current attempt.
         self.home = home
         self.pages = pages
         #: True if the flush belongs to the interval that is closing, False if it belongs to the open one.
         self.in_round = in_round
+        #: The interval of a carried diff, or else 0.
+        self.interval = interval
         #: Number of unanswered pages.  A page that is split between two messages counts twice.
         self.left = len(pages)
         self.parts: Sequence[DiffPart] = ()
@@ -63,12 +65,19 @@ class Flushes(dict[int, Flush]):
         region, flush = self._region, self[number]
         flush.pages, flush.parts = changed, parts
         flush.left = sum(count_of(runs) for runs, _ in parts)
+        self._distrust_other_homes(flush)
         if not parts:
             self._continue(number)
         elif flush.home == region.node:
             self._back_up(number)
         elif flush.home in region.engine.dead and not region.placement.phase:
             self._retry(number)
+
+    def _distrust_other_homes(self, flush: Flush) -> None:
+        """Ignore the updates of other homes, which are not ordered with this diff (ordering rule 82)."""
+        if flush.home != self._region.node:
+            sources = self._region.sources
+            sources[flush.pages[sources[flush.pages] != flush.home + 1]] = 0
 
     def unstored(self) -> list[Pages]:
         """Return the pages whose diffs are in flight, as arrays in any order."""
@@ -125,11 +134,12 @@ class Flushes(dict[int, Flush]):
         flush.pages = np.array(sorted(page for page, node in flush.detours.items() if node == flush.home))
         flush.detours = {page: node for page, node in flush.detours.items() if node != flush.home}
         flush.left = 0
+        self._distrust_other_homes(flush)
         region = self._region
         for runs, payload in flush.parts_for(flush.pages):
             flush.left += count_of(runs)
             header = diff_header(region.number, runs, number, region.node)
-            region.effects.append(ResendDiff(flush.home, header, runs, payload))
+            region.effects.append(SendPayload(flush.home, header, runs, payload))
 
     def _route(self, flush: Flush, page: int) -> int | None:
         """Return the next node to try for a page; None if the page is lost."""
@@ -166,7 +176,9 @@ class Flushes(dict[int, Flush]):
         return parts
 
 
-def diff_header(region: int, runs: Runs, number: int, writer: int) -> Message:
-    """Return the header of a `DIFF` that changes the pages in `runs`."""
-    low, high = int(runs[0, 0]), int(runs[-1].sum())
-    return Message(_DIFF, region, low, high - low, number, writer)
+def diff_header(
+    region: int, runs: Runs, number: int, writer: int, interval: int = 0, kind: int = _DIFF
+) -> Message:
+    """Return the header of a `DIFF` or `UPDATE` that changes the pages in `runs`."""
+    low, high = runs.item(0), runs.item(-2) + runs.item(-1)
+    return Message(kind, region, low, high - low, number, writer, 0, interval)

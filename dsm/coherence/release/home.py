@@ -320,6 +320,9 @@ class Home:
             region.effects.append(Raise(region.number, page, count, _READ_LEVEL))
             self.requester.serve_waiters(page, count)
         if not replica:
+            self.writer.updates.add_credit(message.node, len(pages))
+            if message.value:
+                self.writer.updates.send(message.node, message.value, pages, (mine, payload))
             self._acknowledge(message, count_of(mine))
 
     def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:

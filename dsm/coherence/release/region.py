@@ -16,7 +16,7 @@ from functools import partial
 import numpy as np
 
 from dsm.coherence.base import EngineBase
-from dsm.coherence.messages import Flag, Kind, Message
+from dsm.coherence.messages import DIFF_KINDS, Flag, Kind, Message
 from dsm.coherence.release.acquirer import Acquirer
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
@@ -26,6 +26,7 @@ from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import runs_of
+from dsm.coherence.release.sharing import WriteSharing
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.states import READABLE, State
@@ -34,7 +35,7 @@ from dsm.types import RegionInfo
 
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
 #: Kinds of messages that may cover any number of pages.
-_UNLIMITED = frozenset(map(int, (Kind.DIFF, Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED)))
+_UNLIMITED = frozenset(map(int, (Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED))) | DIFF_KINDS
 #: Answers of the single-writer protocol that can arrive after the switch, because their request was void.
 _LATE = frozenset(map(int, (Kind.DATA, Kind.DECLINE, Kind.VOID)))
 
@@ -80,6 +81,8 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info), table)
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
+        self.sharing = WriteSharing(info.pages, info.options.page_size)
+        self.sources = np.zeros(info.pages, np.uint16)
         patterns = AccessPatterns(self, info.options.page_size)
         self.writer = Writer(self, patterns, self._diff_stored)
         self.requester = ReleaseRequester(self, self.writer, patterns)
@@ -108,9 +111,9 @@ class ReleaseRegion(ReleaseBase):
 
     # -- interactions between roles --- --------------------------------------------------------------------
 
-    def begin_round(self) -> None:
+    def begin_round(self, interval: int) -> None:
         """Start closing the open interval (see `Writer.begin_round`)."""
-        self.requester.rewind_pins(self.writer.begin_round())
+        self.requester.rewind_pins(self.writer.begin_round(interval))
 
     def continue_round(self) -> None:
         """Start the next batch of a round, if it is due."""

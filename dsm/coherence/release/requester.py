@@ -270,6 +270,7 @@ class ReleaseRequester(Requester):
                 self._become_home(page, count, message.value)
             elif message.value:
                 region.placement.set(page, count, message.value - 1)
+            region.sources[page : page + count] = 0 if message.flags & _HOME else message.value
             if message.flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
             region.table.versions.run(page, count)
@@ -358,6 +359,7 @@ class ReleaseRequester(Requester):
     def note_copy(self, page: int) -> None:
         """Do the bookkeeping of `install`."""
         self.in_copyset[page] = True
+        self.region.sources[page] = 0
 
     def note_fault(self, page: int, worker: int, write: bool) -> None:
         """Do the bookkeeping of `fault`, and read ahead."""

@@ -30,9 +30,8 @@ def pages_of(runs: Runs) -> Pages:
         return NO_PAGES
     counts = runs[:, 1]
     # The n-th page overall is the start of its run plus its distance from the start.
-    ends = np.cumsum(counts)
-    total = int(ends[-1]) if len(ends) else 0
-    pages: Pages = np.arange(total, dtype=np.int64) + np.repeat(runs[:, 0] - ends + counts, counts)
+    ends = counts.cumsum()
+    pages: Pages = np.arange(ends.item(-1), dtype=np.int64) + (runs[:, 0] - ends + counts).repeat(counts)
     return pages
 
 

@@ -17,7 +17,7 @@ In a replicated region, the home makes twins of all pages it writes, and sends t
 
 Pages that their home writes repeatedly *linger*: they stay writable like pinned pages, which saves a fault
 and a revocation in each interval.  Without replicas, this applies only to rounds of a few pages, such as the
-border rows of a grid.
+border rows of a grid.  Pages in blocks that other nodes also write are left to the `carrier`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ import numpy as np
 
 from dsm.coherence.messages import DiffPart, Level, LowerRuns, Runs, SendDiff, Twin
 from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.carrier import Carrier
 from dsm.coherence.release.flushes import Flush, Flushes
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.runs import NO_PAGES, NONE, Pages, count_of, pages_of, runs_of, union
+from dsm.coherence.release.updates import Updates
 from dsm.coherence.states import State
 from dsm.limits import SOLE_WRITER_RELEASES
 
@@ -76,10 +78,12 @@ class Writer:
         "_twinned",
         "_written",
         "batch_pages",
+        "carrier",
         "flushes",
         "lowering",
         "region",
         "streaks",
+        "updates",
     )
 
     def __init__(
@@ -111,6 +115,8 @@ class Writer:
         self.streaks = np.zeros(region.table.pages, np.uint8)
         #: Nonzero if another node has recently ended a page's streak.  Further write notices count down.
         self._contested = np.zeros(region.table.pages, np.uint8)
+        self.updates = Updates(region, self.flushes)
+        self.carrier = Carrier(region, self.flushes, self.updates, self._twinned)
 
     @property
     def is_busy(self) -> bool:
@@ -168,7 +174,7 @@ class Writer:
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
-        if count == 1:
+        if count == 1 and not region.sharing.shared(page):
             if not region.placement.is_mine(page):
                 region.effects.append(Twin(region.number, page, 1))
             elif not region.table.copysets.word[page]:
@@ -205,16 +211,17 @@ class Writer:
 
     # -- a round -------------------------------------------------------------------------------------------
 
-    def begin_round(self) -> Runs:
+    def begin_round(self, interval: int) -> Runs:
         """Start closing the open interval, and return the pages to which workers are losing write access.
 
-        Once `is_busy` is False again, the interval's writes have reached their homes.
+        `interval` is its number.  Once `is_busy` is False again, its writes have reached their homes.
         """
         self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
-        if not self._written:
+        self.region.sharing.round += 1
+        runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
+        if not len(runs):
             return NONE
-        runs = self._take_written()
         if not self.region.replica and count_of(runs) * _LINGER_SHARE <= self.region.bulk_pages:
             runs = self._compare_lingering(runs)
         pages = pages_of(runs)
@@ -227,6 +234,12 @@ class Writer:
         mine = self.region.placement.mine(pages)
         self._backlog = pages[~mine]
         return union([self._flush_batch(pages[mine]), self.continue_round()])
+
+    @property
+    def _may_carry(self) -> bool:
+        region = self.region
+        is_short_of_memory = self.batch_pages < region.table.pages or region.engine.is_limited(region.number)
+        return not (region.replica or region.placement.phase or is_short_of_memory)
 
     def _compare_lingering(self, runs: Runs) -> Runs:
         """Compare the pages that linger with their twins, and return the other runs.
@@ -270,6 +283,7 @@ class Writer:
         if len(noticed):
             self._closing.append(runs_of(noticed))
             self._patterns.assume_changed(noticed)
+            region.sharing.note_own(noticed)
             table.versions.each(noticed)
         # Pages that were flushed early are no longer EXCLUSIVE.  Pages that became private need no tracking.
         private = mine & (table.copysets.words[pages] == 0) & ~self._twinned[pages]
@@ -313,6 +327,7 @@ class Writer:
             return []
         if not keep:
             self._twinned[pages] = False
+            self.carrier.twins_ended()
         parts = self.region.placement.split(runs_of(pages))
         return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
 
@@ -332,10 +347,15 @@ class Writer:
         pages = pages_of(changed)
         self._patterns.compared(flush.pages, pages)
         if len(changed):
-            self.streaks[pages] = _INCREMENTED.take(self.streaks[pages])
             self.region.table.versions.each(pages)
-            (self._closing if flush.in_round else self._changed).append(changed)
-            self._idle[pages] = 0
+            if flush.in_round:
+                self.region.sharing.note_own(pages)
+            if flush.interval:
+                self.carrier.diffed(request, changed, pages, parts)
+            else:
+                self.streaks[pages] = _INCREMENTED.take(self.streaks[pages])
+                (self._closing if flush.in_round else self._changed).append(changed)
+                self._idle[pages] = 0
         self.flushes.sent(request, pages, parts)
 
     def end_round(self) -> Runs:

@@ -117,9 +117,9 @@ class LaggingBackups(AlwaysFaults):
 
 
 @mutant(1, breaks=ReleaseRegion.begin_round)
-def diff_before_revocation(begin_round, region):
+def diff_before_revocation(begin_round, region, interval):
     """A frame is compared with its twin before every worker has lost write access."""
-    begin_round(region)
+    begin_round(region, interval)
     for token in list(region.writer.lowering):
         region.lowered(token)
 

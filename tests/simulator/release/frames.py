@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from dsm.coherence.messages import (
+    DIFF_KINDS,
     Apply,
     DiffPart,
     Discard,
@@ -19,9 +20,9 @@ from dsm.coherence.messages import (
     Kind,
     LowerRuns,
     Message,
-    ResendDiff,
     Runs,
     SendDiff,
+    SendPayload,
     Twin,
 )
 from dsm.types import RegionInfo
@@ -135,6 +136,12 @@ def changes_of(changes: list[Byte], runs: Runs) -> list[Byte]:
     return [change for change in changes if change[0] in pages]
 
 
+def overlap(first: list[Byte], second: list[Byte]) -> Runs:
+    """Return the pages in which two payloads change the same byte."""
+    places = {change[:2] for change in first}
+    return runs_of(touched_pages([change for change in second if change[:2] in places]))
+
+
 def header(region: int, request: int, node: int, changes: list[Byte]) -> Message:
     """Return the header of a message with at least one change."""
     low, high = changes[0][0], changes[-1][0]
@@ -147,7 +154,7 @@ class TwinningNode(SyncNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.actions[Twin] = self.do_twin
-        self.actions[ResendDiff] = self.do_resend
+        self.actions[SendPayload] = self.do_send_payload
         self.halves[LowerRuns] = self.begin_lower_runs, self.finish_lower_runs
         self.halves[SendDiff] = self.begin_diff, self.finish_diff
         self.halves[Apply] = self.begin_apply, self.finish_apply
@@ -253,12 +260,12 @@ class TwinningNode(SyncNode):
             link = self.network.link(self.number, node)
             link.send_transfer(DiffTransfer(link.sender, link.receiver, message, home, changes))
 
-    def do_resend(self, effect: ResendDiff) -> None:
-        """Send a part of a diff again."""
+    def do_send_payload(self, effect: SendPayload) -> None:
+        """Send a payload, or a part of it."""
         home = self.frames_of(effect.message.region, effect)
-        if self.losses.gone:
+        if self.losses.gone and effect.runs is not None and effect.message.kind == Kind.DIFF:
             self.losses.tally["diffs repeated after a death"] += 1
-        changes = changes_of(effect.payload, effect.runs)
+        changes = effect.payload if effect.runs is None else changes_of(effect.payload, effect.runs)
         self.send_diff(effect.node, effect.message, home, changes)
 
     def begin_apply(self, effect: Apply) -> None:
@@ -275,9 +282,6 @@ class TwinningNode(SyncNode):
         """Store exactly these bytes."""
         home = self.frames_of(effect.region, effect)
         for page, offset, byte in changes:
-            # The home's own twins only show whether it has changed anything itself.
-            if page in home.twins and not self.engine.fence.regions[effect.region].placement.is_mine(page):
-                raise Violation(f"node {self.number}: {effect} into p{page}, which has a twin")
             if home.frames[page][offset] < 0:
                 raise Violation(f"node {self.number}: {effect} into p{page}, which was never filled")
             home.frames[page][offset] = byte
@@ -320,7 +324,7 @@ class TwinningNode(SyncNode):
 
     def header(self, transfer: Transfer) -> None:
         """Handle the header of a message with pages; a diff is handled as a whole."""
-        if transfer.message.kind != Kind.DIFF:
+        if transfer.message.kind not in DIFF_KINDS:
             super().header(transfer)
 
     def end(self, transfer: Transfer) -> None:
@@ -335,4 +339,7 @@ class TwinningNode(SyncNode):
         self.world.note(What.DIFF, self.number, sender, message.page, message.count, message)
         if not self.regions[message.region].dropped:
             runs = runs_of(touched_pages(transfer.changes))
-            self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)
+            if message.kind == Kind.DIFF:
+                self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)
+            else:
+                self.engine.update_arrived(sender, message, (runs, transfer.changes), overlap)
