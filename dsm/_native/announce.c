@@ -91,6 +91,7 @@ void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wr
   uint32_t generation = load_ordered(&dsm_worker.generation);
   if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.board->announced_locked, 1)) return;
   write = write && !load_relaxed(&region->refusal);
+  if (write) dsm_expect_writes(region, count);
   struct cursor at = {starts, starts + count, bytes, 0};
   uint64_t pages = 0;
   sigset_t mask;

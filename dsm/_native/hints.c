@@ -185,3 +185,8 @@ SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_penalized)
   if (is_penalized && load_relaxed(&region->has_widened) && downgrades > -MOST_PENALTY) downgrades -= PENALTY;
   store_relaxed(&region->downgrades, downgrades);
 }
+
+void dsm_expect_writes(struct dsm_region *region, uint64_t count) {
+  int32_t penalty = count < MOST_PENALTY ? (int32_t)count : MOST_PENALTY;
+  if (load_relaxed(&region->downgrades) > -penalty) store_relaxed(&region->downgrades, -penalty);
+}

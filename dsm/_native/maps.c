@@ -23,8 +23,8 @@ SIGNAL_SAFE static uint8_t applied_to(struct dsm_region *region, uint64_t page) 
 }
 
 SIGNAL_SAFE static uint64_t run_end(struct dsm_region *region, uint64_t page, uint64_t end) {
-  uint32_t level = applied_to(region, page) & DSM_LEVEL;
-  while (page < end && (applied_to(region, page) & DSM_LEVEL) == level) page++;
+  uint32_t level = dsm_map_level(region, page);
+  while (page < end && dsm_map_level(region, page) == level) page++;
   return page;
 }
 
@@ -67,7 +67,7 @@ SIGNAL_SAFE static int64_t merge_pages(struct dsm_region *region, uint64_t page,
 
 /* Merge one range and return the page after it. */
 SIGNAL_SAFE static uint64_t merge_range(struct dsm_region *region, uint64_t page, uint64_t longest, int64_t *saved) {
-  page = dsm_next_mapped(region, page, region->pages);
+  if (!load_relaxed(&region->has_guards)) page = dsm_next_mapped(region, page, region->pages);
   if (page == region->pages) return page;
   uint64_t end = range_end(region, page, longest);
   if (end == page) { /* a long run, or pinned */

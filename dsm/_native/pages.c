@@ -121,16 +121,12 @@ SIGNAL_SAFE uint64_t dsm_lock_run(struct dsm_region *region, uint64_t page, uint
 
 /* ---- changing the access ---- */
 
-SIGNAL_SAFE static uint32_t level_of(struct dsm_region *region, uint64_t page) {
-  return load_relaxed(&region->applied[page]) & DSM_LEVEL;
-}
-
 /* Count the borders between two levels in [page, end) and at both its ends.  Each border costs a memory map. */
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end) {
   int64_t borders = 0;
-  uint32_t last = page ? level_of(region, page - 1) : level_of(region, page);
+  uint32_t last = page ? dsm_map_level(region, page - 1) : dsm_map_level(region, page);
   for (uint64_t p = page; p < end + (end < region->pages); p++) {
-    uint32_t level = level_of(region, p);
+    uint32_t level = dsm_map_level(region, p);
     borders += level != last;
     last = level;
   }
@@ -149,11 +145,11 @@ SIGNAL_SAFE void dsm_advise_random(void *start, uint64_t bytes) {
 SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   uint64_t offset = page << region->page_shift, bytes = count << region->page_shift;
   uint8_t *start = (uint8_t *)(region->address + offset);
-  bool is_next_mapped = page + count < region->pages && level_of(region, page + count);
+  bool is_next_mapped = page + count < region->pages && dsm_map_level(region, page + count);
   if (level == DSM_NONE) {
     madvise(start, bytes, MADV_DONTNEED); /* inaccessible pages would still count as this process's memory */
     dsm_advise_random(start, bytes);
-  } else if (bytes >= SCAN_BYTES && (!page || level_of(region, page - 1))) {
+  } else if (bytes >= SCAN_BYTES && (!page || dsm_map_level(region, page - 1))) {
     madvise(start, bytes, MADV_SEQUENTIAL);
     madvise(start, bytes, MADV_HUGEPAGE);                  /* the kernel then reads and maps 2 MiB at a time */
   } else if (is_next_mapped && offset % SCAN_BYTES == 0) { /* a backward scan, which the kernel does not detect */
@@ -162,15 +158,79 @@ SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, ui
   }
 }
 
-SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
+SIGNAL_SAFE static int protect_map(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   int protection = level == DSM_WRITE ? PROT_READ | PROT_WRITE : level == DSM_READ ? PROT_READ : PROT_NONE;
   if (load_ordered(&region->refusal)) protection &= ~PROT_WRITE;
   add_relaxed(&dsm_worker.board->mprotects, 1);
   void *start = (void *)(region->address + (page << region->page_shift));
-  if (mprotect(start, count << region->page_shift, protection) != 0) return -errno;
-  if (region->on_disk) advise_disk(region, page, count, level);
-  return 0;
+  int result = mprotect(start, count << region->page_shift, protection) ? -errno : 0;
+  if (result < 0) dsm_guards_distrust(region, page, page + count);
+  if (result == 0 && region->on_disk) advise_disk(region, page, count, level);
+  return result;
 }
+
+SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
+  int result = protect_map(region, page, count, level);
+  return result < 0 ? result : dsm_guards_remove(region, page, page + count);
+}
+
+/* ---- scattered pages: guards instead of further memory maps ---- */
+
+#define GUARDED_RUN 16      /* pages; in longer runs, the kernel's faults after a guard cost more than an mprotect */
+#define GUARDED_BLOCK 256   /* pages around a new one that get guards together */
+#define UNGUARDED_MAPS 4096 /* a region gets its first guards when the worker uses more maps */
+
+SIGNAL_SAFE static bool wants_guards(struct dsm_region *region, uint64_t count) {
+  if (!region->guards || count > GUARDED_RUN || load_ordered(&region->refusal)) return false;
+  return load_relaxed(&region->has_guards) || load_relaxed(&dsm_worker.maps) > UNGUARDED_MAPS;
+}
+
+/* True if all these pages have exactly this applied level and guard, and no poison. */
+SIGNAL_SAFE static bool all_have(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, uint8_t guard) {
+  for (; page < end; page++) {
+    if ((load_relaxed(&region->applied[page]) & (DSM_LEVEL | DSM_POISONED)) != level) return false;
+    if (dsm_guard_of(region, page) != guard) return false;
+  }
+  return true;
+}
+
+/* Try to lock an inaccessible page that has this guard. */
+SIGNAL_SAFE static bool try_lock_closed(struct dsm_region *region, uint64_t page, uint8_t guard) {
+  uint8_t applied = DSM_NONE;
+  if (!atomic_compare_exchange_strong(&region->applied[page], &applied, DSM_LOCKED)) return false;
+  if (dsm_guard_of(region, page) == guard) return true;
+  dsm_page_unlock(region, page, DSM_NONE);
+  return false;
+}
+
+/* If the locked pages [page, end) are inaccessible, guard them and their neighbours, and raise their map to `level`. */
+SIGNAL_SAFE static void guard_block(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
+  uint8_t guard = dsm_guard_of(region, page);
+  if (guard > DSM_READ || guard >= level || !all_have(region, page, end, DSM_NONE, guard)) return;
+  uint64_t low = page, high = end;
+  while (low % GUARDED_BLOCK && try_lock_closed(region, low - 1, guard)) low--;
+  while (high % GUARDED_BLOCK && high < region->pages && try_lock_closed(region, high, guard)) high++;
+  if (high - low == end - page) return;
+  int64_t before = dsm_borders(region, low, high);
+  if (dsm_guards_install(region, low, high, level) == 0) protect_map(region, low, high - low, level);
+  atomic_fetch_add(&dsm_worker.maps, dsm_borders(region, low, high) - before);
+  while (low < page) dsm_page_unlock(region, low++, DSM_NONE);
+  while (end < high) dsm_page_unlock(region, end++, DSM_NONE);
+}
+
+/* Like dsm_protect, but only install or remove guards if that is enough. */
+SIGNAL_SAFE static int set_level(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level) {
+  if (level != DSM_NONE && !load_ordered(&region->refusal) && all_have(region, page, end, DSM_NONE, level)) {
+    return dsm_guards_remove(region, page, end);
+  }
+  if (level == DSM_NONE && wants_guards(region, end - page)) {
+    uint8_t old = dsm_map_level(region, page);
+    if (old && all_have(region, page, end, old, 0) && dsm_guards_install(region, page, end, old) == 0) return 0;
+  }
+  return dsm_protect(region, page, end - page, level);
+}
+
+/* ---- poison, and the whole change ---- */
 
 /* Map the page's frame over the poison.  mremap with an old size of 0 duplicates a shared map (mremap(2)). */
 SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page) {
@@ -179,6 +239,7 @@ SIGNAL_SAFE int dsm_unpoison(struct dsm_region *region, uint64_t page) {
   void *source = (void *)(region->shadow + offset);
   if (mremap(source, 0, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, target) == MAP_FAILED) return -errno;
   dsm_exclude(target, bytes);
+  if (region->guards) store_relaxed(&region->guards[page], 0);
   atomic_fetch_sub(&region->poisoned_pages, 1);
   return 0;
 }
@@ -197,11 +258,12 @@ SIGNAL_SAFE static int unpoison_run(struct dsm_region *region, uint64_t page, ui
 }
 
 SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, int pin) {
+  if (wants_guards(region, end - page)) guard_block(region, page, end, level);
   int64_t before = dsm_borders(region, page, end);
   bool expires = level == DSM_READ && region->expiries;
   if (expires) dsm_expiry_note(region, page, end);
   int result = level != DSM_NONE && load_relaxed(&region->poisoned_pages) ? unpoison_run(region, page, end) : 0;
-  if (result == 0) result = dsm_protect(region, page, end - page, level);
+  if (result == 0) result = set_level(region, page, end, level);
   if (expires && result == 0 && dsm_expiry_passed(region, page, end)) { /* this thread was preempted for too long */
     result = dsm_protect(region, page, end - page, DSM_NONE);
     if (result == 0) level = DSM_NONE;

@@ -66,7 +66,8 @@ static void unmap_helpers(struct dsm_region *region) {
   if (region->wanted) munmap((void *)region->wanted, DSM_WANTED_BYTES(region->pages, region->expiry_guard_ns));
   if (region->applied) munmap((void *)region->applied, region->pages);
   if (region->shadow) munmap((void *)region->shadow, region->end - region->address);
-  region->wanted = region->applied = NULL;
+  if (region->guards) munmap((void *)region->guards, region->pages);
+  region->wanted = region->applied = region->guards = NULL;
   region->expiries = NULL;
   region->shadow = 0;
 }
@@ -195,6 +196,7 @@ static int map_locked(struct dsm_region *region, int frames_fd, int wanted_fd, i
     free(change.removed);
     return result;
   }
+  dsm_guards_open(region);
   dsm_registry_change(change.removed, change.removed_count, change.added, change.added_count);
   free(change.removed);
   atomic_fetch_add(&dsm_worker.maps, DSM_MAPS_OF_A_REGION);

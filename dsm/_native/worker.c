@@ -54,7 +54,7 @@ static void close_in_child(struct dsm_region *region) {
   }
   store_ordered(&region->state, DSM_CLOSED);
   region->expiries = NULL;
-  region->wanted = region->applied = NULL; /* not inherited, so there is nothing to unmap */
+  region->wanted = region->applied = region->guards = NULL; /* not inherited, so there is nothing to unmap */
   region->shadow = 0;
   dsm_reserve(region->address, region->end - region->address, true);
 }

@@ -5,6 +5,7 @@
  *   os.c         the operating system
  *   registry.c   the regions of this process, by address and by number
  *   expiry.c     when the service thread must look for expired pages
+ *   guards.c     making pages inaccessible without splitting memory maps
  *   pages.c      page locks, and changing the access to locked pages
  *   forecast.c   predicting when the node will lose a page
  *   hints.c      the worker's part in prefetch plans
@@ -79,6 +80,10 @@ struct dsm_region {
   uint64_t shadow;            /* another map of the frames, always inaccessible, to restore poisoned pages from */
   bool on_disk;               /* the frames are in a spill file */
   _Atomic uint32_t refusal;   /* not 0: no page is writable, whatever its level, and a store fails with this status */
+
+  /* guards.c */
+  _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
+  _Atomic bool has_guards; /* true once a page has had one */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
@@ -203,6 +208,24 @@ uint64_t dsm_expiry_check(uint64_t (*expire)(struct dsm_region *region, uint64_t
 bool dsm_expiry_may_sleep(uint64_t until);
 void dsm_expiry_awake(void);
 
+/* ---- guards.c: the pages [page, end) must be locked ---- */
+
+void dsm_guards_open(struct dsm_region *region); /* allow guards in a new region, if it and the kernel are suitable */
+/* Guard pages whose map has `level` or is about to get it.  Either all of them have a guard already, or none. */
+SIGNAL_SAFE int dsm_guards_install(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level);
+SIGNAL_SAFE int dsm_guards_remove(struct dsm_region *region, uint64_t page, uint64_t end);
+/* Record that the map below any guards may have changed. */
+SIGNAL_SAFE void dsm_guards_distrust(struct dsm_region *region, uint64_t page, uint64_t end);
+
+SIGNAL_SAFE static inline uint8_t dsm_guard_of(struct dsm_region *region, uint64_t page) {
+  return load_relaxed(&region->has_guards) ? load_relaxed(&region->guards[page]) : 0;
+}
+
+/* The level of the memory map that contains a page. */
+SIGNAL_SAFE static inline uint8_t dsm_map_level(struct dsm_region *region, uint64_t page) {
+  return dsm_guard_of(region, page) | (load_relaxed(&region->applied[page]) & DSM_LEVEL);
+}
+
 /* ---- pages.c: call these only in a region that was entered ---- */
 
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
@@ -242,6 +265,8 @@ void dsm_map_passing(bool is_barrier);  /* after a grant */
 SIGNAL_SAFE void dsm_widen_downgrade(struct dsm_region *region, uint64_t page, uint64_t count);
 /* The worker writes to the region again.  `is_penalized`: widening may have caused this fault. */
 SIGNAL_SAFE void dsm_stop_widening(struct dsm_region *region, bool is_penalized);
+/* The worker is about to write to this many scattered places, each of which would fault after a widened downgrade. */
+void dsm_expect_writes(struct dsm_region *region, uint64_t count);
 
 /* ---- maps.c ---- */
 

@@ -10,7 +10,7 @@ the same run.
 `topology`    a C program with dsm's processes and sockets, but no protocol
 `compiler`    compiles the C files of the previous two
 `access`      column walks, dense and sparse random access, stores after a prefetch
-`indices`     a fancy index of scattered remote rows, against one fault for each row
+`indices`     a fancy index of scattered remote rows, against one fault for each row; alternating pages
 `locks`       a lock handed between nodes; a lock within a node, against multiprocessing
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
@@ -65,7 +65,7 @@ ROWS = {
     **dict.fromkeys(_KERNELS, "kernels.rows"),
     "columns": "columns",
     "turns": "turns",
-    "indices": "indices",
+    **dict.fromkeys(("indices", "maps"), "indices"),
     **dict.fromkeys(("sharing", "dirty", "fill"), "release"),
     "replicas": "replicas",
     "watched": "watched",

@@ -1,4 +1,4 @@
-"""Scattered rows from another node: a fancy index, against `numpy.take`, which faults on each row."""
+"""Scattered rows: fetching them with a fancy index, and keeping more than a process has memory maps."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from dsm.testing import Cluster
 
 #: Each row is one page.  With more rows in a batch, read-ahead would fetch whole blocks.
 _SHAPE, _BATCH = (50_000, 512), 1000
+#: If every other page is present, this many would need over twice the usual limit of memory maps.
+_ALTERNATING_PAGES = 160_000
 
 
 def _indices(progress: Progress) -> Iterator[BenchRow]:
@@ -28,7 +30,18 @@ def _run(cluster: Cluster, is_subscript: bool) -> float:
     return float(cluster.all(_read, is_subscript, _SHAPE, _BATCH)[0]) * 1e6 / _BATCH
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"indices": _indices}
+def _maps(progress: Progress) -> Iterator[BenchRow]:
+    """Time random stores to present pages that alternate with absent ones."""
+    with Cluster(nodes=2) as two, Cluster(nodes=1, workers=2) as one:
+        runs = [
+            [max(cluster.all(_store, _ALTERNATING_PAGES, timeout=120)) for cluster in (two, one)]
+            for _ in rounds("maps", progress)
+        ]
+    values, floors = zip(*runs, strict=True)
+    yield combine("store to alternating pages: two nodes against one", "us", values, floors)
+
+
+ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"indices": _indices, "maps": _maps}
 
 
 # -- in the workers --------------------------------------------------------------------------------------
@@ -51,3 +64,15 @@ def _read(node: Any, is_subscript: bool, shape: tuple[int, int], batch: int) -> 
     if node.rank == 0:
         node.destroy("indices")
     return seconds
+
+
+def _store(node: Any, pages: int) -> float:
+    """Return the microseconds for a store to one of this rank's pages, which it has already fetched."""
+    column = node.array("maps", (pages, 512))[:, 0]
+    rows = np.random.default_rng(0).permutation(np.arange(node.rank, pages, 2))
+    for value in range(3):
+        start = time.perf_counter()
+        column[rows] = value
+        seconds = time.perf_counter() - start
+        node.barrier()
+    return seconds * 1e6 / len(rows)

@@ -7,6 +7,7 @@ all errors to numpy.  It accepts only exact types, so that it runs none of the p
 from __future__ import annotations
 
 import math
+import opcode
 from collections import deque
 from types import FrameType
 from typing import Any, NamedTuple, TypeAlias
@@ -30,6 +31,7 @@ _INTEGERS = frozenset(np.dtype(code).type for code in np.typecodes["AllInteger"]
 _MAX_PLACES = 1024
 #: A store may follow its load after this many other loads.
 _RECENT_LOADS = 4
+_TWO_COPIES = bytes([opcode.opmap.get("COPY", 0), 2]) * 2
 
 
 class Ranges(NamedTuple):
@@ -54,13 +56,18 @@ _loads: deque[tuple[tuple[int, int], tuple[int, int]]] = deque(maxlen=_RECENT_LO
 
 
 def before_load(array: Array, index: object, caller: FrameType | None) -> None:
-    """Fetch the pages of ``array[index]``, for writing if a store followed this load the last time."""
+    """Fetch the pages of ``array[index]``, for writing if a store will probably follow."""
     if ranges := ranges_of(array, index):
         place = (id(caller.f_code), caller.f_lasti) if caller else (0, 0)
-        write = place in _updating
+        write = place in _updating or _is_augmented(caller)
         _updating.discard(place)
         _loads.append((_fingerprint(ranges), place))
         _announce(ranges, write)
+
+
+def _is_augmented(caller: FrameType | None) -> bool:
+    """Guess whether the load begins ``a[index] += x``, for which Python has just copied both operands."""
+    return caller is not None and caller.f_code.co_code[caller.f_lasti - 4 : caller.f_lasti] == _TWO_COPIES
 
 
 def before_store(array: Array, index: object) -> None:

@@ -63,18 +63,25 @@ def test_a_few_missing_pages_are_left_to_faults(pair):
     assert pair[0].call(_read, _rows(4)) == (4, 4, 0)
 
 
-def _update(node, batches):
+def _update(node, batches, is_augmented):
     table, announced = _table(node), []
     for rows in batches:
         before = node.statistics().pages_announced
-        table[rows] += 1
+        if is_augmented:
+            table[rows] += 1
+        else:
+            table[rows] = table[rows] + 1
         announced.append(node.statistics().pages_announced - before)
     return announced
 
 
 def test_an_update_learns_to_fetch_its_pages_for_writing(pair):
-    first, *later = pair[0].call(_update, _rows(150).reshape(3, 50))
+    first, *later = pair[0].call(_update, _rows(150).reshape(3, 50), False)
     assert first > 50 >= max(later) > 0  # the first one also upgrades its pages
+
+
+def test_an_augmented_assignment_fetches_its_pages_for_writing_at_once(pair):
+    assert pair[0].call(_update, [_rows(50)], True) == [50]
 
 
 def _count_python_calls(node, rows):

@@ -239,10 +239,12 @@ def test_a_region_closes_when_no_map_is_left(run):
 def test_35000_alternating_pages_can_be_written(run):
     run("""
         limit = int(open("/proc/sys/vm/max_map_count").read())
-        node = Node(); r = node.region(pages=70_000)
+        node = Node()  # its regions are too small for guards
+        regions = [node.region(pages=7000, number=n, address=fake.ADDRESS + (n << 26)) for n in range(1, 11)]
         with running(node, worker={"map_limit": limit - 4096}) as manager:
-            helper.touch(r.address, 35_000, 2 * PAGE, 1, 1, 0, 0)
-            assert (r.frames[:: 2 * PAGE][:35_000:256] == 1).all()
+            for r in regions:
+                helper.touch(r.address, 3500, 2 * PAGE, 1, 1, 0, 0)
+                assert (r.frames[:: 2 * PAGE][::256] == 1).all()
             counters, _ = manager.statistics()
             assert counters["poisoned"] == 0
             assert limit > 66_000 or counters["merges"] > 1000
