@@ -67,7 +67,7 @@ LOAN_MIN_BYTES = 64 * 1024
 MAX_DIFF_BYTES = 4 * 1024 * 1024
 #: A home passes carried diffs on to the copies of a page only if there are at most this many.
 MAX_UPDATED_COPIES = 3
-#: A home stops updating a node's copies of a region at most this many bytes after that node's last diff.
+#: A home stops updating a node's copies of a region about this many bytes after that node's last diff.
 MAX_UPDATE_BYTES = 32 * 1024 * 1024
 #: Maximum number of bytes of write notices that one message about a synchronization object can carry.
 MAX_NOTICE_BYTES = 4 * 1024 * 1024

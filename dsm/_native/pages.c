@@ -263,7 +263,9 @@ SIGNAL_SAFE int dsm_change_access(struct dsm_region *region, uint64_t page, uint
   bool expires = level == DSM_READ && region->expiries;
   if (expires) dsm_expiry_note(region, page, end);
   int result = level != DSM_NONE && load_relaxed(&region->poisoned_pages) ? unpoison_run(region, page, end) : 0;
-  if (result == 0) result = set_level(region, page, end, level);
+  /* A pin needs an mprotect, because after a failure, the map below a guard may allow less than its record says. */
+  if (result == 0)
+    result = pin > 0 ? dsm_protect(region, page, end - page, level) : set_level(region, page, end, level);
   if (expires && result == 0 && dsm_expiry_passed(region, page, end)) { /* this thread was preempted for too long */
     result = dsm_protect(region, page, end - page, DSM_NONE);
     if (result == 0) level = DSM_NONE;

@@ -364,7 +364,7 @@ static int unmap_pages(struct dsm_region *region) {
 }
 
 /* Levels keep following the node's wanted table, so the manager treats this worker like any other.  Only the kernel's
- * protection differs (dsm_protect). */
+ * protection differs (pages.c). */
 int dsm_region_refuse_stores(uint32_t number, uint32_t status, int accessed) {
   sigset_t old;
   struct dsm_region *region = enter_number(number, &old);

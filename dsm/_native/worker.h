@@ -58,7 +58,7 @@ enum dsm_region_state {
 };
 
 #define DSM_RECENT_REGIONS 1024
-#define DSM_MAPS_OF_A_REGION 4 /* the region, its shadow and two tables */
+#define DSM_MAPS_OF_A_REGION 4 /* the region, its shadow and two tables; a table of guards comes out of the reserve */
 
 /* A region of this process.  Records are never freed: a handler may use one for as long as it waits. */
 struct dsm_region {

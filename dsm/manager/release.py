@@ -28,6 +28,8 @@ from dsm.vector_time import Time
 from dsm.wire.header import pack_coherence
 
 _DIFF = int(Kind.DIFF)
+#: A link with this many payloads in its queue gets no updates.  Each payload may occupy a large buffer.
+_MAX_QUEUED_PAYLOADS = 16
 
 
 class ReleaseDriver:
@@ -142,6 +144,9 @@ class ReleaseDriver:
     def _send_payload(self, effect: SendPayload) -> None:
         assert isinstance(effect.payload, memoryview)
         message, payload = effect.message, effect.payload
+        link = self._pages.links.get(effect.node)
+        if message.kind != _DIFF and link and link.queued_payloads >= _MAX_QUEUED_PAYLOADS:
+            return
         if effect.runs is not None:
             payload = memoryview(self._pages.frames[message.region].forwarded(payload, effect.runs))
         self.send(effect.node, message, payload)

@@ -163,8 +163,13 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
             f"cannot move the homes of {label(pages.region)}: it has "
             f'consistency="{region.options.consistency}". Homes move only with consistency="release"'
         )
-    release()
-    return _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
+    # Carried pages stay writable across a release, and cannot move, until a request has named them.
+    for _ in range(2):
+        release()
+        moved = _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
+        if moved == pages.pages:
+            break
+    return moved
 
 
 def _fetch(

@@ -48,6 +48,16 @@ def test_every_node_reads_the_columns_of_all_writers(cluster, page_size):
     cluster.all(_write_columns, f"columns {page_size}", 2 * WARM_UP, page_size)
 
 
+def _rehome(node):
+    return node.rehome(_matrix(node, "moving"))
+
+
+def test_the_homes_of_carried_pages_can_move(two):
+    two.all(_write_columns, "moving", WARM_UP)
+    assert two.workers[1].call(_rehome) == -(-8 * np.prod(SHAPE) // 4096)
+    two.all(_write_columns, "moving", WARM_UP)
+
+
 def _race(node):
     marks, seen = node.array("marks", 50_000, "u1", consistency="release", home=0), []
     for step in range(30):

@@ -83,7 +83,7 @@ class Acquirer:
         """True while a pin prevents this node from dropping a copy."""
         return self._pinned is not None
 
-    def stale(self, interval: Interval) -> Runs:
+    def take_stale(self, interval: Interval) -> Runs:
         """Read the write notices of an interval, once, and return those that invalidate copies."""
         region = self.region
         runs = interval.pages.get(region.number, NONE)
@@ -91,7 +91,11 @@ class Acquirer:
             return runs
         pages = pages_of(below(runs, region.table.pages))
         region.sharing.note_others(pages)
-        return runs_of(self._writer.updates.unpatched(interval, pages[~region.placement.mine(pages)]))
+        stale = self._writer.updates.unpatched(interval, pages)
+        if len(stale) == len(pages):
+            return runs
+        self._writer.streaks[pages] = 0
+        return runs_of(stale)
 
     def invalidate(self, runs: Runs | None) -> None:
         """Invalidate the copies of these pages.  None means all pages whose home is another node."""
@@ -128,7 +132,7 @@ class Acquirer:
         self._lower(pages)
 
     def _bridged(self, pages: Pages) -> Pages:
-        """Add the clean or carried copies in short gaps, so that workers unmap and refetch long runs."""
+        """Add the clean or write-shared copies in short gaps, so that workers unmap and refetch long runs."""
         region = self.region
         gaps = gaps_of(pages, self._patterns.gap)
         if not len(gaps):

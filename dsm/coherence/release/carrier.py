@@ -45,8 +45,8 @@ class Carrier:
         #: The carried pages that the current round has found changed.
         self._changes: list[Runs] = []
 
-    def twins_ended(self) -> None:
-        """Select the pages again in the next round, because some may have lost their twins."""
+    def request_review(self) -> None:
+        """Select the pages again in the next round, because some may have lost their twins or homes."""
         self._groups = []
 
     def begin_round(self, written: Runs, interval: int, is_allowed: bool) -> Runs:

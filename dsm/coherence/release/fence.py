@@ -184,7 +184,7 @@ class Fence:
             return
         intervals = self.log.since(self.time, self._target)
         for region in self.regions.values():
-            runs = union(map(region.acquirer.stale, intervals))
+            runs = union(map(region.acquirer.take_stale, intervals))
             if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
 

@@ -19,7 +19,7 @@ _DIFF, _HOME = int(Kind.DIFF), int(Flag.HOME)
 
 
 class Flush:
-    """The diffs of a set of pages.  If this node is their home, only its backups receive anything."""
+    """The diffs of a set of pages.  If this node is their home, only backups acknowledge them."""
 
     __slots__ = ("detours", "home", "in_round", "interval", "left", "pages", "parts", "refusers")
 

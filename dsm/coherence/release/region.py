@@ -97,7 +97,7 @@ class ReleaseRegion(ReleaseBase):
         self.is_switched = table is not None
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
-        self.handlers[Kind.REFUSED] = self.writer.flushes.refused
+        self.handlers[Kind.REFUSED] = self.writer.refused
         if self.replica:
             self.placement.reset(engine.leader, engine.dead, engine.is_lost)
             self.placement.on_claimed = self.replica.claim

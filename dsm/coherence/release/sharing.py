@@ -22,7 +22,16 @@ _CONFLICT_ROUNDS = 512
 class WriteSharing:
     """The recent writers of a region with `pages` pages."""
 
-    __slots__ = ("_conflicts", "_others", "_own", "_shift", "_stamps", "round")
+    __slots__ = (
+        "_changed",
+        "_conflicts",
+        "_is_changed",
+        "_last_conflict",
+        "_others",
+        "_own",
+        "_shift",
+        "round",
+    )
 
     def __init__(self, pages: int, page_size: int) -> None:
         self._shift = max(1, _BLOCK_BYTES // page_size).bit_length() - 1
@@ -30,32 +39,52 @@ class WriteSharing:
         self.round = 1
         blocks = (pages >> self._shift) + 1
         #: For each block, the last round in which a change by this node, or by another, is still recent.
-        self._own, self._others = np.zeros(blocks, np.int64), np.zeros(blocks, np.int64)
+        self._own: npt.NDArray[np.int64] = np.zeros(blocks, np.int64)
+        self._others = np.zeros_like(self._own)
         #: The same for a page that both have changed.
-        self._conflicts = np.zeros(blocks, np.int64)
-        #: For each page, the `_stamp` of the last round that found it changed.
-        self._stamps = np.zeros(pages, np.uint8)
+        self._conflicts = np.zeros_like(self._own)
+        #: The highest of these rounds.
+        self._last_conflict = 0
+        #: True for the pages that the latest round has found changed, and the same pages as lists.
+        self._is_changed = np.zeros(pages, np.bool_)
+        self._changed: list[Pages] = []
 
     @property
-    def _stamp(self) -> int:
-        return self.round % 255 + 1
+    def has_conflicts(self) -> bool:
+        """False if no block is write-shared.  This is much faster than checking pages."""
+        return self._last_conflict >= self.round
+
+    def begin_round(self) -> None:
+        """Count a round of this node."""
+        self.round += 1
+        while self._changed:
+            self._is_changed[self._changed.pop()] = False
+
+    def forget(self, page: int, count: int) -> None:
+        """Make the blocks of a range no longer write-shared."""
+        self._own[page >> self._shift : (page + count - 1 >> self._shift) + 1] = 0
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""
         self._own[pages >> self._shift] = self.round + _RECENT_ROUNDS
-        self._stamps[pages] = self._stamp
+        self._is_changed[pages] = True
+        self._changed.append(pages)
 
     def note_others(self, pages: Pages) -> None:
         """Record that other nodes have changed pages."""
         blocks = pages >> self._shift
         self._others[blocks] = self.round + _RECENT_ROUNDS
-        self._conflicts[blocks[self._stamps[pages] == self._stamp]] = self.round + _CONFLICT_ROUNDS
+        if len(conflicts := blocks[self._is_changed[pages]]):
+            self._conflicts[conflicts] = self._last_conflict = self.round + _CONFLICT_ROUNDS
 
     def written_here(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether this node has recently changed the block of each page."""
-        return self._own[pages >> self._shift] >= self.round
+        is_recent: npt.NDArray[np.bool_] = self._own[pages >> self._shift] >= self.round
+        return is_recent
 
     def shared(self, pages: Pages | int) -> npt.NDArray[np.bool_]:
         """Return whether the block of each page is write-shared."""
         blocks, now = pages >> self._shift, self.round
-        return (self._own[blocks] >= now) & (self._others[blocks] >= now) & (self._conflicts[blocks] >= now)
+        has_both = (self._own[blocks] >= now) & (self._others[blocks] >= now)
+        is_shared: npt.NDArray[np.bool_] = has_both & (self._conflicts[blocks] >= now)
+        return is_shared

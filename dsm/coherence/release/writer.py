@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from dsm.coherence.messages import DiffPart, Level, LowerRuns, Runs, SendDiff, Twin
+from dsm.coherence.messages import DiffPart, Level, LowerRuns, Message, Runs, SendDiff, Twin
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.carrier import Carrier
 from dsm.coherence.release.flushes import Flush, Flushes
@@ -174,7 +174,7 @@ class Writer:
             region.effects.append(Twin(region.number, page, count))
             self.track(page, count)
             return
-        if count == 1 and not region.sharing.shared(page):
+        if count == 1 and not (self._may_carry and region.sharing.shared(page)):
             if not region.placement.is_mine(page):
                 region.effects.append(Twin(region.number, page, 1))
             elif not region.table.copysets.word[page]:
@@ -218,7 +218,7 @@ class Writer:
         """
         self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
-        self.region.sharing.round += 1
+        self.region.sharing.begin_round()
         runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
         if not len(runs):
             return NONE
@@ -238,6 +238,8 @@ class Writer:
     @property
     def _may_carry(self) -> bool:
         region = self.region
+        if not region.sharing.has_conflicts:
+            return False
         is_short_of_memory = self.batch_pages < region.table.pages or region.engine.is_limited(region.number)
         return not (region.replica or region.placement.phase or is_short_of_memory)
 
@@ -327,7 +329,7 @@ class Writer:
             return []
         if not keep:
             self._twinned[pages] = False
-            self.carrier.twins_ended()
+            self.carrier.request_review()
         parts = self.region.placement.split(runs_of(pages))
         return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
 
@@ -348,7 +350,7 @@ class Writer:
         self._patterns.compared(flush.pages, pages)
         if len(changed):
             self.region.table.versions.each(pages)
-            if flush.in_round:
+            if flush.in_round and not self.region.replica:
                 self.region.sharing.note_own(pages)
             if flush.interval:
                 self.carrier.diffed(request, changed, pages, parts)
@@ -366,6 +368,11 @@ class Writer:
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------
+
+    def refused(self, message: Message) -> None:
+        """Record that the receiver of a diff is not the home of some pages."""
+        self.carrier.request_review()
+        self.flushes.refused(message)
 
     def home_moved(self, page: int, count: int) -> None:
         """Keep write notices in the open interval for written pages whose home is moving to another node."""
