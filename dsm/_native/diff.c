@@ -20,6 +20,7 @@
  *     twin.  A byte that changes later differs from that twin, so the next diff contains it.
  *   - To store a diff, only the changed bytes are written, never a wider word that was read before.
  */
+#include "diff.h"
 #include "simd.h"
 
 #include <fcntl.h>

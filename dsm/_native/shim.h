@@ -174,54 +174,6 @@ void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 
-/* ---- the manager: twins and diffs (twin.c, diff.c) -------------------------------------------------- */
-
-/* `frames` and `twins` are the addresses of two maps for a region with `pages` pages of 1 << page_shift bytes.  Runs
- * are `count` rows (page, pages), ascending, with gaps.  `states` has one byte for each page, initially zero. */
-
-/* Copy `count` frames to their twins.  Returns how many of them reused the memory of an ended twin.  -EEXIST if a page
- * already has a twin; then nothing is copied.  With `huge`, many twins may share huge pages. */
-int64_t dsm_twin_make(uint64_t frames, int frames_fd, uint64_t twins, uint8_t *states, uint64_t pages,
-                      uint32_t page_shift, uint64_t page, uint64_t count, int huge);
-/* -ENOENT if a page of the runs has no twin. */
-int dsm_twin_check(const uint8_t *states, uint64_t pages, const uint64_t *runs, uint64_t count);
-/* End the twins in the runs and return their number. */
-int64_t dsm_twin_end(uint8_t *states, uint64_t pages, const uint64_t *runs, uint64_t count);
-/* Return the memory of ended twins to the system. */
-int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift);
-
-/* The free bytes that dsm_diff needs to write another entry. */
-uint64_t dsm_entry_max(void);
-/* Compare the frames of the runs with their twins and write the changed bytes to `out` until it is full.  Returns the
- * number of bytes written.  With `keep`, the compared contents become the twins, and workers may write meanwhile.
- *   cursor[0], [1]   the run, and the block in it, where the next call continues; done when cursor[0] == count
- *   cursor[2]        the number of rows in `changed`, which lists the pages with a changed byte
- * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
-int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
-/* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
-int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                    uint64_t count, int keep, uint64_t *changed);
-
-/* The next three return -EBADMSG, and have no effect, if the payload is malformed or has blocks outside the region. */
-
-/* Store the changed bytes of the pages in the runs (NULL: of all pages).  `prepared` has one byte for each page, at
- * first zero: whether its frame has memory. */
-int dsm_patch(uint64_t frames, int frames_fd, uint64_t pages, uint32_t page_shift, uint8_t *prepared,
-              const uint8_t *payload, uint64_t length, const uint64_t *runs, uint64_t count);
-/* The same for the twins that these pages have.  The payload must be valid. */
-enum { DSM_TWIN_LIVE = 1 }; /* in `states` */
-void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
-                     uint64_t length, const uint64_t *runs, uint64_t count);
-/* Copy the entries of the pages in the runs to `out`, which has `length` bytes; returns the bytes copied. */
-int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
-                         const uint64_t *runs, uint64_t count, uint8_t *out);
-/* List the pages of a payload as rows, at most one for each 16 bytes, and return their number. */
-int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs);
-/* The same for the pages in which two valid payloads change the same byte. */
-uint64_t dsm_patch_overlap(uint32_t page_shift, const uint8_t *first, uint64_t first_length, const uint8_t *second,
-                           uint64_t second_length, uint64_t *runs);
-
 /* ---- copies (copy.c) -------------------------------------------------------------------------------- */
 
 /* Copy from or to memory that other processes write or read meanwhile.  Each aligned word of eight bytes is copied

@@ -7,7 +7,6 @@
 #define DSM_SIMD_H
 
 #include "os.h"
-#include "shim.h"
 
 #define DSM_BLOCK_SHIFT 12
 #define DSM_BLOCK 4096u            /* bytes compared and encoded together */

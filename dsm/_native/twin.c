@@ -4,8 +4,8 @@
  * dsm_twin_release, because a page that was written once is usually written again, and new memory costs a page fault.
  * When many twins are made together, they get huge pages.  A single twin never uses more memory than its page.
  */
+#include "diff.h"
 #include "os.h"
-#include "shim.h"
 
 #include <fcntl.h>
 #include <sys/mman.h>
