@@ -128,7 +128,7 @@ class DiffStream:
     def __init__(self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool) -> None:
         # C code uses the addresses of these arrays, so they must live as long as this object.
         self._runs = runs
-        self._changed: Runs = np.empty(((int(runs[:, 1].sum()) + len(runs) + 1) // 2 + 1, 2), np.int64)
+        self._changed: Runs = np.empty(((sum(runs[:, 1].tolist()) + len(runs) + 1) // 2 + 1, 2), np.int64)
         self._cursor = ffi.new("uint64_t[3]")
         self._words = words(self._changed)
         shift = page_size.bit_length() - 1

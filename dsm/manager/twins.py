@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
+from dsm.coherence.release.runs import count_of
 from dsm.errors import InternalError, LimitError
 from dsm.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.manager.frames import Frames
@@ -127,7 +128,7 @@ class Twins:
             return [], runs
         frames, table = self._frames, self._table_with(runs)
         runs = np.ascontiguousarray(runs)
-        pages = int(runs[:, 1].sum())
+        pages = count_of(runs)
         most = pages * (frames.page_size // OS_PAGE_BYTES) * diffs.ENTRY_MAX
         comparison = diffs.DiffStream(
             frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep

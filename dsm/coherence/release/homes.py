@@ -103,9 +103,11 @@ class Homes(Placement):
 
     def directories(self, pages: Pages) -> npt.NDArray[np.int64]:
         """Return the node to ask about each of `pages`."""
+        if len(pages) == 1 and self.phase is not _COLLECTING:  # several times faster
+            return np.array([self.directory(pages.item(0))])
         homes = self._homes[pages].astype(np.int64) - 1
         unknown = homes < 0
-        if unknown.any():
+        if np.count_nonzero(unknown):
             homes[unknown] = super().directories(pages[unknown])
         return homes
 
@@ -120,7 +122,7 @@ class Homes(Placement):
         pages = pages_of(runs)
         homes = self.directories(pages)
         first = int(homes[0]) if len(homes) else 0
-        if (homes == first).all():
+        if not np.count_nonzero(homes != first):
             return [(first, runs)] if len(homes) else []
         nodes = np.flatnonzero(np.bincount(homes))  # the first `np.unique` would import numpy.ma
         return [(home, runs_of(pages[homes == home])) for home in nodes.tolist()]

@@ -294,8 +294,10 @@ class Writer:
         if region.replica:
             self._idle[pages] += 1
             pinned |= live & mine & (self._idle[pages] < self._opened[pages])
-        self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
-        lowered = pages[live & ~pinned]
+        if np.count_nonzero(pinned):
+            self._flush_pinned(pages[pinned & (~mine | self._twinned[pages])], pages[pinned])
+            live &= ~pinned
+        lowered = pages[live]
         if not len(lowered):
             return NONE
         table.transition_pages("downgrade", lowered)
