@@ -1,4 +1,4 @@
-"""Scattered rows: fetching them with a fancy index, and keeping more than a process has memory maps."""
+"""Scattered rows: fetching them with a fancy index, and storing to pages between absent ones."""
 
 from __future__ import annotations
 

@@ -163,7 +163,8 @@ def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int
             f"cannot move the homes of {label(pages.region)}: it has "
             f'consistency="{region.options.consistency}". Homes move only with consistency="release"'
         )
-    # Carried pages stay writable across a release, and cannot move, until a request has named them.
+    # Carried pages stay writable, so they cannot move.  The first request stops carrying them, and the
+    # second one moves them.
     for _ in range(2):
         release()
         moved = _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")

@@ -65,9 +65,9 @@ class Carrier:
         return others
 
     def _is_steady(self) -> bool:
-        if not self._groups or not self.region.sharing.round % _REVIEW_ROUNDS:
+        if not self._groups or self.region.sharing.round % _REVIEW_ROUNDS == 0:
             return False
-        return not self.region.table.states[self._pages].tobytes().strip(bytes([_EXCLUSIVE]))
+        return not np.count_nonzero(self.region.table.states[self._pages] != _EXCLUSIVE)
 
     def _select(self, pages: Pages, is_allowed: bool) -> Runs:
         """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""
@@ -80,9 +80,9 @@ class Carrier:
         is_watched = self._twinned[pages] & (region.table.copysets.words[pages] != 0)
         chosen &= is_watched | ~region.placement.mine(pages)
         self._pages = pages[chosen]
-        homes, most = region.placement.directories(self._pages), _FLUSH_BYTES // region.page_size
-        for home in np.flatnonzero(np.bincount(homes)).tolist():
-            group = self._pages[homes == home]
+        most = _FLUSH_BYTES // region.page_size
+        for home, runs in region.placement.split(runs_of(self._pages)):
+            group = pages_of(runs)
             parts = (group[low : low + most] for low in range(0, len(group), most))
             self._groups += [(home, part, runs_of(part)) for part in parts]
         return runs_of(pages[~chosen])

@@ -39,10 +39,10 @@ class WriteSharing:
         self.round = 1
         blocks = (pages >> self._shift) + 1
         #: For each block, the last round in which a change by this node, or by another, is still recent.
-        self._own: npt.NDArray[np.int64] = np.zeros(blocks, np.int64)
-        self._others = np.zeros_like(self._own)
+        self._own = np.zeros(blocks, np.int64)
+        self._others = np.zeros(blocks, np.int64)
         #: The same for a page that both have changed.
-        self._conflicts = np.zeros_like(self._own)
+        self._conflicts = np.zeros(blocks, np.int64)
         #: The highest of these rounds.
         self._last_conflict = 0
         #: True for the pages that the latest round has found changed, and the same pages as lists.
@@ -62,7 +62,7 @@ class WriteSharing:
 
     def forget(self, page: int, count: int) -> None:
         """Make the blocks of a range no longer write-shared."""
-        self._own[page >> self._shift : (page + count - 1 >> self._shift) + 1] = 0
+        self._own[page >> self._shift : ((page + count - 1) >> self._shift) + 1] = 0
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""

@@ -1,7 +1,7 @@
 """Updates: a home passes carried diffs on to the other writers, which patch their copies and keep them.
 
-An update names the interval of its diff.  An acquire skips that interval's notices for the pages that it has
-patched.  So an update needs no acknowledgement: if it is late, ignored or never sent, the notices invalidate
+An update names the interval of its diff.  An acquire skips that interval's notices for the patched pages.
+So an update needs no acknowledgement: if it is late, ignored or never sent, the notices invalidate
 the copy as usual (docs/internals/carried-diffs.md).
 """
 
