@@ -122,6 +122,9 @@ class AccessSet:
         """Return whether the set has the first page of a run."""
         return bisect_right(self._edges, _key(access)) % 2 == 1
 
+    def __bool__(self) -> bool:
+        return bool(self._edges)
+
     def __len__(self) -> int:
         """Return the number of pages."""
         return sum(self._edges[1::2]) - sum(self._edges[::2])
@@ -130,7 +133,7 @@ class AccessSet:
         return self._combine(other, operator.and_) if self._edges and other._edges else _NOTHING
 
     def __or__(self, other: AccessSet) -> AccessSet:
-        return self._combine(other, operator.or_) if other._edges else self
+        return self._combine(other, operator.or_) if self._edges and other._edges else self or other
 
     def __sub__(self, other: AccessSet) -> AccessSet:
         return self._combine(other, operator.gt) if self._edges and other._edges else self
@@ -138,6 +141,8 @@ class AccessSet:
     def bridged(self) -> AccessSet:
         """Add the short gaps between reads."""
         first_read = bisect_left(self._edges, _READ)
+        if len(self._edges) - first_read <= 2:
+            return self
         return AccessSet(self._edges[:first_read] + _bridge(self._edges[first_read:], _GAP_PAGES))
 
     def write_spans(self) -> AccessSet:
@@ -146,11 +151,15 @@ class AccessSet:
 
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
-        return self | AccessSet(edge + _READ for edge in self._edges if edge < _READ)
+        return self | self._implied_reads()
 
     def without_implied_reads(self) -> AccessSet:
         """Remove the reads of pages that are also written."""
-        return self - AccessSet(edge + _READ for edge in self._edges if edge < _READ)
+        return self - self._implied_reads()
+
+    def _implied_reads(self) -> AccessSet:
+        writes = self._edges[: bisect_left(self._edges, _READ)]
+        return AccessSet(map(_READ.__add__, writes)) if writes else _NOTHING
 
     def _combine(self, other: AccessSet, keeps: Callable[[int, int], int]) -> AccessSet:
         ours, theirs = self._edges, other._edges
@@ -223,14 +232,15 @@ class Planner:
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
             self._forget_misses()
-        for timing in due:
+        for timing in due if contested or unused else ():
             self._set_aside(timing, contested, unused)
             self._reject(timing, unused | contested)
         self._pace(grant)
         lacked = (used.bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
-        irregular = self._count_misses(self._add_repeats(grant, lacked))
+        unplanned = lacked and self._add_repeats(grant, lacked)
+        irregular = unplanned and self._count_misses(unplanned)
         _add(self._irregular, (1, 0), irregular)
         return [*contested, *irregular]
 
@@ -248,6 +258,8 @@ class Planner:
     def _relay(self, grant: int, timing: tuple[int, int], used: AccessSet, unused: AccessSet) -> AccessSet:
         """Relay the long runs whose planned pages were fetched again; return the timing's relayed runs."""
         relayed = self._relayed.get(timing, _NOTHING)
+        if not relayed and len(used) < _RELAY_PAGES:
+            return relayed
         relayed &= (relayed - unused).write_spans()
         planned = self.plan[timing] | relayed
         lost = planned & used
@@ -263,6 +275,8 @@ class Planner:
                 self._lost, self._lost_at = spans, grant
         longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
         relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
+        if not relayed:
+            return relayed
         # Other requests for these pages would break the run apart.
         for part in self.plan, self._shared, self._irregular:
             for other in part if timing[0] == 1 else part.keys() & {timing}:
@@ -291,8 +305,9 @@ class Planner:
         """Plan the accesses that earlier steps lacked too, and return the others."""
         total = len(lacked)
         for period in range(1, MAX_PERIOD + 1):
+            if not (again := lacked & self._history.get(grant - period, _NOTHING)):
+                continue
             timing = period, grant % period
-            again = lacked & self._history.get(grant - period, _NOTHING)
             again -= self._rejected.get(timing, _NOTHING)
             if again and (2 * len(again) < total or (len(again) == 1 and not self._has_period(period))):
                 # This may be chance, so it must happen twice.
