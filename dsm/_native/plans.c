@@ -52,8 +52,10 @@ struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kin
   return NULL;
 }
 
-static bool is_fetched(const struct dsm_planned_run *run) {
-  return run->kind == DSM_RUN_PLANNED || run->kind == DSM_RUN_RELAYED;
+/* True if the current step requests a run at its grant.  At a lent barrier, shared runs are left to early.c. */
+static bool is_fetched(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
+  if (run->kind == DSM_RUN_SHARED) return !run->write && plans->current->object != plans->early.round >> 32;
+  return run->kind != DSM_RUN_IRREGULAR;
 }
 
 /* ---- findings ---- */
@@ -138,7 +140,7 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
-    if (!is_fetched(run) || page - run->page >= run->count || due_region(plans, run) != region) continue;
+    if (!is_fetched(plans, run) || page - run->page >= run->count || due_region(plans, run) != region) continue;
     run->urgent_until = plans->current->grant + URGENT_STEPS * run->period;
   }
 }
@@ -253,7 +255,8 @@ static bool request_runs(struct dsm_plans *plans) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
     if (region) dsm_begin_run(plans, region, run);
-    if (!region || region->closed || !allows_bulk(path, region) || !is_fetched(run) || plans->next_page == run->count) {
+    bool is_open = region && !region->closed && allows_bulk(path, region);
+    if (!is_open || !is_fetched(plans, run) || plans->next_page == run->count) {
       plans->next_run++;
       plans->next_page = 0;
       continue;

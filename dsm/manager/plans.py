@@ -21,6 +21,8 @@ _PLANNED = len(Run._fields)
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
 #: A *group* is a run of at least this many pages that one step used.  The latest groups are remembered.
 _LONG_RUN, _MAX_GROUPS = 8, 32
+#: Probes locate the end of a group to within this many pages.
+_MAX_TAIL = 64
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
 
@@ -86,10 +88,11 @@ class PlanTable:
     def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
         """Replace a `struct dsm_plan` whose step has ended.  If the program has changed, probe every run."""
         memory = ffi.buffer(plan.runs, plan.run_count * _RUN.size)
-        before = {Run(*row[:_PLANNED]): row[_PLANNED:] for row in _RUN.iter_unpack(memory)}
-        known = AccessSet.of(Access(*run[:4]) for run, (probes, *_) in before.items() if probes <= _PIECES)
-        rows = []
-        for run in planner.runs():
+        before = {row[:_PLANNED]: row[_PLANNED:] for row in _RUN.iter_unpack(memory)}
+        after, known, rows = planner.runs(), AccessSet(), []
+        if not before.keys() >= set(after):
+            known = AccessSet.of(Access(*run[:4]) for run, rest in before.items() if rest[0] <= _PIECES)
+        for run in after:
             probes, *progress = before.get(run) or [_first_probes(run, known)]
             if run.kind is not RunKind.RELAYED:
                 probes |= _PIECES * has_changed
@@ -101,9 +104,14 @@ class PlanTable:
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs
 
     def take_group(self, region: int, page: int, write: bool) -> Access | None:
-        """Return and forget the latest long run that was used together with a page that has faulted again."""
+        """Return and forget the latest long run that was used together with a page that has faulted again.
+
+        A fault near the end of a run does not count.  It usually begins the next block of the array, while
+        another node is using this one.
+        """
         for group in reversed(self._groups):
-            if group.region == region and 0 <= page - group.page < group.pages and group.write == write:
+            body = group.pages - min(group.pages // 4, _MAX_TAIL)
+            if group.region == region and 0 <= page - group.page < body and group.write == write:
                 self._groups.remove(group)
                 self._note(*group[:3], lib.DSM_NOTE_REMEMBERED, False)
                 return group

@@ -119,3 +119,23 @@ def test_writes_follow_the_reads_of_their_step_into_unused_pages(reads_at, expec
         for page in (0, 1):
             handover._saw_fault(handover.engine.regions[1], page, 0, write, calls, False)
     assert [run[:2] for _, runs, write, _ in handover._proposals if write for run in runs] == expected
+
+
+@pytest.mark.parametrize("is_barrier", [False, True])
+def test_a_shared_read_is_requested_at_the_grant_except_at_a_barrier(is_barrier):
+    node = Reader()
+    node.plans.plans[OBJECT].runs[0].kind = lib.DSM_RUN_SHARED
+    if is_barrier:
+        lib.dsm_early_arrive(node.plans, OBJECT, 0, 0, 0)
+    node.grant()
+    assert (node.sent is None) == is_barrier
+
+
+def test_a_fault_on_the_last_page_of_a_group_does_not_fetch_the_group():
+    node = Reader()
+    node.plans.findings[0] = lib.DSM_FOUND_USED, 1, 0, PAGES, True
+    node.plans.finding_count, node.plans.report = 1, node.plans.plans + OBJECT
+    table = node.handover.plans
+    table.read_report()
+    assert table.take_group(1, PAGES - 1, True) is None
+    assert table.take_group(1, 1, True) == Access(1, 0, PAGES, True)
