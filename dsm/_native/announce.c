@@ -7,7 +7,6 @@
 
 #define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
 #define MOST_STALLS 4         /* answers in a row without progress */
-#define PLANNABLE_RUNS 64     /* a plan could learn more, but would cost more than it saves */
 
 static bool is_missing(struct dsm_region *region, uint64_t page, bool write) {
   return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);
@@ -62,15 +61,25 @@ static uint32_t await_runs(struct dsm_region *region, uint32_t count, bool write
   return done;
 }
 
+static bool is_mapped(struct dsm_region *region, const struct dsm_page_run *run) {
+  for (uint64_t page = run->page; page < run->end; page++) {
+    if (load_relaxed(&region->wanted[page]) & ~load_relaxed(&region->applied[page]) & DSM_LEVEL) return false;
+  }
+  return true;
+}
+
 /* Spare the pages a fault each.  If this fails, the faults map them. */
 static void map_runs(struct dsm_region *region, uint32_t count, bool write) {
   const struct dsm_page_run *runs = dsm_worker.board->announced;
+  struct dsm_batch batch = {.region = region, .level = write ? DSM_WRITE : DSM_READ};
+  for (const struct dsm_page_run *run = runs; run < runs + count; run++) dsm_batch_add(&batch, run->page, run->end);
+  dsm_batch_flush(&batch);
   for (const struct dsm_page_run *run = runs; run < runs + count && run->end <= region->pages; run++) {
-    if (dsm_apply_wanted(region, run->page, run->end, -1) < 0) return;
+    if (!is_mapped(region, run) && dsm_apply_wanted(region, run->page, run->end, -1) < 0) return;
     for (uint64_t page = run->page; page < run->end; page++) {
       atomic_fetch_and(&region->wanted[page], (uint8_t)~DSM_PROBE); /* no fault will do that */
     }
-    if (count <= PLANNABLE_RUNS) dsm_report_use(region, run->page, run->end, write);
+    if (count <= DSM_PLANNABLE_RUNS) dsm_report_use(region, run->page, run->end, write);
   }
 }
 
@@ -86,10 +95,10 @@ static void leave(struct dsm_region *region, const sigset_t *mask) {
   dsm_restore_signals(mask);
 }
 
-void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
+int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
   struct dsm_region *region = count && bytes ? dsm_registry_find(starts[0]) : NULL;
   uint32_t generation = load_ordered(&dsm_worker.generation);
-  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.board->announced_locked, 1)) return;
+  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.board->announced_locked, 1)) return false;
   write = write && !load_relaxed(&region->refusal);
   if (write) dsm_expect_writes(region, count);
   struct cursor at = {starts, starts + count, bytes, 0};
@@ -102,4 +111,5 @@ void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wr
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
   if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.board->announced_locked, 0);
+  return pages >= DSM_FEWEST_ANNOUNCED;
 }

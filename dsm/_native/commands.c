@@ -8,6 +8,7 @@
 #include "worker.h"
 
 #define EXPECTANT_WAITS 64                      /* after a command */
+#define FEWEST_BATCHED 4                        /* commands */
 #define LEVEL_BITS UINT64_C(0x0303030303030303) /* DSM_LEVEL of eight pages */
 
 /* ---- reducing pages to their wanted level ---- */
@@ -83,12 +84,30 @@ static void run_command(const struct dsm_command *command) {
   if (entered) run_and_leave(region, command);
 }
 
-/* A polling thread may be in a signal handler, so it cannot take dsm_lock.  False: the region may be closing. */
+/* A polling thread may be in a signal handler, so it cannot take dsm_lock.  NULL: the region may be closing. */
+SIGNAL_SAFE static struct dsm_region *try_enter(uint32_t number) {
+  struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[number % DSM_RECENT_REGIONS]);
+  return region && region->number == number && dsm_region_enter(region, DSM_OPEN) ? region : NULL;
+}
+
 SIGNAL_SAFE static bool try_command(const struct dsm_command *command) {
-  struct dsm_region *region = load_acquire(&dsm_worker.recent_regions[command->region % DSM_RECENT_REGIONS]);
-  if (!region || region->number != command->region || !dsm_region_enter(region, DSM_OPEN)) return false;
-  run_and_leave(region, command);
-  return true;
+  struct dsm_region *region = try_enter(command->region);
+  if (region) run_and_leave(region, command);
+  return region != NULL;
+}
+
+/* Guard the pages of the commands [first, end) in batches, so that the commands find little left to do. */
+SIGNAL_SAFE static void guard_together(uint64_t first, uint64_t end) {
+  if (end - first < FEWEST_BATCHED) return;
+  const struct dsm_command *ring = dsm_worker.board->commands;
+  struct dsm_batch batch = {.region = try_enter(ring[first % DSM_COMMANDS].region), .level = DSM_NONE};
+  if (!batch.region) return;
+  for (uint64_t i = first; i != end; i++) {
+    struct dsm_command command = ring[i % DSM_COMMANDS];
+    if (command.region == batch.region->number) dsm_batch_add(&batch, command.page, command.page + command.count);
+  }
+  dsm_batch_flush(&batch);
+  dsm_region_leave(batch.region);
 }
 
 /* The ring of commands was full: reduce the pages of all regions to their wanted level. */
@@ -132,6 +151,7 @@ void dsm_run_commands(void) {
   if (atomic_exchange(&board->sweep, 0)) { /* after loading `posted`, so that the sweep covers all of them */
     sweep();
   } else {
+    guard_together(load_relaxed(&board->commands_done), posted);
     for (uint64_t i = load_relaxed(&board->commands_done); i != posted; i++) {
       struct dsm_command command = board->commands[i % DSM_COMMANDS];
       run_command(&command);
@@ -146,6 +166,7 @@ SIGNAL_SAFE bool dsm_try_commands(void) {
   if (!atomic_exchange(&dsm_worker.commands_unlocked, 0)) return false;
   uint64_t done = load_relaxed(&board->commands_done), posted = load_ordered(&board->commands_posted);
   bool succeeds = !load_ordered(&board->sweep);
+  if (succeeds) guard_together(done, posted);
   for (; succeeds && done != posted; done++) {
     struct dsm_command command = board->commands[done % DSM_COMMANDS];
     succeeds = try_command(&command);

@@ -7,8 +7,8 @@
 #include "plans.h"
 #include "roles.h"
 
-#define WINDOW 128           /* requests in flight */
-#define FREE_ANNOUNCEMENTS 2 /* between two synchronizations; further ones may be thrashing */
+#define WINDOW 192           /* requests in flight */
+#define FREE_ANNOUNCEMENTS 4 /* between two synchronizations, enough for one update; further ones may be thrashing */
 
 typedef struct dsm_announcement announcement_t;
 
@@ -32,6 +32,7 @@ bool dsm_gather_add(struct dsm_plans *plans, announcement_t announcement, uint64
   trail->announced_at = trail->calls;
   announcement.is_logged = trail->announcements++ >= FREE_ANNOUNCEMENTS;
   announcement.worker = worker;
+  if (announcement.run_count > DSM_PLANNABLE_RUNS) plans->announced_region = announcement.region;
   announcement.deadline = now + plans->deferral_ns;
   plans->announcements[plans->announcement_count++] = announcement;
   return true;

@@ -176,12 +176,11 @@ SIGNAL_SAFE int dsm_protect(struct dsm_region *region, uint64_t page, uint64_t c
 
 /* ---- scattered pages: guards instead of further memory maps ---- */
 
-#define GUARDED_RUN 16      /* pages; in longer runs, the kernel's faults after a guard cost more than an mprotect */
 #define GUARDED_BLOCK 256   /* pages around a new one that get guards together */
 #define UNGUARDED_MAPS 4096 /* a region gets its first guards when the worker uses more maps */
 
 SIGNAL_SAFE static bool wants_guards(struct dsm_region *region, uint64_t count) {
-  if (!region->guards || count > GUARDED_RUN || load_ordered(&region->refusal)) return false;
+  if (!region->guards || count > DSM_GUARDED_RUN || load_ordered(&region->refusal)) return false;
   return load_relaxed(&region->has_guards) || load_relaxed(&dsm_worker.maps) > UNGUARDED_MAPS;
 }
 

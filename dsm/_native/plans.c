@@ -118,6 +118,7 @@ static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
 
 /* True if the planner could learn nothing from a fault on this page. */
 static bool is_explained(const struct dsm_plans *plans, const region_t *region, uint64_t page, bool write) {
+  if (region->number == plans->announced_region) return true;
   if (plans->early.is_disturbed && dsm_find_run(plans, DSM_RUN_PLANNED, region, page)) return true;
   if (!is_contested(region, page, write)) return false;
   return dsm_find_run(plans, DSM_RUN_SHARED, region, page) || dsm_find_run(plans, DSM_RUN_IRREGULAR, region, page);
@@ -154,6 +155,7 @@ static void end_step(struct dsm_plans *plans) {
   }
   plans->finding_count = MIN(plans->finding_count, MOST_REPORTED);
   plans->is_scattered = false;
+  plans->announced_region = 0;
   for (uint32_t i = 0; i < plan->run_count; i++) {
     struct dsm_planned_run *run = &plan->runs[i];
     if (!(run->probes & DSM_PROBE_BEGUN)) continue;

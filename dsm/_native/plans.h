@@ -104,6 +104,7 @@ struct dsm_plans {
   uint32_t announcement_count;
   struct dsm_announcement announcements[64]; /* oldest first */
   uint32_t grant_count, begun_count, finding_count;
+  uint64_t announced_region;    /* the step has announced too many of its runs for a plan; 0: none */
   uint32_t faults;              /* all that dsm_plans_faulted has seen */
   bool is_scattered;            /* the step's findings filled the list even after merging */
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */

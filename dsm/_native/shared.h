@@ -52,6 +52,7 @@
 #define DSM_MAGIC 0x314d5344u /* "DSM1" */
 #define DSM_SLOTS 256         /* threads of a worker that can wait at the same time */
 #define DSM_WORKERS 256       /* workers of a node */
+#define DSM_PLANNABLE_RUNS 64 /* of an announcement; a plan could learn more, but would cost more than it saves */
 #define DSM_COMMANDS 1024     /* commands to a worker that it has not yet carried out */
 #define DSM_BUCKETS 40        /* of the latency histogram: powers of two of nanoseconds */
 

@@ -548,7 +548,8 @@ struct dsm_subscript_abi {
 
 /* Wrap the two subscript slots of ndarray's type, once. */
 void dsm_subscripts_wrap(const struct dsm_subscript_abi *abi, void **load_slot, void **store_slot);
-/* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend. */
-void dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
+/* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend.
+ * Returns whether enough pages were missing for an announcement. */
+int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
 
 #endif

@@ -116,7 +116,9 @@ static void discard(struct dsm_short_io *io, const region_t *region, const messa
   const uint64_t empty[] = {region->number, pages->page, 0};
   if (at == all->count) memcpy(all->entries[all->count++], empty, sizeof empty);
   entry[2] += pages->count;
-  bool is_due = entry[2] * region->page_size >= all->reclaim_bytes || all->count == LENGTH(all->entries) / 2;
+  /* The engine would have to adopt hundreds of requests during an announcement, so try to wait for its end. */
+  bool is_busy = !io->path->is_gated && (io->plans->announcement_count || io->path->revocation_count);
+  bool is_due = entry[2] * region->page_size >= all->reclaim_bytes << is_busy || all->count == LENGTH(all->entries) / 2;
   if (is_due) dsm_path_alert(&io->hooks);
 }
 

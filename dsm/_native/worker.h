@@ -7,6 +7,7 @@
  *   expiry.c     when the service thread must look for expired pages
  *   guards.c     making pages inaccessible without splitting memory maps
  *   pages.c      page locks, and changing the access to locked pages
+ *   batches.c    changing the guards of many pages together
  *   forecast.c   predicting when the node will lose a page
  *   hints.c      the worker's part in prefetch plans
  *   maps.c       staying below the kernel's limit of memory maps
@@ -84,6 +85,7 @@ struct dsm_region {
   /* guards.c */
   _Atomic uint8_t *guards; /* NULL: the region cannot have guards */
   _Atomic bool has_guards; /* true once a page has had one */
+  bool batches_guards;     /* the kernel allows dsm_guards_change */
 
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
@@ -210,10 +212,23 @@ void dsm_expiry_awake(void);
 
 /* ---- guards.c: the pages [page, end) must be locked ---- */
 
+#define DSM_GUARDED_RUN 16 /* pages; in longer runs, the kernel's faults after a guard cost more than an mprotect */
+#define DSM_BATCH_PAGES 32
+
+/* Locked pages that get `level` together. */
+struct dsm_batch {
+  struct dsm_region *region;
+  uint8_t level;
+  uint32_t count;
+  uint64_t pages[DSM_BATCH_PAGES];
+};
+
 void dsm_guards_open(struct dsm_region *region); /* allow guards in a new region, if it and the kernel are suitable */
 /* Guard pages whose map has `level` or is about to get it.  Either all of them have a guard already, or none. */
 SIGNAL_SAFE int dsm_guards_install(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level);
 SIGNAL_SAFE int dsm_guards_remove(struct dsm_region *region, uint64_t page, uint64_t end);
+/* Install a batch's guards if its level is DSM_NONE, and remove them otherwise. */
+SIGNAL_SAFE int dsm_guards_change(const struct dsm_batch *batch);
 /* Record that the map below any guards may have changed. */
 SIGNAL_SAFE void dsm_guards_distrust(struct dsm_region *region, uint64_t page, uint64_t end);
 
@@ -254,6 +269,12 @@ SIGNAL_SAFE bool dsm_take_mark(struct dsm_region *region,
 /* Find the next page that is mapped or locked. */
 SIGNAL_SAFE uint64_t dsm_next_mapped(struct dsm_region *region, uint64_t page, uint64_t end);
 SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64_t end);
+
+/* ---- batches.c: flush a batch before waiting for any page lock ---- */
+
+/* Add the suitable pages of [page, end) whose wanted level is that of the batch. */
+SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end);
+SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
 
 /* ---- hints.c ---- */
 

@@ -53,6 +53,8 @@ class _Axis(NamedTuple):
 _updating: set[tuple[int, int]] = set()
 #: The latest loads, as (fingerprint of the addresses, place).
 _loads: deque[tuple[tuple[int, int], tuple[int, int]]] = deque(maxlen=_RECENT_LOADS)
+#: The fingerprints of the loads that were announced for writing since the latest store.
+_unstored: deque[tuple[int, int]] = deque(maxlen=_RECENT_LOADS)
 
 
 def before_load(array: Array, index: object, caller: FrameType | None) -> None:
@@ -61,8 +63,14 @@ def before_load(array: Array, index: object, caller: FrameType | None) -> None:
         place = (id(caller.f_code), caller.f_lasti) if caller else (0, 0)
         write = place in _updating or _is_augmented(caller)
         _updating.discard(place)
-        _loads.append((_fingerprint(ranges), place))
-        _announce(ranges, write)
+        fingerprint = _fingerprint(ranges)
+        _loads.append((fingerprint, place))
+        if write and fingerprint not in _unstored:
+            _unstored.append(fingerprint)
+            if not _announce(ranges, True):
+                return
+        # After an announcement for writing, only the pages that other nodes also update are missing.
+        _announce(ranges, False)
 
 
 def _is_augmented(caller: FrameType | None) -> bool:
@@ -77,6 +85,7 @@ def before_store(array: Array, index: object) -> None:
             _updating.clear()
         fingerprint = _fingerprint(ranges)
         _updating.update([place for loaded, place in tuple(_loads) if loaded == fingerprint])
+        _unstored.clear()
         _announce(ranges, True)
 
 
@@ -84,8 +93,9 @@ def _fingerprint(ranges: Ranges) -> tuple[int, int]:
     return int(ranges.starts.sum()), ranges.nbytes
 
 
-def _announce(ranges: Ranges, write: bool) -> None:
-    lib.dsm_announce(ffi.from_buffer("uint64_t[]", ranges.starts), len(ranges.starts), ranges.nbytes, write)
+def _announce(ranges: Ranges, write: bool) -> bool:
+    starts = ffi.from_buffer("uint64_t[]", ranges.starts)
+    return bool(lib.dsm_announce(starts, len(starts), ranges.nbytes, write))
 
 
 def ranges_of(array: Array, index: object) -> Ranges | None:

@@ -225,3 +225,35 @@ def test_concurrent_updates_of_random_rows_are_exact(consistency, nodes, workers
     with Cluster(nodes=nodes, workers=workers) as cluster:
         assert all(cluster.all(_train, consistency, threads))
         assert any(counts[2] for counts in cluster.all(_counts))
+
+
+def _update_large_table(node):
+    """Update so many rows that the worker uses guard regions.  Return whether all loads were exact."""
+    table = node.array("large", (40_000, 512))
+    expected, random, is_exact = np.zeros(len(table)), np.random.default_rng(0), True
+    for _ in range(8):
+        batches = random.choice(len(table), (node.size, 2, 3000), replace=False)
+        written, read = batches[node.rank]
+        table[written, 0] += 1
+        is_exact &= (table[read, 0] == expected[read]).all()
+        expected[batches[:, 0]] += 1
+        node.barrier()
+    return is_exact
+
+
+def test_pages_whose_guards_change_in_batches_are_never_stale():
+    with Cluster(nodes=2, workers=2) as cluster:
+        assert all(cluster.all(_update_large_table))
+
+
+def _list_announcements(node, rows):
+    table = _table(node)
+    with mock.patch.object(indices, "_announce", return_value=True) as announce:
+        for _ in range(2):
+            announce.reset_mock()
+            table[rows] += table[rows]
+    return [call.args[1] for call in announce.call_args_list]
+
+
+def test_an_update_asks_for_write_access_only_once_before_its_store(pair):
+    assert pair[0].call(_list_announcements, _rows(50)) == [True, False, False, True]
