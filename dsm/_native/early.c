@@ -213,7 +213,7 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!early->grant || !plan || !region || page >= region->pages) return;
   run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page);
   uint64_t round = requested_round(plans->path, region, page);
-  run_t *asked = round ? find_early_run(plan, region, page) : NULL;
+  run_t *asked = round > GUESSED ? find_early_run(plan, region, page) : NULL;
   if (asked) {
     asked->has_failed = true;
   } else if (shared && has_last_turn(plans, shared)) {

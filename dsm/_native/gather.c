@@ -7,7 +7,6 @@
 #include "plans.h"
 #include "roles.h"
 
-#define WINDOW 192           /* requests in flight */
 #define FREE_ANNOUNCEMENTS 4 /* between two synchronizations, enough for one update; further ones may be thrashing */
 
 typedef struct dsm_announcement announcement_t;
@@ -41,7 +40,7 @@ bool dsm_gather_add(struct dsm_plans *plans, announcement_t announcement, uint64
 static void request_runs(struct dsm_short *path, announcement_t *announcement) {
   region_t *region = open_region(path, announcement->region);
   while (announcement->next_run < announcement->run_count) {
-    if (path->is_stuck || !has_room(path) || path->request_count >= WINDOW) return;
+    if (path->is_stuck || !has_room(path) || (region && is_window_full(path, region))) return;
     if (path->record_count >= LENGTH(path->records) / 2) return; /* until Python has read the log */
     /* The worker could be changing the run, so read it once. */
     const volatile uint64_t *edges = announcement->runs + 2 * announcement->next_run;

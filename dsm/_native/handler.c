@@ -115,19 +115,6 @@ SIGNAL_SAFE static void abandon_copy(void) {
 
 enum outcome { MAPPED, NOT_WANTED, CLOSED, NO_MAPS };
 
-/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps
- * its probe until it is written. */
-SIGNAL_SAFE static uint8_t use_piece(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level,
-                                     uint32_t need) {
-  if (need == DSM_READ && level == DSM_WRITE) {
-    dsm_report_use(region, page, end, false);
-    return DSM_READ;
-  }
-  dsm_report_use(region, page, end, level == DSM_WRITE);
-  for (; page < end; page++) atomic_fetch_and(&region->wanted[page], (uint8_t)~DSM_PROBE);
-  return level;
-}
-
 enum scan { NO_SCAN, SCAN_OF_FRAMES, SCAN_OF_HOLES }; /* a hole has no frame yet */
 
 /* Find out whether a write to an unmapped page continues a scan.  The pages before it must have frames, and enough
@@ -169,8 +156,9 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
   enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
   uint64_t most_bytes = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
-  if (level != DSM_NONE) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes, now);
-  if (level != DSM_NONE && notes & DSM_PROBE) level = use_piece(region, first, end, level, need);
+  bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
+  if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes, now);
+  if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_remember_passing(region, first, end);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;

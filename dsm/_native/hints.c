@@ -1,6 +1,5 @@
-/* The worker's part in prefetch plans (plans.c).  All of it is optional: it only saves time.
+/* Changes of access in advance, mostly for prefetch plans (plans.c).  All of it is optional: it only saves time.
  *
- *   - The worker reports its first use of pages that were fetched, so that the manager can learn what it needs.
  *   - When a thread is done with pages that another node will probably take next, it drops its access to them in
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
@@ -20,14 +19,6 @@
 #define MOST_DOUBLINGS 5                  /* of that reach */
 #define PENALTY 4                         /* further exact downgrades for each fault that widening may have caused */
 #define MOST_PENALTY 4096
-
-SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
-  struct dsm_worker_board *board = dsm_worker.board;
-  struct dsm_use *use = &board->uses[atomic_fetch_add(&board->uses_posted, 1) % DSM_USES];
-  store_relaxed(&use->page, page);
-  store_relaxed(&use->region, region->number);
-  store_release(&use->count, (uint32_t)(end - page) << 1 | write);
-}
 
 SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end) {
   if (atomic_exchange(&dsm_worker.passing_locked, 1)) return;
@@ -159,7 +150,10 @@ static void change_passing(enum occasion occasion, bool is_barrier) {
   if (is_blocked) dsm_restore_signals(&mask);
 }
 
-void dsm_drop_passing(bool is_barrier) { change_passing(AT_RELEASE, is_barrier); }
+void dsm_drop_passing(bool is_barrier) {
+  store_relaxed(&dsm_worker.releases, load_relaxed(&dsm_worker.releases) + 1);
+  change_passing(AT_RELEASE, is_barrier);
+}
 
 void dsm_map_passing(bool is_barrier) { change_passing(AT_GRANT, is_barrier); }
 

@@ -21,8 +21,10 @@
 #define WINDOW 32         /* requests in flight */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
+#define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
+#define TOLERATED_PAGES 4 /* for each MANY_RUNS */
 #define MOST_PIECE_ORDER 6
-#define MOST_REPORTED 512 /* findings of each kind that Python reads after a step */
+#define MOST_REPORTED 8192 /* findings of each kind that Python reads after a step */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
@@ -72,7 +74,10 @@ static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
 }
 
 void dsm_plans_watch(struct dsm_plans *plans, region_t *region, const message_t *pages, uint64_t window) {
-  if (pages->flags & (PLANNED | FRESH) || !is_learning(plans, region)) return;
+  /* Write-ahead must find out about its errors even while the planner pauses. */
+  bool is_harmful = plans->current && pages->flags & WRITE;
+  if (pages->flags & (PLANNED | FRESH) || !(is_harmful || is_learning(plans, region))) return;
+  perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before the ring overflows */
   perform(plans->path, DSM_DO_PROBE, piece_order(window, 4), region, pages);
 }
 
@@ -138,12 +143,21 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
 void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
   const region_t *region = find_region(plans->path, number);
   if (++plans->faults % (DSM_USES / 4) == 0) perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
-  if (!plans->current || !region || page >= region->pages || !(region->notes[page] & DSM_NOTE_PLANNED)) return;
+  if (!plans->current || !region || page >= region->pages) return;
+  plans->is_overtaken |= plans->next_run < plans->current->run_count;
+  if (!(region->notes[page] & DSM_NOTE_PLANNED)) return;
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
     if (!is_fetched(plans, run) || page - run->page >= run->count || due_region(plans, run) != region) continue;
     run->urgent_until = plans->current->grant + URGENT_STEPS * run->period;
   }
+}
+
+/* Revising a plan takes time in proportion to its runs, so a large one tolerates a few wrong pages. */
+static bool is_worth_reporting(const struct dsm_plans *plans, const struct dsm_plan *plan) {
+  uint64_t pages = 0;
+  for (uint32_t i = 0; i < plans->finding_count; i++) pages += plans->findings[i].count;
+  return pages > plan->run_count / MANY_RUNS * TOLERATED_PAGES;
 }
 
 static void end_step(struct dsm_plans *plans) {
@@ -167,7 +181,7 @@ static void end_step(struct dsm_plans *plans) {
   plans->current = NULL;
   plans->early.stalled = NULL;
   plans->early.is_disturbed = false;
-  if (plans->finding_count) {
+  if (is_worth_reporting(plans, plan)) {
     plans->report = plan;
     perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   }
@@ -194,10 +208,15 @@ static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
   path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
 }
 
+/* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
+static uint64_t patience(const struct dsm_plans *plans) {
+  return plans->timeout_ns * (1 + (plans->current ? plans->current->run_count / MANY_RUNS : 0));
+}
+
 /* The threads that leave a barrier together share one step. */
 static void begin_step(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
-  if (!plans->begun_count) plans->deadline = now + plans->timeout_ns; /* later grants must not prolong the wait */
+  bool is_first = !plans->begun_count;
   while (plans->begun_count < plans->grant_count && plans->grants[plans->begun_count].object == object) {
     plans->begun_count++;
   }
@@ -211,6 +230,9 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   }
   plans->next_run = plans->finding_count = 0;
   plans->next_page = 0;
+  plans->is_overtaken = false;
+  plans->is_urgent |= plan->run_count >= MANY_RUNS;
+  if (is_first) plans->deadline = now + patience(plans); /* later grants must not prolong the wait */
 }
 
 static void probe(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run, const message_t *asked) {
@@ -312,7 +334,7 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   if (plans->report) return 0;
   bool is_complete = request_runs(plans);
   if (!plans->grant_count) return 0;
-  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + plans->timeout_ns;
+  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + patience(plans);
   plans->pages_planned = plans->path->pages_planned;
   if (!is_complete && plans->is_urgent && now < plans->deadline) return plans->deadline;
   dsm_plans_resume(plans);

@@ -96,6 +96,7 @@ struct dsm_plans {
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
+  bool is_overtaken;        /* a thread has faulted while runs of the step were waiting for their requests */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
@@ -108,7 +109,7 @@ struct dsm_plans {
   uint32_t faults;              /* all that dsm_plans_faulted has seen */
   bool is_scattered;            /* the step's findings filled the list even after merging */
   struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
-  struct dsm_finding findings[8192];
+  struct dsm_finding findings[16384];
   struct dsm_plan plans[256]; /* objects whose numbers are equal modulo 256 evict each other */
 };
 

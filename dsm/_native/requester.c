@@ -3,6 +3,8 @@
  */
 #include "roles.h"
 
+#define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
+
 /* ---- the log, and the notes and counters of pages ---- */
 
 bool dsm_log(struct dsm_short *path, struct dsm_short_record record) {
@@ -154,7 +156,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
   uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
-  bool is_announced = request->announcer;
+  bool is_announced = request->announcer, is_guessed = request->asked.value == GUESSED;
   close_pages(path, request, answer);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
@@ -164,7 +166,11 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->stamps && pages.flags & WRITE) measure_contention(path, region, &pages, is_announced);
+    if (is_guessed) {
+      add_contention(region, GUESSED_WEIGHT);
+    } else if (region->stamps && pages.flags & WRITE) {
+      measure_contention(path, region, &pages, is_announced);
+    }
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       /* A plan must not hide false sharing from the page table. */

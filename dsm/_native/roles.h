@@ -18,6 +18,8 @@ enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 
 /* A request's `value` is 0, or lets the holder defer it: a barrier's round (early.c) or STANDING (migration.c). */
 #define STANDING 1
+/* Or it marks a short window of write-ahead, which is no evidence of false sharing. */
+#define GUESSED 2
 #define NO_MARK UINT64_MAX
 #define LENGTH(array) (sizeof(array) / sizeof *(array))
 #define BIT(node) (UINT64_C(1) << (node))
@@ -131,6 +133,12 @@ static inline bool has_room(const struct dsm_short *path) {
   return path->request_count + most <= LENGTH(path->requests) && path->inbox_count + most <= LENGTH(path->inbox) &&
          path->hold_count + most <= LENGTH(path->holds) && path->record_count + 2 <= LENGTH(path->records) &&
          path->transaction_count < LENGTH(path->transactions) && path->revocation_count < LENGTH(path->revocations);
+}
+
+/* True if further requests in advance could fill the lists of this node or another, whose engine would then run. */
+static inline bool is_window_full(const struct dsm_short *path, const region_t *region) {
+  uint32_t peers = MAX(region->member_count, 2u) - 1;
+  return path->request_count >= MAX(LENGTH(path->requests) * 3 / 4 / peers, LENGTH(path->requests) / 4);
 }
 
 static inline bool perform(struct dsm_short *path, uint32_t kind, uint64_t argument, region_t *region,

@@ -50,7 +50,7 @@ static void begin_transaction(struct dsm_short *path, region_t *region, const me
     transaction->awaiting = copyset & ~BIT(get->node) & ~spared;
   }
   message_t about = *get;
-  if (!(get->flags & PLANNED)) about.value = 0; /* readers must not defer a fault's request */
+  if (!(get->flags & PLANNED) && get->value != GUESSED) about.value = 0; /* readers must not defer a fault's request */
   for (uint64_t nodes = transaction->awaiting; nodes; nodes &= nodes - 1) {
     tell(path, region, (uint32_t)__builtin_ctzll(nodes), INVALIDATE, 0, &about);
   }
@@ -181,14 +181,15 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
 
 /* AdaptiveHolder._start. */
 static bool is_conflict(const region_t *region, const message_t *asked) {
-  return region->stamps && takes_all(asked) &&
+  return region->stamps && takes_all(asked) && asked->value != GUESSED &&
          memchr(region->stamps + asked->page, current_stamp(region), asked->count);
 }
 
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (is_conflict(region, asked) && add_contention(region, region->conflict_weight)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
-  if (asked->value && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
+  bool is_deferrable = asked->value && asked->value != GUESSED;
+  if (is_deferrable && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
     dsm_short_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));

@@ -137,7 +137,7 @@ struct dsm_command {
 
 /* ---- uses: what plans are made from (hints.c) ---- */
 
-#define DSM_USES 512
+#define DSM_USES 2048
 
 /* Workers overwrite entries without waiting for the manager, so it must expect any values. */
 struct dsm_use {

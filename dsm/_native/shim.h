@@ -167,6 +167,8 @@ void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
 uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last);
 /* Store 1 for each page that was probed and that no worker has used since, otherwise 0. */
 void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
+/* The same for the pages that were last granted for writing, and have no probe. */
+void dsm_read_written(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out);
 /* End the probe of a page.  True if it had one, and no worker has used its piece. */
 _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 /* Change and read a region's struct dsm_gate. */

@@ -12,6 +12,7 @@
 
 #define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
 #define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
+#define SHORT_GUESS 16   /* pages */
 #define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
@@ -175,7 +176,9 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
   uint64_t end = page + count;
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;
-    const message_t pages = {.page = page, .flags = flags};
+    if (is_window_full(path, region)) return flags ? 0 : end - page; /* a late write could do harm */
+    bool is_guess = region->stamps && flags & WRITE && count <= SHORT_GUESS;
+    const message_t pages = {.page = page, .flags = flags, .value = is_guess ? GUESSED : 0};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
     if (!request) break;
     request->mark = flags ? NO_MARK : mark;

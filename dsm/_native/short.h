@@ -236,8 +236,7 @@ void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t ti
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
 void dsm_short_tick(struct dsm_short *path, uint64_t now);
 /* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged.
- * `flags` is 0, WRITE or FRESH.  Returns how many pages at the end were left out because the engine has to run first.
- */
+ * `flags` is 0, WRITE or FRESH.  Returns how many pages at the end must be requested again later. */
 uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, uint32_t flags,
                          uint64_t mark, uint64_t window, uint64_t now);
 

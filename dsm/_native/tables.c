@@ -23,7 +23,10 @@ struct dsm_tables {
   _Atomic uint64_t *expiries; /* NULL: none */
   struct dsm_gate *gate;
   struct sharer *sharers;
-  bool is_downgraded[]; /* for each page: its latest revocation took only the write access */
+  struct {
+    bool is_downgraded : 1; /* its latest revocation took only the write access */
+    bool was_writable : 1;  /* after its latest grant */
+  } history[];              /* of each page */
 };
 
 /* ---- tables ---- */
@@ -32,7 +35,7 @@ uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES
 
 struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint64_t pages, int wanted_fd,
                                   int expires) {
-  struct dsm_tables *tables = calloc(1, sizeof *tables + pages);
+  struct dsm_tables *tables = calloc(1, sizeof *tables + pages * sizeof *tables->history);
   if (!tables) return NULL;
   tables->board = board;
   tables->region = region;
@@ -87,6 +90,7 @@ void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_
   for (uint64_t p = page; p < page + count; p++) {
     uint8_t new = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
     store_release(&tables->wanted[p], p == mark ? new | DSM_MARK : new);
+    if (level & DSM_LEVEL) tables->history[p].was_writable = (new &DSM_LEVEL) == DSM_WRITE;
   }
   fence_ordered();
 }
@@ -104,11 +108,17 @@ void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, u
   }
 }
 
+void dsm_read_written(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
+  for (uint64_t p = page; p < page + count; p++) {
+    *out++ = p < tables->pages && tables->history[p].was_writable && !(load_relaxed(&tables->wanted[p]) & DSM_PROBE);
+  }
+}
+
 uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last) {
   uint64_t count = 0, step = last < page ? UINT64_MAX : 1;
   for (uint64_t p = page; p != last + step && p < tables->pages; p += step, count++) {
     bool is_writable = (load_relaxed(&tables->wanted[p]) & DSM_LEVEL) == DSM_WRITE;
-    if (!tables->is_downgraded[p] && (p == page || !is_writable)) break;
+    if (!tables->history[p].is_downgraded && (p == page || !is_writable)) break;
   }
   return count;
 }
@@ -178,7 +188,7 @@ static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_
 static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
   for (uint64_t p = page; p < page + count; p++) {
     uint8_t wanted = load_relaxed(&tables->wanted[p]);
-    if ((wanted & DSM_LEVEL) > level) tables->is_downgraded[p] = level == DSM_READ;
+    if ((wanted & DSM_LEVEL) > level) tables->history[p].is_downgraded = level == DSM_READ;
     /* Levels are nested sets of bits.  This also clears the mark. */
     store_release(&tables->wanted[p], wanted & (uint8_t)(level | DSM_PROBE));
   }

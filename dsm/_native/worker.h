@@ -9,7 +9,8 @@
  *   pages.c      page locks, and changing the access to locked pages
  *   batches.c    changing the guards of many pages together
  *   forecast.c   predicting when the node will lose a page
- *   hints.c      the worker's part in prefetch plans
+ *   probes.c     reporting which of the prefetched pages are used
+ *   hints.c      changing the access to pages in advance
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
  *   poison.c     pages that could not be served, and the errors that Python raises for them
@@ -87,6 +88,17 @@ struct dsm_region {
   _Atomic bool has_guards; /* true once a page has had one */
   bool batches_guards;     /* the kernel allows dsm_guards_change */
 
+  /* probes.c: the latest sample of read faults, and of write faults */
+  _Atomic int samples_locked; /* if it is taken, a fault is not sampled */
+  struct dsm_probe_sample {
+    uint32_t release; /* `releases` when it began */
+    int64_t faults;
+    int64_t skipped;    /* pages between these faults */
+    uint64_t low, high; /* the span of the latest ones that were close together */
+    uint32_t pieces;    /* mapped since it turned out dense */
+    bool is_proven;     /* an earlier sample has stayed sparse */
+  } samples[2];
+
   /* poison.c */
   _Atomic uint32_t poisoned_pages; /* pages that have DSM_POISONED or are about to get it */
   _Atomic uint64_t poisonings;     /* how often a page was poisoned */
@@ -135,6 +147,7 @@ struct dsm_worker {
   _Atomic uint64_t service_sleeps_until; /* 0: the service thread is awake and reads next_expiry before it sleeps */
 
   /* hints.c */
+  _Atomic uint32_t releases;  /* calls that have released memory */
   _Atomic int passing_locked; /* guards the rest; if it is taken, threads skip their turn */
   _Atomic uint32_t passing_count;
   uint32_t arrived_in; /* the interval of this worker's latest arrival at a barrier (forecast.h) */
@@ -276,9 +289,17 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
 
-/* ---- hints.c ---- */
+/* ---- probes.c ---- */
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
+/* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps
+ * its probe until it is written. */
+SIGNAL_SAFE uint8_t dsm_use_piece(struct dsm_region *region, uint64_t page, uint64_t end, uint8_t level, uint32_t need);
+/* Record a fault on a probed page.  True if it must map only this page instead of its piece. */
+SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32_t need);
+
+/* ---- hints.c ---- */
+
 SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
 void dsm_drop_passing(bool is_barrier); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier);  /* after a grant */

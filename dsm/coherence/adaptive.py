@@ -5,7 +5,7 @@ vector times.  So most `release` arrays start with that protocol, and `switch` c
 multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel, 1997).
 
 `AdaptiveRegion` asks for the switch when a worker pins pages or moves homes, and when too many pages move
-for writing in one interval.  Three kinds of events change this *contention*:
+for writing in one interval.  Four kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
   synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
@@ -14,6 +14,7 @@ for writing in one interval.  Three kinds of events change this *contention*:
   combine with others.  Untouched pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
   together.  Only the short path serves announcements.
+* A short window of read-ahead lowers it too, if the short path has requested it.
 """
 
 from __future__ import annotations

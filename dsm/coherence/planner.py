@@ -11,19 +11,19 @@ that went unused.  docs/internals/plans.md explains the design.
 
 from __future__ import annotations
 
-import operator
+import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from itertools import chain
 from typing import NamedTuple
 
-from dsm.coherence.hold import key_of, page_of
+from dsm.coherence.hold import key_of
 
 MAX_PERIOD = 8
 #: Maximum number of runs in a plan.
-_MAX_RUNS = 4096
+_MAX_RUNS = 32768
 #: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
 _MAX_REPORTS = 4 * MAX_PERIOD
 _MAX_PAUSE = 4096
@@ -37,6 +37,8 @@ _MAX_SINGLES = 4
 _MEMORY_GRANTS = 1024
 #: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
 _GAP_PAGES = 4
+#: Such a gap is at most this many times as long as the next run, which limits the wasted bytes.
+_GAP_RATIO = 1.5
 #: A run is relayed once two steps have each lost `_RELAY_PAGES` of its pages, and 1/`_RELAY_SHARE` of them.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
 #: A relayed run includes gaps of up to this many pages.
@@ -45,6 +47,8 @@ _RELAY_GAP_PAGES = 16
 _MAX_RELAYED = 8
 #: Added to the key of a page for a read.  Writes come first, because a writable page is also readable.
 _READ = 1 << 96
+#: The distance between the keys of two regions.
+_REGION = key_of(1, 0)
 
 
 class Access(NamedTuple):
@@ -80,19 +84,29 @@ class Run(NamedTuple):
     kind: RunKind
 
 
-def _key(access: Access) -> int:
-    return key_of(access.region, access.page) + (0 if access.write else _READ)
+def _key(region: int, page: int, write: bool) -> int:
+    return region * _REGION + page + (0 if write else _READ)
 
 
-def _bridge(edges: list[int], longest_gap: int) -> list[int]:
-    """Remove the edges of short gaps."""
+def _bridge(edges: list[int], longest_gap: int, ratio: float = math.inf) -> list[int]:
+    """Remove the edges of short gaps that are at most `ratio` times as long as the next run."""
     kept: list[int] = []
-    for edge in edges:
-        if len(kept) % 2 == 0 and kept and edge - kept[-1] <= longest_gap:
-            kept.pop()
+    for start, end in zip(edges[::2], edges[1::2], strict=True):
+        if kept and start - kept[-1] <= min(longest_gap, ratio * (end - start)):
+            kept[-1] = end
         else:
-            kept.append(edge)
+            kept += start, end
     return kept
+
+
+def _intersect(ours: list[int], theirs: list[int]) -> list[int]:
+    """Return the edges of the common runs.  Two runs overlap where a start comes before the previous end."""
+    starts, ends = sorted(ours[::2] + theirs[::2]), sorted(ours[1::2] + theirs[1::2])
+    return [edge for run in zip(starts[1:], ends, strict=False) if run[0] < run[1] for edge in run]
+
+
+def _invert(edges: list[int]) -> list[int]:
+    return [-1, *edges, 2 * _READ]
 
 
 class AccessSet:
@@ -104,10 +118,11 @@ class AccessSet:
         self._edges = list(edges)
 
     @classmethod
-    def of(cls, accesses: Iterable[Access]) -> AccessSet:
+    def of(cls, accesses: Iterable[tuple[int, int, int, bool]]) -> AccessSet:
         """Return the set of these runs, which may overlap."""
         edges: list[int] = []
-        for start, pages in sorted((_key(access), access.pages) for access in accesses):
+        runs = [(_key(region, page, write), pages) for region, page, pages, write in accesses]
+        for start, pages in sorted(runs):
             if edges and start <= edges[-1]:
                 edges[-1] = max(edges[-1], start + pages)
             else:
@@ -115,12 +130,14 @@ class AccessSet:
         return cls(edges)
 
     def __iter__(self) -> Iterator[Access]:
-        for start, end in zip(self._edges[::2], self._edges[1::2], strict=True):
-            yield Access(*page_of(start % _READ), end - start, start < _READ)
+        return map(Access._make, self.rows())
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, AccessSet) and self._edges == other._edges
 
     def __contains__(self, access: Access) -> bool:
         """Return whether the set has the first page of a run."""
-        return bisect_right(self._edges, _key(access)) % 2 == 1
+        return bisect_right(self._edges, _key(access.region, access.page, access.write)) % 2 == 1
 
     def __bool__(self) -> bool:
         return bool(self._edges)
@@ -130,24 +147,45 @@ class AccessSet:
         return sum(self._edges[1::2]) - sum(self._edges[::2])
 
     def __and__(self, other: AccessSet) -> AccessSet:
-        return self._combine(other, operator.and_) if self._edges and other._edges else _NOTHING
+        return AccessSet(_intersect(self._edges, other._edges)) if self._edges and other._edges else _NOTHING
 
     def __or__(self, other: AccessSet) -> AccessSet:
-        return self._combine(other, operator.or_) if self._edges and other._edges else self or other
+        if not (self._edges and other._edges):
+            return self or other
+        return AccessSet(_intersect(_invert(self._edges), _invert(other._edges))[1:-1])
 
     def __sub__(self, other: AccessSet) -> AccessSet:
-        return self._combine(other, operator.gt) if self._edges and other._edges else self
+        if not (self._edges and other._edges):
+            return self
+        return AccessSet(_intersect(self._edges, _invert(other._edges)))
+
+    def rows(self) -> list[tuple[int, int, int, bool]]:
+        """Return the fields of each run's `Access`, which is faster than iterating."""
+        runs = zip(self._edges[::2], self._edges[1::2], strict=True)
+        return [
+            (start % _READ // _REGION, start % _REGION, end - start, start < _READ) for start, end in runs
+        ]
+
+    def with_lengths(self, least: int, most: int = _REGION) -> AccessSet:
+        """Return the runs that have `least` to `most` pages."""
+        runs = zip(self._edges[::2], self._edges[1::2], strict=True)
+        return AccessSet([edge for run in runs if least <= run[1] - run[0] <= most for edge in run])
 
     def bridged(self) -> AccessSet:
         """Add the short gaps between reads."""
         first_read = bisect_left(self._edges, _READ)
         if len(self._edges) - first_read <= 2:
             return self
-        return AccessSet(self._edges[:first_read] + _bridge(self._edges[first_read:], _GAP_PAGES))
+        return AccessSet(self._edges[:first_read] + _bridge(self._edges[first_read:], _GAP_PAGES, _GAP_RATIO))
 
     def write_spans(self) -> AccessSet:
         """Return the writes, with the gaps between them that a relayed run includes."""
         return AccessSet(_bridge(self._edges[: bisect_left(self._edges, _READ)], _RELAY_GAP_PAGES))
+
+    def runs_touching(self, other: AccessSet) -> AccessSet:
+        """Return the whole runs that have a page in `other`."""
+        ends = {bisect_right(self._edges, start) for start in (self & other)._edges[::2]}
+        return AccessSet(edge for end in sorted(ends) for edge in self._edges[end - 1 : end + 1])
 
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
@@ -160,14 +198,6 @@ class AccessSet:
     def _implied_reads(self) -> AccessSet:
         writes = self._edges[: bisect_left(self._edges, _READ)]
         return AccessSet(map(_READ.__add__, writes)) if writes else _NOTHING
-
-    def _combine(self, other: AccessSet, keeps: Callable[[int, int], int]) -> AccessSet:
-        ours, theirs = self._edges, other._edges
-        edges: list[int] = []
-        for edge in sorted({*ours, *theirs}):
-            if keeps(bisect_right(ours, edge) % 2, bisect_right(theirs, edge) % 2) != len(edges) % 2:
-                edges.append(edge)
-        return AccessSet(edges)
 
 
 _NOTHING = AccessSet()
@@ -202,7 +232,9 @@ class Planner:
         self._reports = 0
         self._pause = _MAX_REPORTS
 
-    def learn(self, grant: int, used: AccessSet, unused: AccessSet) -> list[Access]:
+    def learn(
+        self, grant: int, used: AccessSet, unused: AccessSet, is_overtaken: bool = False
+    ) -> list[Access]:
         """Adjust the plan to what happened in one step.
 
         Parameters
@@ -213,6 +245,9 @@ class Planner:
             Pages that were fetched and used, but not because of the plan.
         unused
             Pages that the plan fetched in vain.
+        is_overtaken
+            True if a thread faulted before the plan had requested all its runs.  Planned pages in `used`
+            then need not have been lost.
 
         Returns
         -------
@@ -222,12 +257,14 @@ class Planner:
         """
         due = [(period, phase) for period, phase in self.plan if grant % period == phase]
         planned = relayed = _NOTHING
+        for timing in due if is_overtaken else ():
+            used -= self.plan[timing].with_reads()
         for timing in due:
             relayed |= self._relay(grant, timing, used, unused)
         for timing in due:
             planned |= self.plan[timing]
         planned = planned.with_reads()
-        contested = AccessSet.of(access for access in used if access.pages <= _CONTESTED_PAGES) & planned
+        contested = used.with_lengths(1, _CONTESTED_PAGES) & planned
         planned |= relayed.with_reads()
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
@@ -236,7 +273,7 @@ class Planner:
             self._set_aside(timing, contested, unused)
             self._reject(timing, unused | contested)
         self._pace(grant)
-        lacked = (used.bridged() - planned).without_implied_reads()
+        lacked = (used.without_implied_reads().bridged() - planned).without_implied_reads()
         self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
         self._history[grant] = lacked
         unplanned = lacked and self._add_repeats(grant, lacked)
@@ -244,14 +281,26 @@ class Planner:
         _add(self._irregular, (1, 0), irregular)
         return [*contested, *irregular]
 
+    def forget(self, region: int) -> None:
+        """Drop the runs of a destroyed region, and end any pause that its accesses have caused."""
+        gone = AccessSet.of([Access(region, 0, _REGION - 1, True)]).with_reads()
+        if any(lacked & gone for lacked in self._history.values()):
+            self.quiet_until, self._reports, self._pause = 0, 0, _MAX_REPORTS
+        for part in self.plan, self._shared, self._irregular, self._relayed, self._rejected:
+            for timing in part:
+                part[timing] -= gone
+
+    def parts(self) -> list[dict[tuple[int, int], AccessSet]]:
+        """Return a copy of the plan's accesses, for each `RunKind`."""
+        return [dict(part) for part in (self.plan, self._shared, self._irregular, self._relayed)]
+
     def runs(self) -> list[Run]:
         """Return the plan, with the writes first."""
-        parts = self.plan, self._shared, self._irregular, self._relayed
         runs = [
-            Run(*access, *timing, kind)
-            for kind, part in zip(RunKind, parts, strict=True)
+            Run._make((*row, *timing, kind))
+            for kind, part in zip(RunKind, self.parts(), strict=True)
             for timing, accesses in part.items()
-            for access in accesses
+            for row in accesses.rows()
         ]
         return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
 
@@ -261,27 +310,43 @@ class Planner:
         if not relayed and len(used) < _RELAY_PAGES:
             return relayed
         relayed &= (relayed - unused).write_spans()
-        planned = self.plan[timing] | relayed
+        planned = self.plan[timing] | self._shared.get(timing, _NOTHING) | relayed
         lost = planned & used
+        written = (planned | used).write_spans()
+        relayed = written.runs_touching(relayed)
         if len(lost) >= _RELAY_PAGES:
             spans = AccessSet.of(
                 span
-                for span in (planned | used).write_spans()
+                for span in written.with_lengths(_RELAY_PAGES)
                 if len(lost & AccessSet.of([span])) >= max(_RELAY_PAGES, span.pages // _RELAY_SHARE)
             )
             if 0 < grant - self._lost_at <= 2 * MAX_PERIOD:
-                relayed |= spans & self._lost
+                relayed |= spans.runs_touching(self._lost)
             if spans:
                 self._lost, self._lost_at = spans, grant
         longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
         relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
         if not relayed:
             return relayed
+        # A node that goes first lacks no pages, so the period may seem longer than it is.
+        if timing[0] > 1 and len(relayed & self._needs(grant - 1)) >= len(relayed) // _RELAY_SHARE:
+            timing = 1, 0
+            self.plan.setdefault(timing, _NOTHING)
+            relayed |= self._relayed.get(timing, _NOTHING)
         # Other requests for these pages would break the run apart.
-        for part in self.plan, self._shared, self._irregular:
+        for part in self.plan, self._shared, self._irregular, self._relayed:
             for other in part if timing[0] == 1 else part.keys() & {timing}:
                 part[other] -= relayed.with_reads()
+        self._relayed[timing] = relayed
         return relayed
+
+    def _needs(self, grant: int) -> AccessSet:
+        """Return the accesses that a recent step lacked, or that the plan has for it."""
+        needs = self._history.get(grant, _NOTHING)
+        for (period, phase), accesses in chain(self.plan.items(), self._relayed.items()):
+            if grant % period == phase:
+                needs |= accesses
+        return needs
 
     def _set_aside(self, timing: tuple[int, int], contested: AccessSet, unused: AccessSet) -> None:
         """Turn the contested pages of a timing into shared runs, and drop the unused ones."""
@@ -298,7 +363,7 @@ class Planner:
     def _reject(self, timing: tuple[int, int], accesses: AccessSet) -> None:
         before = self.plan[timing]
         if before & accesses:
-            after = self.plan[timing] = before & (before - accesses).bridged()
+            after = self.plan[timing] = before & (before - accesses).without_implied_reads().bridged()
             _add(self._rejected, timing, before - after)
 
     def _add_repeats(self, grant: int, lacked: AccessSet) -> AccessSet:
@@ -325,10 +390,10 @@ class Planner:
         """Return the single pages that steps keep lacking at irregular times."""
         for rejected in self._rejected.values():  # they get another chance
             unplanned -= rejected
-        singles = [access for access in unplanned if access.pages == 1]
+        singles = unplanned.with_lengths(1, 1)
         if len(singles) <= _MAX_SINGLES:
             self._misses.update(singles)
-        return AccessSet.of(access for access in singles if self._misses[access] >= _MAX_MISSES)
+        return singles & AccessSet.of(it for it, misses in self._misses.items() if misses >= _MAX_MISSES)
 
     def _pace(self, grant: int) -> None:
         """Pause if the reports keep coming, because the program's accesses do not repeat."""

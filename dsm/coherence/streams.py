@@ -177,6 +177,8 @@ class Stride:
         self._length = abs(pages[-1] - pages[0]) / (len(pages) - 1)
         #: The last window is the steps [start, end).  A fault in or just after it opens the next one.
         self._start = self._end = len(pages) - 1
+        #: The step of the latest fault.
+        self._latest = 0
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = pages[-1]
 
@@ -186,8 +188,9 @@ class Stride:
         at = page * sign
         step = round((at + 0.5 - self._origin) / self._length)
         error = at - self._position(step)
-        if abs(error) > 1:
+        if abs(error) > 1 or (error and step == self._latest):  # a second page of one step may begin a scan
             return None
+        self._latest = step
         if error:
             self._length = (at + 0.5 - _NEAR_EDGE * error - self._origin) / step
         if is_requested and step < self._start:

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from dsm._native import ffi, lib
+from dsm.coherence import writeahead
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
@@ -37,6 +38,8 @@ from dsm.types import RegionInfo
 #: A `struct dsm_short_record`.
 _RECORD = struct.Struct("6Q")
 _ZEROS = re.compile(b"\0+")
+#: Checking a span of up to this many pages is faster than checking each of its runs.
+_SHORT_SPAN = 4096
 _HELD = lib.DSM_NOTE_HELD
 _WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _NO_MARK = _NO_WORKER = (1 << 64) - 1
@@ -175,6 +178,7 @@ class Handover:
         """Forget a destroyed region."""
         if number in self.regions:
             lib.dsm_short_remove(self.native, self.regions.pop(number).native)
+            self.plans.forget(number)
 
     def _note(self, region: int, page: int, count: int, bit: int, on: bool) -> None:
         if region in self.regions:
@@ -296,32 +300,25 @@ class Handover:
             group = self.plans.take_group(number, page, write)
         if group:
             self._propose(number, [(group.page, group.pages, -1)], write)
-        else:
-            runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
-            # Once the worker has synchronized, other nodes may need the pages that it was going to write.
-            if not write or calls == self.native.trails[worker].calls:
-                # In `a += 1`, the next pages are unused only because their reads are still ahead.
-                is_update = write and region.read_ahead.is_reading(page, worker, calls)
-                if write and len(runs) == 1:
-                    runs = self._stop_at_border(region, page, worker, runs)
-                needs_all = is_update or region.read_ahead.has_changed(worker, write, calls)
-                self._propose(number, runs, write, not needs_all)
-
-    def _stop_at_border(self, region: AnyRegion, page: int, worker: int, runs: Proposal) -> Proposal:
-        """End a scan that rewrites this node's pages where those of another writer begin."""
-        [(start, count, _)] = runs
-        furthest = max(0, start if start < page else start + count - 1)
-        reach = self.rewritable(region.number, page, furthest)
-        if count <= 0 or not 0 < reach <= abs(furthest - page):
-            return runs
-        region.read_ahead.end_writes(worker)
-        low, end = max(start, page + 1 - reach), min(start + count, page + reach)
-        return [(low, end - low, -1)] if low < end else []
+            return
+        runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
+        # Once the worker has synchronized, other nodes may need the pages that it was going to write.
+        if not runs or (write and calls != self.native.trails[worker].calls):
+            return
+        needs_all = region.read_ahead.has_changed(worker, write, calls)
+        if write:
+            # In `a += 1`, the next pages are unused only because their reads are still ahead.
+            needs_all = (needs_all and len(runs) == 1) or region.read_ahead.is_reading(page, worker, calls)
+            runs = writeahead.restrict(self, region, page, worker, runs)
+        self._propose(number, runs, write, not needs_all)
 
     def _propose(self, region: int, runs: Proposal, write: bool, skips_unused: bool = False) -> None:
         """Queue read-ahead.  With `skips_unused`, leave out the pages that it has fetched in vain before."""
+        if not runs:
+            return
         window = sum(count for _, count, _ in runs)
-        if skips_unused:
+        low, end = max(0, min(runs)[0]), sum(max(runs)[:2])
+        if skips_unused and (end - low > _SHORT_SPAN or 1 in self.unused(region, low, max(0, end - low))):
             runs = [
                 (max(0, page) + part.start(), len(part[0]), mark)
                 for page, count, mark in runs
@@ -332,6 +329,10 @@ class Handover:
 
     def unused(self, region: int, page: int, count: int) -> bytes:
         """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
+        return bytes(count)
+
+    def written(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that this node has probably written since it last got it, otherwise 0."""
         return bytes(count)
 
     def rewritable(self, region: int, page: int, last: int) -> int:
@@ -349,7 +350,7 @@ class Handover:
                 left = lib.dsm_short_ahead(
                     self.native, region, start, end - start, flags, mark & _NO_MARK, window, now
                 )
-                if left:  # the engine must run first, so continue at the next hand-over
+                if left:  # C has no room, so continue at the next advice or hand-over
                     self._proposals.append((region, [(end - left, left, mark)], write, window))
 
     # -- from C to the engine ----------------------------------------------------------------------------

@@ -21,6 +21,10 @@ _PLANNED = len(Run._fields)
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
 #: A *group* is a run of at least this many pages that one step used.  The latest groups are remembered.
 _LONG_RUN, _MAX_GROUPS = 8, 32
+#: Runs of up to this many pages are always probed page by page.
+_EXACT_PAGES = 15
+#: Beyond a few runs, a report needs one page for so many runs to have them all probed again.
+_FEW_RUNS, _RUNS_PER_CHANGE = 64, 4
 #: Probes locate the end of a group to within this many pages.
 _MAX_TAIL = 64
 #: Maximum number of runs of pages that count as contested.
@@ -29,6 +33,8 @@ _MAX_CONTESTED = 256
 
 def _first_probes(run: Run, known: AccessSet) -> int:
     """Probe a new run, and its ends exactly unless an earlier run has."""
+    if run.pages <= _EXACT_PAGES:
+        return int(_PIECES)
     head, tail = (Access(run.region, page, 1, run.write) for page in (run.page, run.page + run.pages - 1))
     return int(_PIECES | _HEAD * (head not in known) | _TAIL * (tail not in known))
 
@@ -71,18 +77,22 @@ class PlanTable:
         native, plan = self.native, self.native.report
         if not plan:
             return
-        found: tuple[list[Access], ...] = [], []
-        for kind, *fields in _FINDING.iter_unpack(self._findings[: native.finding_count * _FINDING.size]):
-            found[kind].append(Access(*fields))
+        found: tuple[list[Any], ...] = [], []
+        for row in _FINDING.iter_unpack(self._findings[: native.finding_count * _FINDING.size]):
+            found[row[0]].append(row[1:])
         used, unused = map(AccessSet.of, found)
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
-        for access in planner.learn(plan.grant, used, unused):
+        before = planner.parts()
+        for access in planner.learn(plan.grant, used, unused, native.is_overtaken)[-_MAX_CONTESTED:]:
             self._contest(access)
-        groups = [access for access in used.bridged() if access.pages >= _LONG_RUN]
+        groups = list(used.bridged().with_lengths(_LONG_RUN))
         for access in groups[-_MAX_GROUPS:]:
             self._remember(access)
-        self.install(plan, planner, has_changed=bool(groups or unused))
+        if groups or not plan.runs or planner.parts() != before:
+            is_minor = _RUNS_PER_CHANGE * (len(used) + len(unused)) < plan.run_count - _FEW_RUNS
+            self.install(plan, planner, has_changed=bool(groups or unused) and not is_minor)
+        plan.quiet_until = planner.quiet_until
         native.report = ffi.NULL
 
     def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
@@ -91,7 +101,7 @@ class PlanTable:
         before = {row[:_PLANNED]: row[_PLANNED:] for row in _RUN.iter_unpack(memory)}
         after, known, rows = planner.runs(), AccessSet(), []
         if not before.keys() >= set(after):
-            known = AccessSet.of(Access(*run[:4]) for run, rest in before.items() if rest[0] <= _PIECES)
+            known = AccessSet.of(run[:4] for run, rest in before.items() if rest[0] <= _PIECES)
         for run in after:
             probes, *progress = before.get(run) or [_first_probes(run, known)]
             if run.kind is not RunKind.RELAYED:
@@ -102,6 +112,13 @@ class PlanTable:
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs
+
+    def forget(self, region: int) -> None:
+        """Drop a destroyed region from all plans.  C skips its runs until the next report replaces them."""
+        for place, (number, planner, _) in self._entries.items():
+            planner.forget(region)
+            if (plan := self.native.plans[place]).object == number:
+                plan.quiet_until = planner.quiet_until
 
     def take_group(self, region: int, page: int, write: bool) -> Access | None:
         """Return and forget the latest long run that was used together with a page that has faulted again.

@@ -90,6 +90,12 @@ class ShortPages(Handover):
         lib.dsm_read_probes(self.regions[region].native.tables, page, count, probes)
         return bytes(ffi.buffer(probes))
 
+    def written(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that this node has probably written since it last got it, otherwise 0."""
+        flags = ffi.new("uint8_t[]", count)
+        lib.dsm_read_written(self.regions[region].native.tables, page, count, flags)
+        return bytes(ffi.buffer(flags))
+
     def rewritable(self, region: int, page: int, last: int) -> int:
         """Count the consecutive pages from `page` towards `last` that this node could write to last."""
         return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))

@@ -131,8 +131,9 @@ def test_scattered_write_faults_switch_the_array(two, pair):
     assert switches_after(two, [[rows]], is_fancy=False)
 
 
-def test_a_walk_down_a_column_switches_the_array(two, pair):
-    assert switches_after(two, [[np.arange(0, 39_000, 40)]], is_fancy=False)
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path marks its guesses")
+def test_a_walk_down_a_column_keeps_the_single_writer(two, pair):
+    assert not switches_after(two, [[np.arange(0, 39_000, 40)]], is_fancy=False)
 
 
 def test_a_pin_switches_the_array(pair):

@@ -204,3 +204,36 @@ def test_a_relayed_run_drops_only_long_unused_parts():
     lose(planner, SCATTERED, 2)
     planner.learn(5, NOTHING, writes(0, 64) | writes(200, 3))
     assert list(planned(planner, 0, RunKind.RELAYED)) == list(writes(64, 336))
+
+
+def test_a_relayed_run_grows_by_the_writes_next_to_it():
+    planner = Planner()
+    lose(planner, SCATTERED, 2)
+    planner.learn(5, writes(405, 2) | writes(900, 2), NOTHING)
+    assert list(planned(planner, 0, RunKind.RELAYED)) == list(writes(0, 407))
+
+
+def test_losses_of_single_pages_relay_their_run():
+    singles = AccessSet.of(Access(1, page, 1, True) for page in range(0, 400, 2))
+    assert lose(Planner(), singles, 2) == list(writes(0, 400))
+
+
+def test_an_overtaken_plan_has_no_contested_pages():
+    planner = Planner()
+    run(planner, lambda grant: reads(0), range(1, 3))
+    assert not planner.learn(3, reads(0, 1), NOTHING, is_overtaken=True)
+    assert planner.learn(4, reads(0, 1), NOTHING)
+
+
+@pytest.mark.parametrize(("step", "pages"), [(2, 19), (4, 10)])
+def test_only_gaps_that_waste_few_bytes_are_bridged(step, pages):
+    assert len(AccessSet.of(Access(1, each * step, 1, False) for each in range(10)).bridged()) == pages
+
+
+def test_a_destroyed_region_leaves_neither_runs_nor_a_pause():
+    planner = Planner()
+    run(planner, lambda grant: reads(0) | writes(100 * grant), range(1, 40))
+    planner.forget(2)
+    assert planner.runs() and planner.quiet_until
+    planner.forget(1)
+    assert not planner.runs() and not planner.quiet_until

@@ -161,3 +161,9 @@ def test_under_a_memory_limit_a_scan_overshoots_in_proportion_to_its_length(leng
         runs = ahead.fault(page, 0, write) if page >= end else ahead.touched(page, 0)
         end = max([end, *(first + count for first, count, _ in runs)])
     assert length <= end <= 1.6 * length
+
+
+def test_the_first_pages_of_long_rows_do_not_hide_their_scans():
+    rows = [page for first in range(0, 8000, 200) for page in range(first, first + 100)]
+    faults, _ = Walker().walk(rows)
+    assert faults < len(rows) / 10
