@@ -192,7 +192,7 @@ void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t pag
 static uint64_t requested_round(const struct dsm_short *path, const region_t *region, uint64_t page) {
   const message_t faulted = {.region = region->number, .page = page, .count = 1};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
-    if (overlap(&request->asked, &faulted)) return request->asked.value;
+    if (overlap(&request->asked, &faulted)) return round_of(&request->asked);
   }
   return 0;
 }
@@ -213,7 +213,7 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   if (!early->grant || !plan || !region || page >= region->pages) return;
   run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page);
   uint64_t round = requested_round(plans->path, region, page);
-  run_t *asked = round > GUESSED ? find_early_run(plan, region, page) : NULL;
+  run_t *asked = round ? find_early_run(plan, region, page) : NULL;
   if (asked) {
     asked->has_failed = true;
   } else if (shared && has_last_turn(plans, shared)) {

@@ -97,7 +97,9 @@ SIGNAL_SAFE int dsm_guards_change(const struct dsm_batch *batch) {
     uint8_t before = load_relaxed(&batch->region->applied[*page]) & DSM_LEVEL;
     record(batch->region, *page, *page + 1, is_done ? before : UNCERTAIN);
   }
-  return is_done ? 0 : -EIO;
+  if (is_done) return 0;
+  atomic_fetch_add(&dsm_worker.maps, 2 * batch->count); /* an uncertain guard counts as up to two borders */
+  return -EIO;
 }
 
 SIGNAL_SAFE void dsm_guards_distrust(struct dsm_region *region, uint64_t page, uint64_t end) {

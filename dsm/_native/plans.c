@@ -24,7 +24,7 @@
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
 #define TOLERATED_PAGES 4 /* for each MANY_RUNS */
 #define MOST_PIECE_ORDER 6
-#define MOST_REPORTED 8192 /* findings of each kind that Python reads after a step */
+#define MOST_REPORTED 8192 /* used runs that Python reads after a step */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
@@ -112,13 +112,12 @@ static void merge_findings(struct dsm_plans *plans) {
 }
 
 static void add_finding(struct dsm_plans *plans, struct dsm_finding found) {
-  const uint32_t most = found.kind == DSM_FOUND_UNUSED ? 2 * MOST_REPORTED : LENGTH(plans->findings);
   if (plans->finding_count && extend(&plans->findings[plans->finding_count - 1], &found)) return;
   if (plans->finding_count == LENGTH(plans->findings) && !plans->is_scattered) {
     merge_findings(plans);
     plans->is_scattered = plans->finding_count > LENGTH(plans->findings) / 8 * 7;
   }
-  if (plans->finding_count < most) plans->findings[plans->finding_count++] = found;
+  if (plans->finding_count < LENGTH(plans->findings)) plans->findings[plans->finding_count++] = found;
 }
 
 /* True if the planner could learn nothing from a fault on this page. */
@@ -157,18 +156,17 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
 static bool is_worth_reporting(const struct dsm_plans *plans, const struct dsm_plan *plan) {
   uint64_t pages = 0;
   for (uint32_t i = 0; i < plans->finding_count; i++) pages += plans->findings[i].count;
-  return pages > plan->run_count / MANY_RUNS * TOLERATED_PAGES;
+  return plan->is_stale || pages > plans->due_runs / MANY_RUNS * TOLERATED_PAGES;
 }
 
 static void end_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
   perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
-  if (plans->finding_count > MOST_REPORTED) {
+  if (plans->finding_count > MANY_RUNS) {
     merge_findings(plans);
     qsort(plans->findings, plans->finding_count, sizeof *plans->findings, compare_lengths);
   }
   plans->finding_count = MIN(plans->finding_count, MOST_REPORTED);
-  plans->is_scattered = false;
   plans->announced_region = 0;
   for (uint32_t i = 0; i < plan->run_count; i++) {
     struct dsm_planned_run *run = &plan->runs[i];
@@ -178,6 +176,7 @@ static void end_step(struct dsm_plans *plans) {
     if (region) perform(plans->path, DSM_DO_END_PROBE, 0, region, &pages);
     run->probes = 0;
   }
+  plans->is_scattered = false;
   plans->current = NULL;
   plans->early.stalled = NULL;
   plans->early.is_disturbed = false;
@@ -209,8 +208,8 @@ static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
 }
 
 /* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
-static uint64_t patience(const struct dsm_plans *plans) {
-  return plans->timeout_ns * (1 + (plans->current ? plans->current->run_count / MANY_RUNS : 0));
+static uint64_t timeout_of(const struct dsm_plans *plans) {
+  return plans->timeout_ns * (1 + plans->due_runs / MANY_RUNS);
 }
 
 /* The threads that leave a barrier together share one step. */
@@ -224,15 +223,18 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   /* A program with more objects than places must not pay for a report at each grant. */
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
+  plans->due_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (plan->grant % PROBE_INTERVAL == 0) run->probes |= DSM_PROBE_PIECES;
-    plans->is_urgent |= plan->grant < run->urgent_until && due_region(plans, run);
+    if (!due_region(plans, run)) continue;
+    plans->is_urgent |= plan->grant < run->urgent_until;
+    plans->due_runs += is_fetched(plans, run);
   }
   plans->next_run = plans->finding_count = 0;
   plans->next_page = 0;
   plans->is_overtaken = false;
-  plans->is_urgent |= plan->run_count >= MANY_RUNS;
-  if (is_first) plans->deadline = now + patience(plans); /* later grants must not prolong the wait */
+  plans->is_urgent |= plans->due_runs >= MANY_RUNS;
+  if (is_first) plans->deadline = now + timeout_of(plans); /* later grants must not prolong the wait */
 }
 
 static void probe(struct dsm_plans *plans, region_t *region, struct dsm_planned_run *run, const message_t *asked) {
@@ -310,6 +312,7 @@ bool dsm_plans_skip(struct dsm_plans *plans, uint32_t object) {
   if (plan->object != object || plan->run_count || plans->grant_count || plans->finding_count) return false;
   plan->grant++;
   plans->current = plan;
+  plans->due_runs = 0;
   return true;
 }
 
@@ -334,7 +337,7 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   if (plans->report) return 0;
   bool is_complete = request_runs(plans);
   if (!plans->grant_count) return 0;
-  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + patience(plans);
+  if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + timeout_of(plans);
   plans->pages_planned = plans->path->pages_planned;
   if (!is_complete && plans->is_urgent && now < plans->deadline) return plans->deadline;
   dsm_plans_resume(plans);

@@ -29,6 +29,7 @@ struct dsm_plan {
   uint64_t grant; /* the number of the latest one */
   /* Set by the planner: */
   uint64_t quiet_until; /* it wants to see no uses before this grant */
+  bool is_stale;        /* it wants a report, to replace the runs */
   uint32_t run_count;
   struct dsm_planned_run *runs;
 };
@@ -96,6 +97,7 @@ struct dsm_plans {
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
+  uint32_t due_runs;        /* that the step requests */
   bool is_overtaken;        /* a thread has faulted while runs of the step were waiting for their requests */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;

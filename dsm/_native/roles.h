@@ -110,6 +110,9 @@ static inline bool overlap(const message_t *a, const message_t *b) {
   return a->region == b->region && a->page < b->page + b->count && b->page < a->page + a->count;
 }
 
+/* A request's round, STANDING, or 0 if the holder may not defer it. */
+static inline uint64_t round_of(const message_t *request) { return request->value == GUESSED ? 0 : request->value; }
+
 /* True if this is an early request, and this node's threads have yet to arrive at its round. */
 static inline bool is_for_next_round(const struct dsm_short *path, const message_t *request) {
   return request->value && request->value == path->next_round;

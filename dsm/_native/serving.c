@@ -188,8 +188,7 @@ static bool is_conflict(const region_t *region, const message_t *asked) {
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (is_conflict(region, asked) && add_contention(region, region->conflict_weight)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
-  bool is_deferrable = asked->value && asked->value != GUESSED;
-  if (is_deferrable && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
+  if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
     dsm_short_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
@@ -242,7 +241,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
     if (region->states[page] != EXCLUSIVE && (region->states[page] != SHARED || !takes_all(request))) return false;
   }
   for (const message_t *other = path->inbox; other < path->inbox + path->inbox_count; other++) {
-    if (overlap(other, request) && other->value != request->value) return false;
+    if (overlap(other, request) && round_of(other) != round_of(request)) return false;
   }
   path->deadline = dsm_earlier(path->deadline, until);
   return true;

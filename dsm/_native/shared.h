@@ -135,7 +135,7 @@ struct dsm_command {
   uint64_t page;
 };
 
-/* ---- uses: what plans are made from (hints.c) ---- */
+/* ---- uses: what plans are made from (uses.c) ---- */
 
 #define DSM_USES 2048
 

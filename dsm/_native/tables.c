@@ -88,9 +88,9 @@ int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker) {
 void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark) {
   if (page >= tables->pages || count > tables->pages - page) return;
   for (uint64_t p = page; p < page + count; p++) {
-    uint8_t new = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
-    store_release(&tables->wanted[p], p == mark ? new | DSM_MARK : new);
-    if (level & DSM_LEVEL) tables->history[p].was_writable = (new &DSM_LEVEL) == DSM_WRITE;
+    uint8_t byte = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
+    store_release(&tables->wanted[p], p == mark ? byte | DSM_MARK : byte);
+    if (level & DSM_LEVEL) tables->history[p].was_writable = (byte & DSM_LEVEL) == DSM_WRITE;
   }
   fence_ordered();
 }

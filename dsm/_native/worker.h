@@ -9,7 +9,7 @@
  *   pages.c      page locks, and changing the access to locked pages
  *   batches.c    changing the guards of many pages together
  *   forecast.c   predicting when the node will lose a page
- *   probes.c     reporting which of the prefetched pages are used
+ *   uses.c       reporting which of the prefetched pages are used
  *   hints.c      changing the access to pages in advance
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
@@ -88,7 +88,7 @@ struct dsm_region {
   _Atomic bool has_guards; /* true once a page has had one */
   bool batches_guards;     /* the kernel allows dsm_guards_change */
 
-  /* probes.c: the latest sample of read faults, and of write faults */
+  /* uses.c: the latest sample of read faults, and of write faults */
   _Atomic int samples_locked; /* if it is taken, a fault is not sampled */
   struct dsm_probe_sample {
     uint32_t release; /* `releases` when it began */
@@ -289,7 +289,7 @@ SIGNAL_SAFE int64_t dsm_borders(struct dsm_region *region, uint64_t page, uint64
 SIGNAL_SAFE void dsm_batch_add(struct dsm_batch *batch, uint64_t page, uint64_t end);
 SIGNAL_SAFE void dsm_batch_flush(struct dsm_batch *batch);
 
-/* ---- probes.c ---- */
+/* ---- uses.c ---- */
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write);
 /* Report the use of a probed piece, and return the level to map it with.  A piece that was fetched for writing keeps

@@ -26,7 +26,7 @@ import numpy as np
 
 from dsm.coherence.base import EngineBase
 from dsm.coherence.bulk import BulkRequest, BulkRequests
-from dsm.coherence.messages import Flag, Kind, Message, SwitchWanted
+from dsm.coherence.messages import GUESSED, Flag, Kind, Message, SwitchWanted
 from dsm.coherence.requester import Requester
 from dsm.coherence.rows import UNKNOWN, Rows
 from dsm.coherence.sequential import SequentialRegion
@@ -118,7 +118,8 @@ class AdaptiveHolder(Holder):
     def _start(self, revocation: Revocation) -> None:
         message, region = revocation.message, self.region
         takes_all = message.flags & _WRITE or message.kind == _INVALIDATE
-        if takes_all and region.current_stamp in region.stamps[message.page : message.page + message.count]:
+        stamps = region.stamps[message.page : message.page + message.count]
+        if takes_all and message.value != GUESSED and region.current_stamp in stamps:
             region.add_contention(CONFLICT_WEIGHT)
         super()._start(revocation)
 

@@ -124,6 +124,10 @@ class Flag(IntFlag):
     PLANNED = 64
 
 
+#: The `value` of a request for a short run that read-ahead takes for writing.  It is no write conflict.
+GUESSED = 2
+
+
 class Message(msgspec.Struct, frozen=True, gc=False):
     """One coherence message.  `request` and `node` identify the request throughout a transaction."""
 

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from dsm.coherence.base import Handlers, RegionBase
 from dsm.coherence.copysets import nodes_in
-from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message, SendPages
+from dsm.coherence.messages import GUESSED, Discard, Flag, Kind, Level, Lower, Message, SendPages
 from dsm.coherence.requester import Requester
 from dsm.coherence.states import HOLDING, READABLE, State
 from dsm.coherence.table import LOST
@@ -50,6 +50,11 @@ _READ_ONLY = frozenset({int(State.SHARED), int(State.UPGRADING)})
 _POLL_NS = 20_000
 
 assert _POLL_NS < UNAPPLIED_MAX_NS
+
+
+def _guess(request: Message) -> int:
+    """Return the value to pass on.  Any other would let a holder defer the request."""
+    return GUESSED if request.value == GUESSED else 0
 
 
 class Directory:
@@ -179,7 +184,9 @@ class Directory:
         if not others:
             self._grant(transaction)
             return
-        invalidate = Message(_INVALIDATE, region.number, page, count, message.request, node)
+        invalidate = Message(
+            _INVALIDATE, region.number, page, count, message.request, node, 0, _guess(message)
+        )
         for holder in nodes_in(others):
             region.send(holder, invalidate)
 
@@ -210,7 +217,9 @@ class Directory:
                 return
             transaction.source = owner
             flags = _WRITE | asked.flags & _PLANNED
-            region.send(owner, Message(_FETCH, region.number, page, count, number, node, flags))
+            region.send(
+                owner, Message(_FETCH, region.number, page, count, number, node, flags, _guess(asked))
+            )
 
     def sent(self, page: int, count: int) -> None:
         """Complete a transaction for pages that this node owned and has sent itself."""

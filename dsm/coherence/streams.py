@@ -32,7 +32,9 @@ _LONG_REPEAT = 16
 _MAX_STEPS = 24
 #: A `Stride` fetches the pages between fractional steps of less than this many pages.  Such rows share pages,
 #: so nodes cannot write to alternate rows without contention anyway.
-_SHORT_STEP = 4
+_SHORT_STEP = 3
+#: A smaller fraction is probably a single shift, as from one tile to the next.
+_LEAST_FRACTION = 1 / 32
 #: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
 _NEAR_EDGE = 0.4
 
@@ -200,7 +202,7 @@ class Stride:
         # An earlier window may reach beyond this one, and the next fault then comes after its end.
         furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
         self.low, self.high = sorted((page + sign, furthest * sign))
-        if self._length < _SHORT_STEP and not self._length.is_integer():
+        if self._length < _SHORT_STEP and abs(math.remainder(self._length, 1)) >= _LEAST_FRACTION:
             return (_run(sign, at + 1, self._position(self._end)),)
         return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 import struct
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -40,6 +41,8 @@ _RECORD = struct.Struct("6Q")
 _ZEROS = re.compile(b"\0+")
 #: Checking a span of up to this many pages is faster than checking each of its runs.
 _SHORT_SPAN = 4096
+#: Maximum number of runs of read-ahead that wait for room in C.
+_MAX_POSTPONED = 64
 _HELD = lib.DSM_NOTE_HELD
 _WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
 _NO_MARK = _NO_WORKER = (1 << 64) - 1
@@ -164,6 +167,9 @@ class Handover:
         self._numbers = 0, 0
         #: Read-ahead for C to request, as (region, runs, write, pages in the whole window).
         self._proposals: list[tuple[int, Proposal, bool, int]] = []
+        #: Those for which C had no room, and the interval in which that happened.
+        self._postponed: deque[tuple[int, Proposal, bool, int]] = deque(maxlen=_MAX_POSTPONED)
+        self._postponed_in = 0
 
     def add_region(self, info: RegionInfo) -> Reservations | None:
         """Let C serve a region of the engine; return None if C cannot handle such a region."""
@@ -191,7 +197,7 @@ class Handover:
         """False if `hand_over` would change nothing."""
         engine = self.engine
         is_ahead = self._numbers != (engine.last_request, engine.last_token)
-        return bool(is_ahead or engine.changed or self._has_holds or self._proposals)
+        return bool(is_ahead or engine.changed or self._has_holds or self._proposals or self._postponed)
 
     def hand_over(self, now: int) -> None:
         """Tell C what has changed in the engine, whose effects must all have been performed."""
@@ -206,7 +212,7 @@ class Handover:
         if engine.changed or self._has_holds:
             self.reserve_held(now)
         engine.changed.clear()
-        if self._proposals:
+        if self._proposals or self._postponed:
             self._request_proposals(now)
 
     def reserve_held(self, now: int) -> None:
@@ -341,6 +347,10 @@ class Handover:
 
     def _request_proposals(self, now: int) -> None:
         proposals, self._proposals = self._proposals, []
+        if self._postponed_in == self.engine.interval[0]:  # later, other nodes may be writing to the pages
+            proposals[:0] = self._postponed
+        self._postponed.clear()
+        self._postponed_in = self.engine.interval[0]
         for region, runs, write, window in proposals:
             for page, count, mark in runs:
                 start, end = max(0, page), page + count
@@ -351,7 +361,7 @@ class Handover:
                     self.native, region, start, end - start, flags, mark & _NO_MARK, window, now
                 )
                 if left:  # C has no room, so continue at the next advice or hand-over
-                    self._proposals.append((region, [(end - left, left, mark)], write, window))
+                    self._postponed.append((region, [(end - left, left, mark)], write, window))
 
     # -- from C to the engine ----------------------------------------------------------------------------
 

@@ -89,7 +89,7 @@ class PlanTable:
         groups = list(used.bridged().with_lengths(_LONG_RUN))
         for access in groups[-_MAX_GROUPS:]:
             self._remember(access)
-        if groups or not plan.runs or planner.parts() != before:
+        if groups or plan.is_stale or not plan.runs or planner.parts() != before:
             is_minor = _RUNS_PER_CHANGE * (len(used) + len(unused)) < plan.run_count - _FEW_RUNS
             self.install(plan, planner, has_changed=bool(groups or unused) and not is_minor)
         plan.quiet_until = planner.quiet_until
@@ -111,14 +111,17 @@ class PlanTable:
             rows.append((*run, probes, *progress))
         runs = ffi.new("struct dsm_planned_run[]", rows)
         plan.runs, plan.run_count, plan.quiet_until = runs, len(runs), planner.quiet_until
+        plan.is_stale = False
         self._entries[plan.object % len(self.native.plans)] = plan.object, planner, runs
 
     def forget(self, region: int) -> None:
-        """Drop a destroyed region from all plans.  C skips its runs until the next report replaces them."""
+        """Drop a destroyed region from all plans.  C skips its runs, and reports the next step."""
         for place, (number, planner, _) in self._entries.items():
+            before = planner.parts()
             planner.forget(region)
             if (plan := self.native.plans[place]).object == number:
                 plan.quiet_until = planner.quiet_until
+                plan.is_stale |= planner.parts() != before
 
     def take_group(self, region: int, page: int, write: bool) -> Access | None:
         """Return and forget the latest long run that was used together with a page that has faulted again.

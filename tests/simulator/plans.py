@@ -27,6 +27,8 @@ from simulator.world import Violation
 
 #: The last two share a place in C's table.
 _OBJECTS = (1, 2, 3, 259)
+#: The documented limit for relayed runs.
+_LONGEST_RELAY_NS = 500_000_000
 
 
 class ArbitraryPlanner(Planner):
@@ -192,7 +194,8 @@ class PlanningNode(ShortNode):
             for run in native.relayed[0 : native.relayed_count]
             for it in waiting
         )
-        if native.deadline > self.world.now + PLAN_DEFERRAL_NS:
+        longest_ns = _LONGEST_RELAY_NS if native.deadline == native.relay_until else PLAN_DEFERRAL_NS
+        if native.deadline > self.world.now + longest_ns:
             raise Violation(f"node {self.number}: a request is deferred until {native.deadline}")
 
     def _resume(self, _: Message, waiter: int) -> None:

@@ -7,6 +7,7 @@
 #include "worker.h"
 
 #define SAMPLED_FAULTS 8  /* at least */
+#define OPEN_RUN 4        /* faults whose gap may be yet to come */
 #define PIECES_BETWEEN 64 /* two samples, unless the worker synchronizes */
 #define LONGEST_PIECE 64  /* pages; pieces are aligned */
 #define LONGEST_SKIP 64   /* pages */
@@ -49,7 +50,8 @@ SIGNAL_SAFE static int32_t count_skipped(struct dsm_region *region, uint64_t low
 
 /* Unused pages are tolerated among reads, because long runs are cheap.  Among writes, they belong to other nodes. */
 SIGNAL_SAFE static bool is_sparse(const sample_t *sample, uint32_t need) {
-  return sample->faults >= SAMPLED_FAULTS && 2 * sample->skipped > (need == DSM_WRITE ? 1 : 3) * (sample->faults - 1);
+  return sample->faults >= SAMPLED_FAULTS &&
+         2 * sample->skipped > (need == DSM_WRITE ? 1 : 3) * (sample->faults - OPEN_RUN);
 }
 
 SIGNAL_SAFE static void extend(struct dsm_region *region, sample_t *sample, uint64_t page, uint32_t need) {
