@@ -48,12 +48,13 @@ def _exchange_columns(node):
         grid[:, node.rank] = step
         node.barrier()
         assert (grid[:, 1 - node.rank, 0] == step).all()
-        node.barrier()
         planned.append(node.statistics().pages_planned)
+        node.barrier()
     return planned[-1] - planned[-2]
 
 
 @pytest.mark.skipif(not fast_path(os.environ), reason="only the short path runs plans")
 def test_a_plan_learns_thousands_of_single_pages():
     with Cluster(nodes=2, direct_copy=False) as cluster:
-        assert all(2000 < planned < 4000 for planned in cluster.all(_exchange_columns))  # 3000 are needed
+        for planned in cluster.all(_exchange_columns):
+            assert 2000 < planned < 4000  # 3000 are needed

@@ -79,21 +79,17 @@ def draw_program(seed, writes, consistency):
 def run(node, program):
     """Return the sums that this rank has read, and the bytes that its node has received."""
     matrix, sums = node.array("matrix", program.shape, "i8", consistency=program.consistency), []
+    totals = []
     for step in range(program.steps):
-        if step == WARM_UP:
-            node.barrier()
-            before = node.statistics().message_bytes_in
-            node.barrier()
         for index in program.indices(node.rank, node.size, step, True):
             matrix[index] = step * node.size + node.rank + 1
         node.barrier()
         sums.append(sum(matrix[index].sum() for index in program.indices(node.rank, node.size, step, False)))
+        totals.append(node.statistics().message_bytes_in)  # after a barrier, planned pages are in flight
         node.barrier()
-    received = node.statistics().message_bytes_in - before
-    node.barrier()
     if node.rank == 0:
         node.destroy("matrix")
-    return sums, received
+    return sums, totals[-1] - totals[WARM_UP - 1]
 
 
 def expect(program, size):
