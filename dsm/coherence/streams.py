@@ -32,7 +32,7 @@ _LONG_REPEAT = 16
 _MAX_STEPS = 24
 #: A `Stride` fetches the pages between fractional steps of less than this many pages.  Such rows share pages,
 #: so nodes cannot write to alternate rows without contention anyway.
-_SHORT_STEP = 3
+_SHORT_STEP = 3.5
 #: A smaller fraction is probably a single shift, as from one tile to the next.
 _LEAST_FRACTION = 1 / 32
 #: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
