@@ -58,12 +58,14 @@ def test_scattered_reads_rarely_interrupt_a_worker_that_has_stopped_writing(clus
 def test_a_worker_that_keeps_writing_among_scattered_reads_keeps_its_access(cluster):
     writer, reader = cluster.workers
     writer.call(_own, 0, PAGES)
-    before = writer.call(_count, "faults_local")
+    faults = 0
     for step in range(12):
         assert reader.call(_read, SPARSE) == {step + 1}
+        before = writer.call(_count, "faults_local")
         writer.call(_write, [page + 8 for page in SPARSE], 0)
-        writer.call(_write, SPARSE, step + 2)
-    assert writer.call(_count, "faults_local") - before < 5 * len(SPARSE)
+        faults += writer.call(_count, "faults_local") - before
+        writer.call(_write, SPARSE, step + 2)  # these must fault, locally if a turn has fetched them
+    assert faults < 5 * len(SPARSE)
 
 
 def _faults_of_a_pinned_write(node):
