@@ -6,6 +6,8 @@
 #include "worker.h"
 
 #define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
+#define DENSE_RANGES 4        /* for each page of the region make an index dense */
+#define DENSE_SUBSCRIPTS 2    /* are announced in a row; a plan then takes over, and costs less */
 #define MOST_STALLS 4         /* answers in a row without progress */
 
 static bool is_missing(struct dsm_region *region, uint64_t page, bool write) {
@@ -95,12 +97,20 @@ static void leave(struct dsm_region *region, const sigset_t *mask) {
   dsm_restore_signals(mask);
 }
 
+/* A dense index counts as several idle subscripts.  `idle` is the count before its announcement. */
+static void count_dense(struct dsm_region *region, uint32_t idle) {
+  if (load_relaxed(&region->idle_subscripts) > DSM_MOST_IDLE_SUBSCRIPTS) return; /* it was refused */
+  idle += DSM_MOST_IDLE_SUBSCRIPTS / DENSE_SUBSCRIPTS;
+  store_relaxed(&region->idle_subscripts, idle < DSM_MOST_IDLE_SUBSCRIPTS ? idle : DSM_MOST_IDLE_SUBSCRIPTS);
+}
+
 int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
   struct dsm_region *region = count && bytes ? dsm_registry_find(starts[0]) : NULL;
   uint32_t generation = load_ordered(&dsm_worker.generation);
   if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.board->announced_locked, 1)) return false;
   write = write && !load_relaxed(&region->refusal);
   if (write) dsm_expect_writes(region, count);
+  uint32_t idle = load_relaxed(&region->idle_subscripts);
   struct cursor at = {starts, starts + count, bytes, 0};
   uint64_t pages = 0;
   sigset_t mask;
@@ -110,6 +120,7 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
     leave(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
+  if (count > DENSE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_dense(region, idle);
   if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.board->announced_locked, 0);
   return pages >= DSM_FEWEST_ANNOUNCED;
 }

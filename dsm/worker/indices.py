@@ -21,8 +21,9 @@ Array: TypeAlias = np.ndarray[Any, Any]
 
 #: The smallest page size.  A gap that is shorter than this cannot contain a page.
 _PAGE = 4096
-#: An index with more ranges for each page of its array is *dense*.  Read-ahead and plans serve it better.
-_RANGES_PER_PAGE = 4
+#: An index with more ranges for each page of its array is *dense*.  If it is uniformly random, a sample of
+#: this size misses one page in 160,000.
+_RANGES_PER_PAGE = 12
 _MAX_RANGES = 1 << 20
 #: The limit of `numpy.broadcast_shapes`.
 _MAX_DIMENSIONS = 32
@@ -99,7 +100,10 @@ def _announce(ranges: Ranges, write: bool) -> bool:
 
 
 def ranges_of(array: Array, index: object) -> Ranges | None:
-    """Return ranges that cover ``array[index]`` and no further page; None for an index that is skipped."""
+    """Return ranges that cover ``array[index]`` and no further page; None for an index that is skipped.
+
+    For a dense index, they cover only a sample.
+    """
     if type(array) is not np.ndarray or not array.size:
         return None
     span = sum(abs(stride) * (length - 1) for stride, length in zip(array.strides, array.shape, strict=True))
@@ -126,9 +130,27 @@ def _expand(index: object, shape: tuple[int, ...], limit: int) -> list[Array | r
     items[at : at + 1] = [slice(None)] * (len(shape) - len(items) + len(ellipses))
     if len(items) != len(shape):
         return None
+    if limit < _MAX_RANGES:  # a smaller sample would cut long runs into pieces
+        items = _sample(items, limit)
     found = [_positions(item, length, limit) for item, length in zip(items, shape, strict=True)]
     valid = [each for each in found if each is not None]
     return valid if len(valid) == len(shape) else None
+
+
+def _sample(items: list[Any], limit: int) -> list[Any]:
+    """Reduce the arrays among `items` to at most `limit` positions, if they all have the same shape."""
+    arrays = [item for item in items if type(item) is np.ndarray]
+    if len({each.shape for each in arrays}) != 1 or arrays[0].size <= limit:
+        return items
+    if any(each.dtype.kind not in "iu" or each.ndim > _MAX_DIMENSIONS for each in arrays):
+        return items
+    step = math.ceil(arrays[0].size / limit)
+    return [_flat(item)[::step].copy() if type(item) is np.ndarray else item for item in items]
+
+
+def _flat(array: Array) -> Array | np.flatiter[Array]:
+    """Flatten an array without copying it.  A view is faster than an iterator."""
+    return array.ravel() if array.flags.c_contiguous else array.flat
 
 
 def _is_integer(value: object) -> bool:

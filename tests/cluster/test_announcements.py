@@ -257,3 +257,19 @@ def _list_announcements(node, rows):
 
 def test_an_update_asks_for_write_access_only_once_before_its_store(pair):
     assert pair[0].call(_list_announcements, _rows(50)) == [True, False, False, True]
+
+
+def _gather_densely(node):
+    """Return the faults of five gathers, and how many of them ran Python."""
+    column, before = _table(node)[:, 0], _counts(node)
+    rows = np.random.default_rng(0).integers(0, SHAPE[0], 50 * SHAPE[0])
+    with mock.patch.object(indices, "ranges_of", wraps=indices.ranges_of) as ranges_of:
+        for _ in range(5):
+            assert (column[rows] == rows).all()
+    return (_counts(node) - before)[0], ranges_of.call_count
+
+
+def test_a_dense_index_is_announced_twice(pair):
+    faults, announcements = pair[0].call(_gather_densely)
+    assert faults < 8
+    assert announcements == 2

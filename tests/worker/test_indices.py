@@ -94,5 +94,16 @@ def test_an_invalid_empty_or_unusual_index_is_left_to_numpy(index):
     assert ranges_of(BASE, index) is None
 
 
-def test_a_dense_index_is_left_to_read_ahead():
-    assert ranges_of(BASE.reshape(-1), np.arange(0, BASE.size, 100)) is None
+@pytest.mark.parametrize("order", ["C", "F"])
+def test_a_sample_of_a_dense_index_finds_nearly_all_its_pages_and_no_others(order):
+    random = np.random.default_rng(0)
+    first, second, third = (random.integers(0, end, (8, 50_000)).copy(order) for end in (30, 50, 700))
+    index = 2 * first, second, third
+    ranges, touched = ranges_of(BASE, index), set(np.unique(BASE[index] // PAGE))
+    assert len(ranges.starts) < first.size / 4
+    assert _pages(ranges) <= touched
+    assert len(_pages(ranges)) > 0.99 * len(touched)
+
+
+def test_a_dense_mask_is_left_to_read_ahead():
+    assert ranges_of(BASE, BASE > 0) is None
