@@ -56,6 +56,7 @@ WITHDRAW_S = 0.5
 _SYNC = int(Family.SYNC)
 _OPS = frozenset(int(op) for op in Op if op >= Op.LOCK_ACQUIRE)
 _CANCEL, _REPLY, _REMOVE_WORKER = int(Op.CANCEL), int(SyncKind.REPLY), int(SyncKind.REMOVE_WORKER)
+_PROCEED = int(SyncKind.PROCEED)
 _RECALL, _RETURN = int(SyncKind.RECALL), int(SyncKind.RETURN)
 #: Operand `a` of a REPLY that lends the lock.
 _LENT = 1
@@ -541,6 +542,8 @@ class Sync:
             about = node if kind == _REPLY else self.node
             header = pack(_SYNC, kind, flags, about, self.epoch, len(payload), number, count, ticket, a, b)
             link.send(header, payload or None)
+            if kind == _PROCEED and self.ordering.is_needed:
+                link.flush()  # so that the child acquires while this node does
 
 
 def _check_worker(worker: int) -> None:
