@@ -51,7 +51,7 @@ class BarrierNode:
         #: The interval that contains the latest write.
         self.written = 0
         self.links = {
-            other: SimpleNamespace(node=other, send=partial(self._send, other))
+            other: SimpleNamespace(node=other, flush=lambda: None, send=partial(self._send, other))
             for other in range(nodes)
             if other != number
         }

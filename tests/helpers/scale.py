@@ -52,7 +52,7 @@ class LazyLinks:
         return peer != self._node.number
 
     def __getitem__(self, peer):
-        return SimpleNamespace(node=peer, send=partial(self._send, peer))
+        return SimpleNamespace(node=peer, flush=lambda: None, send=partial(self._send, peer))
 
     get = __getitem__
 
