@@ -6,9 +6,12 @@
 #include "worker.h"
 
 #define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
-#define DENSE_RANGES 4        /* for each page of the region make an index dense */
-#define DENSE_SUBSCRIPTS 2    /* are announced in a row; a plan then takes over, and costs less */
 #define MOST_STALLS 4         /* answers in a row without progress */
+
+/* A *large* index has more than LARGE_RANGES ranges for each page of its region.  Only LARGE_READS of them are
+ * announced for reading in a row, because a plan costs less. */
+#define LARGE_RANGES 4
+#define LARGE_READS 2
 
 static bool is_missing(struct dsm_region *region, uint64_t page, bool write) {
   return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);
@@ -97,10 +100,10 @@ static void leave(struct dsm_region *region, const sigset_t *mask) {
   dsm_restore_signals(mask);
 }
 
-/* A dense index counts as several idle subscripts.  `idle` is the count before its announcement. */
-static void count_dense(struct dsm_region *region, uint32_t idle) {
+/* A large index counts as several idle subscripts.  `idle` is the count before its announcement. */
+static void count_large(struct dsm_region *region, uint32_t idle) {
   if (load_relaxed(&region->idle_subscripts) > DSM_MOST_IDLE_SUBSCRIPTS) return; /* it was refused */
-  idle += DSM_MOST_IDLE_SUBSCRIPTS / DENSE_SUBSCRIPTS;
+  idle += DSM_MOST_IDLE_SUBSCRIPTS / LARGE_READS;
   store_relaxed(&region->idle_subscripts, idle < DSM_MOST_IDLE_SUBSCRIPTS ? idle : DSM_MOST_IDLE_SUBSCRIPTS);
 }
 
@@ -120,7 +123,7 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
     leave(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
-  if (count > DENSE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_dense(region, idle);
+  if (!write && count > LARGE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_large(region, idle);
   if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.board->announced_locked, 0);
   return pages >= DSM_FEWEST_ANNOUNCED;
 }

@@ -145,6 +145,8 @@ def _sample(items: list[Any], limit: int) -> list[Any]:
     if any(each.dtype.kind not in "iu" or each.ndim > _MAX_DIMENSIONS for each in arrays):
         return items
     step = math.ceil(arrays[0].size / limit)
+    while math.gcd(step, arrays[0].size) > 1:  # or the sample could skip whole columns
+        step += 1
     return [_flat(item)[::step].copy() if type(item) is np.ndarray else item for item in items]
 
 

@@ -107,3 +107,8 @@ def test_a_sample_of_a_dense_index_finds_nearly_all_its_pages_and_no_others(orde
 
 def test_a_dense_mask_is_left_to_read_ahead():
     assert ranges_of(BASE, BASE > 0) is None
+
+
+def test_a_sample_includes_every_column_of_an_index():
+    items = BASE.reshape(-1)[:51_200]
+    assert len(_pages(ranges_of(items, np.tile([0, 50_000], (2400, 1))))) == 2
