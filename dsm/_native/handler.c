@@ -159,10 +159,10 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
   if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes, now);
   if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
-  if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_remember_passing(region, first, end);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
   if (dsm_take_mark(region, page)) *marked = true;
+  if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
   if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
   return MAPPED;
 }

@@ -4,6 +4,7 @@
  *     advance.  The manager then finds nothing to revoke, and wakes no thread.  The wanted level stays as it is, so
  *     after a wrong guess, the next access maps the pages again without the manager.
  *   - If the same pages are back when a thread gets its next grant, it maps them, which saves a signal.
+ *   - A thread that walks over many short planned runs maps the next ones with each fault.
  *   - At a barrier, a forecast replaces both guesses for pages that move periodically (forecast.h).
  *   - While other nodes keep reading a region without write faults in this worker, it drops write access around the
  *     pages that they ask for.
@@ -20,7 +21,13 @@
 #define PENALTY 4                         /* further exact downgrades for each fault that widening may have caused */
 #define MOST_PENALTY 4096
 
-SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end) {
+/* After WALK_RUNS short runs that each began at most WALK_STEP pages after the previous one, a fault maps the runs in
+ * the next WALK_REACH pages.  Their maps must fit into the reserve above `map_limit`. */
+#define WALK_RUNS 4
+#define WALK_STEP 64
+#define WALK_REACH 256
+
+SIGNAL_SAFE static void remember_passing(struct dsm_region *region, uint64_t page, uint64_t end) {
   if (atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   struct dsm_passing *run = dsm_worker.passing, *last = run + load_relaxed(&dsm_worker.passing_count);
   while (run < last && (run->region != region || run->page > end || page > run->end)) run++;
@@ -92,6 +99,24 @@ SIGNAL_SAFE static uint32_t apply_guess(struct dsm_region *region, uint64_t page
     if (page == first + 1) singles |= bit_of(first);
   }
   return singles;
+}
+
+/* Races between threads can only spoil a guess. */
+SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end) {
+  uint64_t previous = load_relaxed(&region->walk_end);
+  bool is_walk = end - page <= DSM_SHORT_RUN && page - previous <= WALK_STEP && !region->expiries && !region->on_disk;
+  uint32_t runs = is_walk ? load_relaxed(&region->walk_runs) + 1 : 0;
+  if (runs >= WALK_RUNS) {
+    uint64_t reach = end + WALK_REACH < region->pages ? end + WALK_REACH : region->pages;
+    if (next_change(region, end, reach, AT_GRANT) < reach) {
+      apply_guess(region, end, reach, AT_GRANT);
+      end = reach;
+      page = previous; /* the whole walk takes one place in the list */
+    }
+  }
+  remember_passing(region, page, end);
+  store_relaxed(&region->walk_runs, runs);
+  store_relaxed(&region->walk_end, end);
 }
 
 /* ---- passing runs ---- */

@@ -146,7 +146,7 @@ static void measure_contention(struct dsm_short *path, region_t *region, const m
   if (pages->count == 1 || pages->flags & PLANNED) {
     memset(region->stamps + pages->page, current_stamp(region), pages->count);
   }
-  int64_t weight = is_announced ? region->announced_weight : !(pages->flags & FRESH);
+  int64_t weight = is_announced ? region->announced_weight : !(pages->flags & (FRESH | PLANNED));
   if (pages->count > 1 || !add_contention(region, weight)) return;
   dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_CONTEST, .region = region->number});
   perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);

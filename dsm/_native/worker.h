@@ -106,7 +106,9 @@ struct dsm_region {
 
   _Atomic int32_t downgrades;       /* since the latest write fault or prefetch, less any penalties (hints.c) */
   _Atomic bool has_widened;         /* true once a downgrade was widened */
-  _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages; more after a refusal */
+  _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
+  _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
+  _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 
   uint64_t bridge;         /* bytes reserved directly before it, see region.c; under dsm_lock */
   struct dsm_region *next; /* in its bucket of the index by number */
@@ -300,7 +302,8 @@ SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32
 
 /* ---- hints.c ---- */
 
-SIGNAL_SAFE void dsm_remember_passing(struct dsm_region *region, uint64_t page, uint64_t end);
+/* A fault has mapped these planned pages.  If the worker is walking over many short runs, map the next ones too. */
+SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end);
 void dsm_drop_passing(bool is_barrier); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier);  /* after a grant */
 /* Call this before running a command for these pages of a region that was entered. */

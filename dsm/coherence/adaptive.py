@@ -11,7 +11,7 @@ for writing in one interval.  Four kinds of events change this *contention*:
   synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
   not have written to them.
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
-  combine with others.  Untouched pages do not count.
+  combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
   together.  Only the short path serves announcements.
 * A short window of read-ahead lowers it too, if the short path has requested it.
@@ -97,7 +97,7 @@ class AdaptiveRequester(Requester):
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
-        if message.count == 1 and message.flags & (_WRITE | _FRESH) == _WRITE:
+        if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)
         super().install(message)
         if region.is_frozen:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from itertools import pairwise
 
 import pytest
 
@@ -41,20 +42,24 @@ def check(cluster, program):
         assert sum(received) <= 3 * needed + BARRIER_BYTES * len(sums), program
 
 
-def _exchange_columns(node):
-    """Return how many pages the plan has requested in the last step."""
-    grid, planned = node.array("grid", (1500, 2, 1024)), []
-    for step in range(8):
+def _exchange_columns(node, consistency):
+    """Return the node's statistics after each step."""
+    grid, history = node.array("grid", (1500, 2, 1024), consistency=consistency), []
+    for step in range(16):
         grid[:, node.rank] = step
         node.barrier()
         assert (grid[:, 1 - node.rank, 0] == step).all()
-        planned.append(node.statistics().pages_planned)
+        history.append(node.statistics())
         node.barrier()
-    return planned[-1] - planned[-2]
+    return history
 
 
 @pytest.mark.skipif(not fast_path(os.environ), reason="only the short path runs plans")
-def test_a_plan_learns_thousands_of_single_pages():
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+def test_thousands_of_planned_single_pages_need_few_signals(consistency):
     with Cluster(nodes=2, direct_copy=False) as cluster:
-        for planned in cluster.all(_exchange_columns):
-            assert 2000 < planned < 4000  # 3000 are needed
+        for history in cluster.all(_exchange_columns, consistency):
+            assert 2000 < history[7].pages_planned - history[6].pages_planned < 4000  # 3000 are needed
+            assert (
+                min(after.faults_local - before.faults_local for before, after in pairwise(history[7:])) < 500
+            )
