@@ -20,6 +20,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from dsm.coherence.hold import key_of
+from dsm.coherence.streams import close_narrow_gaps
 
 MAX_PERIOD = 8
 #: Maximum number of runs in a plan.
@@ -172,11 +173,12 @@ class AccessSet:
         return AccessSet([edge for run in runs if least <= run[1] - run[0] <= most for edge in run])
 
     def bridged(self) -> AccessSet:
-        """Add the short gaps between reads."""
-        first_read = bisect_left(self._edges, _READ)
-        if len(self._edges) - first_read <= 2:
+        """Add the short gaps between reads, and the narrow ones between writes."""
+        if len(self._edges) <= 2:
             return self
-        return AccessSet(self._edges[:first_read] + _bridge(self._edges[first_read:], _GAP_PAGES, _GAP_RATIO))
+        first_read = bisect_left(self._edges, _READ)
+        writes, reads = self._edges[:first_read], self._edges[first_read:]
+        return AccessSet(close_narrow_gaps(writes) + _bridge(reads, _GAP_PAGES, _GAP_RATIO))
 
     def write_spans(self) -> AccessSet:
         """Return the writes, with the gaps between them that a relayed run includes."""

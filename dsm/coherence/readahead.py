@@ -28,6 +28,10 @@ _STEPS = 4
 _HISTORY = _STREAMS * _STEPS + 1
 #: During random access, only one in this many faults pays for the search for strides.
 _SEARCH_EVERY = 8
+#: Fractional strides that together hit this share of the pages form a scan.
+_SCAN_SHARE = 0.6
+#: The step of that scan, which crosses narrow gaps.
+_MERGED_STEP = 3
 
 
 class _Trail:
@@ -191,8 +195,20 @@ class ReadAhead:
                     step = max(steps, key=abs)
                     if abs(step) <= self._scan_step[write] or min(map(abs, steps)) == 1:
                         return self._scan(page, step, write)
-                    return Stride(hit, self._largest[write])
+                    return self._merge(trail, Stride(hit, self._largest[write]), page, write)
         return None
+
+    def _merge(self, trail: _Trail, stride: Stride, page: int, write: bool) -> Scan | Stride:
+        """Replace a new stride and the others around `page` with a scan, if together they hit most pages."""
+        reach = abs(stride.step)
+        others = [
+            it for it in trail.streams if isinstance(it, Stride) and it.low - reach <= page <= it.high + reach
+        ]
+        share = sum(1 / it.step for it in (stride, *others))
+        if abs(share) < _SCAN_SHARE or not any(it.is_fractional for it in (stride, *others)):
+            return stride
+        trail.streams[:] = [it for it in trail.streams if it not in others]
+        return self._scan(page, _MERGED_STEP if share > 0 else -_MERGED_STEP, write)
 
     def _scan(self, page: int, step: int, write: bool) -> Scan:
         """Begin a scan.  Untouched pages have no holder, so writes to them may use the windows of reads."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import TypeAlias
 
 #: Runs to fetch, as (page, count, mark).  The first use of the page `mark` must be reported; -1 for none.
@@ -37,6 +38,31 @@ _SHORT_STEP = 3.5
 _LEAST_FRACTION = 1 / 32
 #: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
 _NEAR_EDGE = 0.4
+#: The length of a *narrow* gap -> the pages that it spans together with the two runs around it.
+_NARROW_SPANS = {1: range(6, 33), 2: range(8, 33)}
+#: It takes this many runs to recognize rows.
+_FEWEST_ROWS = 4
+
+
+def close_narrow_gaps(edges: list[int]) -> list[int]:
+    """Remove series of narrow gaps from the ascending edges of runs, unless they are evenly spaced.
+
+    Uneven gaps indicate rows that are not whole pages, and therefore share pages with other nodes.  Skipping
+    the gaps would avoid no contention, and cost a request for each row.
+    """
+    if len(edges) < 2 * _FEWEST_ROWS:
+        return edges
+    cuts = [
+        at
+        for at in range(2, len(edges), 2)
+        if edges[at + 1] - edges[at - 2] not in _NARROW_SPANS.get(edges[at] - edges[at - 1], ())
+    ]
+    kept: list[int] = []
+    for low, high in pairwise([0, *cuts, len(edges)]):
+        series = edges[low:high]
+        is_uneven = len(series) >= 2 * _FEWEST_ROWS and len({b - a for a, b in pairwise(series[2::2])}) > 1
+        kept += [series[0], series[-1]] if is_uneven else series
+    return kept
 
 
 def _run(sign: int, start: int, end: int, mark: int = -1) -> tuple[int, int, int]:
@@ -184,6 +210,16 @@ class Stride:
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = pages[-1]
 
+    @property
+    def is_fractional(self) -> bool:
+        """True if a step is not a whole number of pages."""
+        return abs(math.remainder(self._length, 1)) >= _LEAST_FRACTION
+
+    @property
+    def step(self) -> float:
+        """The estimated step in pages; negative if the stream descends."""
+        return self._sign * self._length
+
     def fault(self, page: int, is_requested: bool) -> Proposal | None:
         """Follow a fault in [low, high]; return None if it lies between the steps."""
         sign = self._sign
@@ -202,7 +238,7 @@ class Stride:
         # An earlier window may reach beyond this one, and the next fault then comes after its end.
         furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
         self.low, self.high = sorted((page + sign, furthest * sign))
-        if self._length < _SHORT_STEP and abs(math.remainder(self._length, 1)) >= _LEAST_FRACTION:
+        if self._length < _SHORT_STEP and self.is_fractional:
             return (_run(sign, at + 1, self._position(self._end)),)
         return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
 

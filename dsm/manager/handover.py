@@ -30,7 +30,7 @@ from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.requester import FaultWait
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import TABLES, State
-from dsm.coherence.streams import ONLY_FRESH, Proposal
+from dsm.coherence.streams import ONLY_FRESH, Proposal, close_narrow_gaps
 from dsm.coherence.transactions import DirectoryTransaction, Revocation
 from dsm.limits import ANNOUNCED_WEIGHT, CONFLICT_WEIGHT, HOLD_NS, LOAN_MIN_BYTES, UNAPPLIED_MAX_NS
 from dsm.manager.plans import PlanTable
@@ -323,15 +323,29 @@ class Handover:
         if not runs:
             return
         window = sum(count for _, count, _ in runs)
-        low, end = max(0, min(runs)[0]), sum(max(runs)[:2])
-        if skips_unused and (end - low > _SHORT_SPAN or 1 in self.unused(region, low, max(0, end - low))):
-            runs = [
-                (max(0, page) + part.start(), len(part[0]), mark)
-                for page, count, mark in runs
-                for part in _ZEROS.finditer(self.unused(region, max(0, page), max(0, count + min(0, page))))
-            ]
+        if skips_unused and max(runs)[0] - min(runs)[0] > _SHORT_SPAN:
+            runs = [part for run in runs for part in self._without_unused(region, [run])]
+        elif skips_unused:
+            runs = self._without_unused(region, runs)
         if runs:
             self._proposals.append((region, runs, write, window))
+
+    def _without_unused(self, region: int, runs: Proposal) -> Proposal:
+        low, end = max(0, min(runs)[0]), sum(max(runs)[:2])
+        unused = self.unused(region, low, max(0, end - low))
+        if 1 not in unused:
+            return runs
+        kept = []
+        for page, count, mark in runs:
+            if count > 1:
+                parts = _ZEROS.finditer(unused, page - low, page + count - low)
+                edges = close_narrow_gaps([low + edge for part in parts for edge in part.span()])
+                kept += [
+                    (first, stop - first, mark) for first, stop in zip(edges[::2], edges[1::2], strict=True)
+                ]
+            elif page >= 0 and count and not unused[page - low]:
+                kept.append((page, count, mark))
+        return kept
 
     def unused(self, region: int, page: int, count: int) -> bytes:
         """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""

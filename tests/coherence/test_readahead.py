@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from dsm.coherence.readahead import ReadAhead
-from dsm.coherence.streams import ONLY_FRESH
+from dsm.coherence.streams import ONLY_FRESH, close_narrow_gaps
 
 
 class Walker:
@@ -167,3 +167,32 @@ def test_the_first_pages_of_long_rows_do_not_hide_their_scans():
     rows = [page for first in range(0, 8000, 200) for page in range(first, first + 100)]
     faults, _ = Walker().walk(rows)
     assert faults < len(rows) / 10
+
+
+def test_fractional_strides_that_write_most_pages_form_a_scan():
+    pages = [page + offset for page in column(3.9) for offset in (2, 1, 0)]
+    assert Walker(write=True).walk(pages)[0] < 100
+
+
+def test_whole_strides_that_write_most_pages_form_no_long_scan():
+    pages = [page + offset for page in column(4) for offset in (2, 1, 0)]
+    _, fetched = Walker(write=True).walk(pages)
+    assert sum(page % 4 == 3 for page in fetched) < 700  # of 1000; adjacent faults still start short scans
+
+
+def test_unevenly_spaced_narrow_gaps_are_closed():
+    assert close_narrow_gaps([0, 3, 4, 7, 8, 10, 11, 14, 20, 23]) == [0, 14, 20, 23]
+
+
+@pytest.mark.parametrize(
+    "edges",
+    [
+        [],
+        [0, 3, 4, 7],
+        [1, 3, 4, 7, 8, 11, 12, 14],
+        [0, 1, 2, 4, 5, 6, 7, 8],
+        [0, 40, 41, 90, 91, 130, 131, 170],
+    ],
+)
+def test_other_gaps_stay(edges):
+    assert close_narrow_gaps(edges) == edges
