@@ -80,6 +80,9 @@ _NO_WAITER = 0xFFFF << SLOT_BITS
 _OWN_WAITERS = 0x8000 << SLOT_BITS
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
+#: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
+#: a manager that never sleeps would keep that thread from running.
+_MAPPING_PAUSE_NS = 40_000
 #: Bounds for the size at which a spilling node starts a savepoint.
 _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 
@@ -472,6 +475,8 @@ class PageDriver:
             engine.tick(now)
             self.perform()
             deadline = engine.deadline
+            if deadline is not None and engine.unapplied:
+                deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
         if self._reclaim or self._closing or self.backups.deleted:
             self.backups.free_part()
             self._free_memory()
