@@ -38,7 +38,7 @@ _SHORT_STEP = 3.5
 _LEAST_FRACTION = 1 / 32
 #: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
 _NEAR_EDGE = 0.4
-#: The length of a *narrow* gap -> the pages that it spans together with the two runs around it.
+#: A gap of one or two pages is *narrow* if the gap and the two runs around it span this many pages.
 _NARROW_SPANS = {1: range(6, 33), 2: range(8, 33)}
 #: It takes this many runs to recognize rows.
 _FEWEST_ROWS = 4
@@ -52,6 +52,7 @@ def close_narrow_gaps(edges: list[int]) -> list[int]:
     """
     if len(edges) < 2 * _FEWEST_ROWS:
         return edges
+    # Any other gap ends a series.
     cuts = [
         at
         for at in range(2, len(edges), 2)

@@ -331,6 +331,7 @@ class Handover:
             self._proposals.append((region, runs, write, window))
 
     def _without_unused(self, region: int, runs: Proposal) -> Proposal:
+        """Remove the unused pages from nearby runs, except for narrow gaps."""
         low, end = max(0, min(runs)[0]), sum(max(runs)[:2])
         unused = self.unused(region, low, max(0, end - low))
         if 1 not in unused:
