@@ -56,6 +56,10 @@ static void request_runs(struct dsm_short *path, announcement_t *announcement) {
     announcement->next_page = page + request->asked.count;
     announcement->requests++;
     path->pages_announced += request->asked.count;
+    /* Not when the page arrives: the engine may have adopted the request by then, and treats it like a fault's. */
+    if (region->stamps && announcement->write && request->asked.count == 1) {
+      add_contention(region, region->announced_weight);
+    }
     /* The page table and the detection of thrashing must see the faults that this request avoids. */
     dsm_count(path, region, announcement->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, page, request->asked.count);
     const struct dsm_short_record record = {DSM_DID_ANNOUNCE,     region->number,      page,

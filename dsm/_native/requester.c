@@ -3,8 +3,6 @@
  */
 #include "roles.h"
 
-#define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
-
 /* ---- the log, and the notes and counters of pages ---- */
 
 bool dsm_log(struct dsm_short *path, struct dsm_short_record record) {
@@ -142,12 +140,11 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
 }
 
 /* AdaptiveRequester.install, for pages that arrive for writing. */
-static void measure_contention(struct dsm_short *path, region_t *region, const message_t *pages, bool is_announced) {
+static void measure_contention(struct dsm_short *path, region_t *region, const message_t *pages) {
   if (pages->count == 1 || pages->flags & PLANNED) {
     memset(region->stamps + pages->page, current_stamp(region), pages->count);
   }
-  int64_t weight = is_announced ? region->announced_weight : !(pages->flags & (FRESH | PLANNED));
-  if (pages->count > 1 || !add_contention(region, weight)) return;
+  if (pages->count > 1 || !add_contention(region, !(pages->flags & (FRESH | PLANNED)))) return;
   dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_CONTEST, .region = region->number});
   perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);
 }
@@ -156,7 +153,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
   uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
-  bool is_announced = request->announcer, is_guessed = request->asked.value == GUESSED;
+  bool is_guessed = request->asked.value == GUESSED;
   close_pages(path, request, answer);
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
@@ -166,11 +163,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (is_guessed) {
-      add_contention(region, GUESSED_WEIGHT);
-    } else if (region->stamps && pages.flags & WRITE) {
-      measure_contention(path, region, &pages, is_announced);
-    }
+    if (region->stamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       /* A plan must not hide false sharing from the page table. */

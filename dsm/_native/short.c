@@ -10,10 +10,11 @@
  */
 #include "roles.h"
 
-#define FAULT_BATCH 32   /* read-ahead sees random reads in batches of this size */
-#define MOST_DOUBLINGS 2 /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
-#define SHORT_GUESS 16   /* pages */
-#define SHORT_STEP 4     /* a fault this close to either end of a recent window continues it */
+#define FAULT_BATCH 32      /* read-ahead sees random reads in batches of this size */
+#define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
+#define SHORT_GUESS 16      /* pages */
+#define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
+#define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
 
@@ -183,6 +184,7 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
     if (!request) break;
     request->mark = flags ? NO_MARK : mark;
     request->window = window;
+    if (is_guess) add_contention(region, GUESSED_WEIGHT);
     page = request->asked.page + request->asked.count;
     dsm_drain(path);
   }

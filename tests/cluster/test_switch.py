@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -111,6 +112,10 @@ def switches_after(two, steps, is_fancy=True):
         for worker, rows in zip(two.workers, step, strict=False):
             worker.call(add_to_rows, rows, is_fancy)
         two.all(barrier)
+    return has_several_writers(two)
+
+
+def has_several_writers(two):
     for worker in (*two.workers, two.workers[0]):
         worker.call(add_to_rows, np.array([-1]))
     return two.workers[0].call(writers, "table") == 2
@@ -124,6 +129,23 @@ def test_fancy_indices_switch_the_array_only_if_most_pages_conflict(two, pair, w
     for step in steps:
         step[1:, :shared] = step[0, :shared]
     assert switches_after(two, steps) == switches
+
+
+def add_while_python_runs(node, rows):
+    """Each call of `statistics` makes the manager's engine adopt the open requests."""
+    with ThreadPoolExecutor(1) as pool:
+        added = pool.submit(add_to_rows, node, rows)
+        before = node.statistics().pages_announced
+        wait_until(lambda: added.done() or node.statistics().pages_announced > before)
+        added.result()
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path serves announcements")
+def test_announced_pages_keep_the_single_writer_if_the_engine_receives_them(two, pair):
+    two.all(create_rows, 40_000)
+    pair[0].call(add_while_python_runs, np.random.default_rng(0).choice(19_000, 3000, replace=False) * 2)
+    two.all(barrier)
+    assert not has_several_writers(two)
 
 
 def test_scattered_write_faults_switch_the_array(two, pair):
