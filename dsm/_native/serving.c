@@ -3,7 +3,6 @@
  */
 #include "roles.h"
 
-#define POLL_NS 20000    /* how often to check whether a woken thread has mapped its page */
 #define RELAY_SAMPLES 63 /* pages that stand for a whole relayed run */
 
 /* Remove the pages that have been served from the front of a request. */
@@ -247,11 +246,12 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   return true;
 }
 
-/* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt. */
+/* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  The hold of an
+ * unmapped page cannot end sooner, and each attempt may take the processor from the thread that would map it. */
 static bool is_held(struct dsm_short *path, const message_t *pages) {
   for (const struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->region != pages->region || hold->page - pages->page >= pages->count || hold->until <= path->now) continue;
-    path->deadline = dsm_earlier(path->deadline, hold->is_mapped ? hold->until : path->now + POLL_NS);
+    path->deadline = dsm_earlier(path->deadline, hold->is_mapped ? hold->until : path->now + path->hold_ns);
     return true;
   }
   return false;
