@@ -188,6 +188,22 @@ SIGNAL_SAFE static bool stand_in_for_service(void) {
   return true;
 }
 
+SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
+  /* If the worker has attached again meanwhile, this is another board. */
+  uint32_t count = load_ordered(pollers);
+  while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
+  stand_in_for_service();
+}
+
+/* The manager may preempt the thread as soon as it rings, so it counts as a poller before that. */
+SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip) {
+  _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
+  bool stands_in = dsm_expects_commands();
+  if (stands_in) atomic_fetch_add(pollers, 1);
+  dsm_slot_post(number, op, region, abc, ip);
+  if (stands_in) stop_standing_in(pollers);
+}
+
 /* Poll for the answer.  If commands are likely, also run them (commands.c). */
 SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
                                   uint32_t *status, uint64_t *result) {
@@ -203,10 +219,7 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
     has_ended = is_over(slot, generation, status, result);
   }
   if (stands_in) {
-    /* If the worker has attached again meanwhile, this is another board. */
-    uint32_t count = load_ordered(pollers);
-    while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
-    stand_in_for_service();
+    stop_standing_in(pollers);
     dsm_restore_signals(&mask);
   }
   return has_ended;
