@@ -21,7 +21,7 @@ from dsm.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, MAX_J
 from dsm.log import LimitedLog
 from dsm.loop import Loop
 from dsm.manager.depot import depot_key
-from dsm.manager.link import Inbox, Link
+from dsm.manager.link import Inbox, Link, avoid_pacing
 from dsm.manager.membership import Membership
 from dsm.wire import address
 from dsm.wire import membership as meta
@@ -124,6 +124,7 @@ class PeerAcceptor:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        avoid_pacing(listener)
         try:
             listener.bind((host, port))
             listener.listen(_BACKLOG)

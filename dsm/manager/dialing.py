@@ -6,6 +6,7 @@ An acceptor hangs up on handshakes that are too slow or too many, so both try ag
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import secrets
@@ -18,7 +19,7 @@ from dsm.errors import AuthenticationError, DSMError, LimitError
 from dsm.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
 from dsm.loop import IN, OUT, Loop
 from dsm.manager.acceptor import parse_address
-from dsm.manager.link import notice_silence
+from dsm.manager.link import avoid_pacing, notice_silence
 from dsm.manager.membership import Membership
 from dsm.wire.handshake import (
     NO_CLUSTER,
@@ -67,7 +68,7 @@ class Dialer:
         pauses = iter(_PAUSES_S)
         while True:
             try:
-                sock = socket.create_connection(parse_address(address), timeout=HANDSHAKE_TIMEOUT_S)
+                sock = _open_connection(address)
                 sock = self._tls.wrap(sock) if self._tls else sock
             except OSError as error:
                 raise AuthenticationError(
@@ -137,6 +138,22 @@ class Dialer:
         return Dialed(client.peer.node, sock, client.leftover)
 
 
+def _open_connection(address: str) -> socket.socket:
+    """Like `socket.create_connection`, which cannot set an option before it connects."""
+    for family, kind, _, _, target in socket.getaddrinfo(*parse_address(address), type=socket.SOCK_STREAM):
+        try:
+            with contextlib.ExitStack() as stack:
+                sock = stack.enter_context(socket.socket(family, kind))
+                sock.settimeout(HANDSHAKE_TIMEOUT_S)
+                avoid_pacing(sock)
+                sock.connect(target)
+                stack.pop_all()
+                return sock
+        except OSError as error:
+            failure = error
+    raise failure
+
+
 def _authenticate(sock: socket.socket, client: Handshake) -> Generator[int, None, None]:
     output = client.start()
     while not client.done:
@@ -197,6 +214,7 @@ class _Dial:
 
     def _connect(self, sock: socket.socket) -> _Steps:
         sock.setblocking(False)
+        avoid_pacing(sock)
         notice_silence(sock)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, PEER_SILENCE_S * 1000)
         target = socket.getaddrinfo(*parse_address(self._address), flags=socket.AI_NUMERICHOST)[0][4]

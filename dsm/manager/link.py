@@ -13,6 +13,7 @@ suspended never comes close to this limit, because each thread of the cluster wa
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     from dsm.tls.bridge import TlsBridge
     from dsm.tls.native import NodeSocket
 
+#: The longest name of a congestion control algorithm (TCP_CA_NAME_MAX).
+_ALGORITHM_BYTES = 16
 #: Size of a link's receive buffer.
 _BUFFER_BYTES = 256 * 1024
 #: Copying a payload up to this size costs less than keeping it alive for C.
@@ -421,6 +424,18 @@ class Link:
                 self._plain.close()
             self._referenced.clear()
             self._sink, self._tls = ffi.NULL, None
+
+
+def avoid_pacing(sock: socket.socket) -> None:
+    """Replace BBR with CUBIC, or with Reno if CUBIC needs a privilege (docs/internals/links.md).
+
+    Call this before the socket connects or listens.  Once BBR has started, the kernel keeps pacing.
+    """
+    option = socket.IPPROTO_TCP, socket.TCP_CONGESTION
+    for algorithm in b"cubic", b"reno":
+        with contextlib.suppress(OSError):
+            if sock.getsockopt(*option, _ALGORITHM_BYTES).startswith(b"bbr"):
+                sock.setsockopt(*option, algorithm)
 
 
 def notice_silence(sock: socket.socket) -> None:
