@@ -37,9 +37,9 @@ static uint8_t *frame_of(const region_t *region, uint64_t page) {
   return (uint8_t *)region->frames + page * region->page_size;
 }
 
-/* The first access through the map costs a page fault, so the file is faster unless a plan keeps moving the page. */
+/* The first access through the map costs a page fault, so the file is faster unless the page keeps moving. */
 static bool prefers_map(const region_t *region, uint64_t page) {
-  if (region->frames_fd < 0 || !(region->notes[page] & DSM_NOTE_PLANNED)) return false;
+  if (region->frames_fd < 0 || !(region->notes[page] & (DSM_NOTE_PLANNED | DSM_NOTE_CONTESTED_WRITE))) return false;
   return region->counters[DSM_COUNT_VERSIONS][page] || region->notes[page] & DSM_NOTE_MIGRATORY;
 }
 
