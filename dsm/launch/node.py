@@ -26,6 +26,7 @@ from dsm.loop import Loop
 from dsm.manager_process import DRAINED_STATUS, manager_command, manager_environment
 from dsm.tls.settings import file_variables
 from dsm.units import show_bytes
+from dsm.wire.address import parse_address
 from dsm.wire.secret import create_secret_file, load_secret
 from dsm.wire.status import ClusterStatus
 
@@ -51,9 +52,12 @@ _STATUS_S = 0.5
 
 
 def _address(text: str) -> str:
-    host, colon, port = text.rpartition(":")
-    if not colon or not port.isdecimal() or int(port) > 65535 or (":" in host and not host.startswith("[")):
-        raise argparse.ArgumentTypeError(f"{text!r} is not HOST:PORT (write an IPv6 address in brackets)")
+    try:
+        parse_address(text, default_port=None)
+    except UsageError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not HOST:PORT with a port up to 65535, like alpha:7000 or [::1]:7000"
+        ) from None
     return text
 
 
