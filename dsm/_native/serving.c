@@ -31,7 +31,7 @@ static void complete(struct dsm_short *path, region_t *region, struct dsm_transa
 static void transfer(struct dsm_short *path, region_t *region, struct dsm_transaction *transaction) {
   const message_t *asked = &transaction->asked;
   if (transaction->upgrade) {
-    tell(path, region, asked->node, GRANT, WRITE, asked);
+    tell(path, region, asked->node, GRANT, asked->flags & (WRITE | PLANNED), asked);
     complete(path, region, transaction);
   } else {
     transaction->source = region->owners[asked->page] - 1;
@@ -246,8 +246,8 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   return true;
 }
 
-/* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  The hold of an
- * unmapped page cannot end sooner, and each attempt may take the processor from the thread that would map it. */
+/* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  An unmapped page
+ * stays held for at least `hold_ns`, and an earlier attempt could preempt the thread that must map it. */
 static bool is_held(struct dsm_short *path, const message_t *pages) {
   for (const struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->region != pages->region || hold->page - pages->page >= pages->count || hold->until <= path->now) continue;

@@ -202,11 +202,11 @@ class Directory:
         region = self.region
         asked = transaction.message
         page, count, number, node = transaction.page, transaction.count, asked.request, asked.node
-        dead = region.engine.dead
+        dead, flags = region.engine.dead, _WRITE | asked.flags & _PLANNED
         if dead and node in dead:
             self._abandon(transaction)
         elif transaction.upgrade:
-            region.send(node, Message(_GRANT, region.number, page, count, number, node, _WRITE))
+            region.send(node, Message(_GRANT, region.number, page, count, number, node, flags))
             self._complete(transaction)
         else:
             owner = region.table.owner[page] - 1
@@ -216,7 +216,6 @@ class Directory:
                 self._end(transaction)
                 return
             transaction.source = owner
-            flags = _WRITE | asked.flags & _PLANNED
             region.send(
                 owner, Message(_FETCH, region.number, page, count, number, node, flags, _guess(asked))
             )

@@ -7,6 +7,7 @@ import pytest
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
     Evicted,
+    Flag,
     HomeGroup,
     HomeReport,
     Kind,
@@ -148,6 +149,20 @@ def test_many_single_pages_in_one_interval_ask_for_the_switch_but_runs_do_not(no
         assert not nodes.wants_switch
         nodes.fetch(2, page, True, count)
     assert nodes.wants_switch == (count == 1)
+
+
+def test_planned_upgrades_of_single_pages_need_no_switch(nodes):
+    nodes.region(2).contention_limit = PAGES // 4
+    nodes.fetch(1, 0, True, PAGES)
+    nodes.fetch(2, 0, False, PAGES)
+    nodes.engines[1].fence.count_synchronization()
+    for page in range(0, PAGES, 2):
+        nodes.engines[2].prefetch(1, page, 1, True, 0, nodes.now)
+        (get,) = nodes.engines[2].effects
+        get.message.flags |= Flag.PLANNED
+        nodes.run()
+        assert nodes.region(2).table.state[page] == State.EXCLUSIVE
+    assert not nodes.wants_switch
 
 
 def test_taking_over_pages_needs_no_switch(nodes):
