@@ -130,7 +130,7 @@ def _expand(index: object, shape: tuple[int, ...], limit: int) -> list[Array | r
     items[at : at + 1] = [slice(None)] * (len(shape) - len(items) + len(ellipses))
     if len(items) != len(shape):
         return None
-    if limit < _MAX_RANGES:  # a smaller sample would cut long runs into pieces
+    if limit < _MAX_RANGES:  # a capped sample would miss pages and split long runs
         items = _sample(items, limit)
     found = [_positions(item, length, limit) for item, length in zip(items, shape, strict=True)]
     valid = [each for each in found if each is not None]
@@ -138,16 +138,18 @@ def _expand(index: object, shape: tuple[int, ...], limit: int) -> list[Array | r
 
 
 def _sample(items: list[Any], limit: int) -> list[Any]:
-    """Reduce the arrays among `items` to at most `limit` positions, if they all have the same shape."""
+    """Reduce the arrays among `items` to `limit` positions, if they all have the same shape."""
     arrays = [item for item in items if type(item) is np.ndarray]
     if len({each.shape for each in arrays}) != 1 or arrays[0].size <= limit:
         return items
     if any(each.dtype.kind not in "iu" or each.ndim > _MAX_DIMENSIONS for each in arrays):
         return items
-    step = math.ceil(arrays[0].size / limit)
-    while math.gcd(step, arrays[0].size) > 1:  # or the sample could skip whole columns
+    size = arrays[0].size
+    step = math.ceil(size / limit)
+    while math.gcd(step, size) > 1:  # or the sample could skip whole columns
         step += 1
-    return [_flat(item)[::step].copy() if type(item) is np.ndarray else item for item in items]
+    places = np.arange(limit) * step % size
+    return [_flat(item)[places] if type(item) is np.ndarray else item for item in items]
 
 
 def _flat(array: Array) -> Array | np.flatiter[Array]:

@@ -112,3 +112,10 @@ def test_a_dense_mask_is_left_to_read_ahead():
 def test_a_sample_includes_every_column_of_an_index():
     items = BASE.reshape(-1)[:51_200]
     assert len(_pages(ranges_of(items, np.tile([0, 50_000], (2400, 1))))) == 2
+
+
+def test_a_sample_is_complete_if_the_size_of_the_index_has_many_divisors():
+    items = BASE.reshape(-1)
+    pages = items.nbytes // PAGE
+    index = np.random.default_rng(0).integers(0, items.size, 210 * (pages // 16))
+    assert len(ranges_of(items, index).starts) >= 12 * pages
