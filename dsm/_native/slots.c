@@ -195,10 +195,10 @@ SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
   stand_in_for_service();
 }
 
-/* The manager may preempt the thread as soon as it rings, so it counts as a poller before that. */
+/* Count the thread as a poller before it rings, because the manager may preempt it immediately. */
 SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip) {
   _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
-  bool stands_in = dsm_expects_commands();
+  bool stands_in = load_relaxed(&dsm_worker.expectant_waits) && !load_relaxed(&dsm_worker.service_realtime);
   if (stands_in) atomic_fetch_add(pollers, 1);
   dsm_slot_post(number, op, region, abc, ip);
   if (stands_in) stop_standing_in(pollers);
