@@ -57,7 +57,7 @@ SOLE_WRITER_RELEASES = 3
 CONTENTION_LIMIT = 512
 #: What a write conflict counts.
 CONFLICT_WEIGHT = 32
-#: What requesting a single announced page counts.  Its arrival adds 1, so half of such pages may conflict.
+#: The weight of a request for one announced page.  Its arrival adds 1, so half of such pages may conflict.
 ANNOUNCED_WEIGHT = -CONFLICT_WEIGHT // 2 - 1
 #: Maximum number of bytes of pages in one data message.
 MAX_DATA_BYTES = MAX_PAGE_BYTES

@@ -56,7 +56,7 @@ static void request_runs(struct dsm_short *path, announcement_t *announcement) {
     announcement->next_page = page + request->asked.count;
     announcement->requests++;
     path->pages_announced += request->asked.count;
-    /* Not when the page arrives: the engine may have adopted the request by then, and treats it like a fault's. */
+    /* Credit the page now, because the engine may adopt the request and would count its answer as a fault. */
     if (region->stamps && announcement->write && request->asked.count == 1) {
       add_contention(region, region->announced_weight);
     }

@@ -76,7 +76,8 @@ def test_cold_faults_take_the_short_path_wherever_the_directory_is(three, consis
     three.workers[1].call(_visit, *array, 9)  # faults only if C has revoked this worker's write access
     three.all(_statistics)
     assert three.workers[0].call(_visit, *array, None) == [[page, 9] for page in PAGES]
-    three.workers[0].call(_destroy, array[0])  # or the barrier's plan moves its pages during the next case
+    # Otherwise the barrier's plan would move these pages during the next case.
+    three.workers[0].call(_destroy, array[0])
 
 
 def test_a_page_leaves_only_after_every_worker_has_lost_access(four):

@@ -134,9 +134,9 @@ def test_fancy_indices_switch_the_array_only_if_most_pages_conflict(two, pair, w
 def add_while_python_runs(node, rows):
     """Each call of `statistics` makes the manager's engine adopt the open requests."""
     with ThreadPoolExecutor(1) as pool:
-        added = pool.submit(add_to_rows, node, rows)
         before = node.statistics().pages_announced
-        wait_until(lambda: added.done() or node.statistics().pages_announced > before)
+        added = pool.submit(add_to_rows, node, rows)
+        wait_until(lambda: node.statistics().pages_announced > before)
         added.result()
 
 
