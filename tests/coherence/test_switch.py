@@ -3,6 +3,7 @@
 from collections import defaultdict, deque
 
 import pytest
+from msgspec.structs import replace
 
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import (
@@ -158,8 +159,8 @@ def test_planned_upgrades_of_single_pages_need_no_switch(nodes):
     nodes.engines[1].fence.count_synchronization()
     for page in range(0, PAGES, 2):
         nodes.engines[2].prefetch(1, page, 1, True, 0, nodes.now)
-        (get,) = nodes.engines[2].effects
-        get.message.flags |= Flag.PLANNED
+        get = nodes.engines[2].effects.pop().message
+        nodes.region(2).send(0, replace(get, flags=get.flags | Flag.PLANNED))
         nodes.run()
         assert nodes.region(2).table.state[page] == State.EXCLUSIVE
     assert not nodes.wants_switch
