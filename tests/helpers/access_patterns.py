@@ -11,8 +11,6 @@ from typing import NamedTuple
 import numpy as np
 
 PAGE = 4096
-#: Bytes count only after this many steps, because read-ahead must have guessed to learn where that is wrong.
-WARM_UP = 4
 
 
 def _share(length, rank, size):
@@ -60,7 +58,8 @@ class Program(NamedTuple):
     consistency: str
     #: A rank reads the part of the rank that is this much higher.
     shift: int
-    steps: int = WARM_UP + 1
+    #: Only the last step's bytes count, because read-ahead must have guessed to learn where that is wrong.
+    steps: int = 5
 
     def indices(self, rank, size, step, write):
         if write:
@@ -77,7 +76,7 @@ def draw_program(seed, writes, consistency):
 
 
 def run(node, program):
-    """Return the sums that this rank has read, and the bytes that its node has received."""
+    """Return the sums that this rank has read, and the bytes that its node has received in the last step."""
     matrix, sums = node.array("matrix", program.shape, "i8", consistency=program.consistency), []
     totals = []
     for step in range(program.steps):
@@ -89,11 +88,11 @@ def run(node, program):
         node.barrier()
     if node.rank == 0:
         node.destroy("matrix")
-    return sums, totals[-1] - totals[WARM_UP - 1]
+    return sums, totals[-1] - totals[-2]
 
 
 def expect(program, size):
-    """Return the sums of each rank, and the bytes that all ranks need.
+    """Return the sums of each rank, and the bytes that all ranks need in the last step.
 
     A rank needs a page if it touches the page between two barriers, and another rank has changed the page
     since the rank's previous interval with it.
@@ -113,6 +112,6 @@ def expect(program, size):
                 if not write:
                     sums[rank].append(sum(matrix[index].sum() for index in indices))
             changed_by_others = write & (touched.sum(axis=0) > touched)
-            needed += (step >= WARM_UP) * (touched & (is_stale | changed_by_others)).sum()
+            needed += (step == program.steps - 1) * (touched & (is_stale | changed_by_others)).sum()
             is_stale = is_stale & ~touched | changed_by_others
     return sums, needed * PAGE
