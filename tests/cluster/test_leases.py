@@ -188,7 +188,8 @@ def take_many(node, seed):
                 assert lease.get() == bytes(lease.nbytes), "a new lease must be zero"
                 held.append(lease)
             elif what == 2:
-                draw.choice(held).set(b"\xee" * 17)
+                lease = draw.choice(held)
+                lease.set(b"\xee" * min(17, lease.nbytes))
             elif what == 3:
                 draw.choice(held).renew(draw.uniform(0.01, 1.0))
             elif what == 4:
