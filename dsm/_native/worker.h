@@ -381,7 +381,7 @@ SIGNAL_SAFE void dsm_fault_wait(uint32_t slot, uint32_t generation, const sigset
 /* Take a free slot, waiting for one if necessary.  -1 with a status if the worker or its manager ends meanwhile. */
 SIGNAL_SAFE int dsm_slot_take(uint32_t *status);
 SIGNAL_SAFE void dsm_slot_post(uint32_t slot, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip);
-/* Like dsm_slot_post, for a thread that blocks all signals. */
+/* Post a fault, and run any commands that arrive meanwhile.  The thread must block all signals. */
 SIGNAL_SAFE void dsm_post_fault(uint32_t slot, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip);
 /* Wait for the answer in a slot that was taken in this `generation` of the worker.  Returns 1 with the answer, or 0
  * after `timeout_ns` (-1: no timeout).  With `once`, also returns -EINTR after a signal, and at least every 100 ms, so

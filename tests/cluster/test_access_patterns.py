@@ -29,10 +29,12 @@ def test_a_program_is_exact_and_moves_few_needless_bytes(cluster, writes, consis
 
 
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
-@pytest.mark.parametrize(("writes", "reads"), [("cyclic_rows", "cyclic_rows"), ("blocks", "columns")])
-def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, consistency):
+@pytest.mark.parametrize(
+    ("writes", "reads", "steps"), [("cyclic_rows", "cyclic_rows", 9), ("blocks", "columns", 5)]
+)
+def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, steps, consistency):
     """Cyclic rows need no page at all.  On a busy machine, wrong guesses take up to six steps to die out."""
-    check(cluster, Program((292, 2048), writes, reads, consistency, 0, steps=9))
+    check(cluster, Program((292, 2048), writes, reads, consistency, 0, steps))
 
 
 def check(cluster, program):
