@@ -109,6 +109,7 @@ def test_the_windows_of_a_long_stream_keep_growing(two):
 
 
 def test_the_windows_stay_small_if_the_array_exceeds_the_memory_limit():
+    """Each window of 1 MiB takes one fault, and another if the worker overtakes it."""
     with Cluster(nodes=2, memory=[0, "112M"]) as cluster:
         faults, _ = cluster.all(write_half, 64)[1]
-    assert 70 <= faults < 400
+    assert 64 <= faults < 400
