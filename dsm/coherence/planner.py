@@ -40,6 +40,8 @@ _MEMORY_GRANTS = 1024
 _GAP_PAGES = 4
 #: Such a gap is at most this many times as long as the next run, which limits the wasted bytes.
 _GAP_RATIO = 1.5
+#: A run of at least this many pages repeats as a whole even if an earlier step skipped gaps of `_GAP_PAGES`.
+_WHOLE_PAGES = 64
 #: A run is relayed once two steps have each lost `_RELAY_PAGES` of its pages, and 1/`_RELAY_SHARE` of them.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
 #: A relayed run includes gaps of up to this many pages.
@@ -375,6 +377,8 @@ class Planner:
             if not (again := lacked & self._history.get(grant - period, _NOTHING)):
                 continue
             timing = period, grant % period
+            # Otherwise, each piece would have its ends probed, and each gap would need another report.
+            again |= (lacked.with_lengths(_WHOLE_PAGES) - again).with_lengths(1, _GAP_PAGES)
             again -= self._rejected.get(timing, _NOTHING)
             if again and (2 * len(again) < total or (len(again) == 1 and not self._has_period(period))):
                 # This may be chance, so it must happen twice.

@@ -105,6 +105,16 @@ def test_a_small_overlap_must_happen_twice():
     assert list(planned(planner, 4)) == list(reads(0, 1))
 
 
+@pytest.mark.parametrize(
+    ("pages", "gap", "is_whole"), [(64, 1, True), (64, 4, True), (64, 5, False), (63, 1, False)]
+)
+def test_a_long_run_is_planned_whole_although_its_first_step_had_short_gaps(pages, gap, is_whole):
+    planner, first = Planner(), writes(0, pages) - writes(20, gap) - writes(pages - gap, gap)
+    planner.learn(1, first, NOTHING)
+    planner.learn(2, writes(0, pages), NOTHING)
+    assert planned(planner, 3) == (writes(0, pages) if is_whole else first)
+
+
 def test_writes_come_first():
     planner = Planner()
     run(planner, lambda _: reads(0) | writes(100), range(1, 5))
