@@ -42,7 +42,7 @@ SIGNAL_SAFE int dsm_slot_take(uint32_t *status) {
 }
 
 SIGNAL_SAFE void dsm_slot_free(uint32_t slot) {
-  store_ordered(&dsm_worker.board->slots[slot].state, DSM_SLOT_FREE);
+  store_release(&dsm_worker.board->slots[slot].state, DSM_SLOT_FREE);
   atomic_fetch_and(&dsm_worker.board->used[slot / 64], ~(UINT64_C(1) << slot % 64));
 }
 
@@ -77,7 +77,7 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   slot->c = abc[2];
   slot->ip = ip;
   slot->thread = cached_thread_id();
-  store_relaxed(&dsm_worker.board->processor, sched_getcpu());
+  if (load_relaxed(&dsm_worker.node->has_peers)) store_relaxed(&dsm_worker.board->processor, sched_getcpu());
   store_release(&slot->state, DSM_SLOT_POSTED);
 }
 
