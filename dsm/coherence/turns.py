@@ -155,7 +155,8 @@ class Turns:
         elif self.count == self._final_count:
             self.stop()
         else:
-            self._enter(TurnPhase.PAUSED, engine.now + TURN_MAX_NS)
+            # A node that is still thrashing faults as soon as the next one has taken its pages.
+            self._enter(TurnPhase.PAUSED, engine.now + min(self._fetch_ns + self.check_ns, TURN_MAX_NS))
 
     def age(self) -> None:
         """Stop waiting for the turn before a fault times out."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import NO_REGION, Kind, Message, Send
+from dsm.coherence.messages import NO_REGION, Flag, Kind, Message, Send
 from dsm.coherence.thrashing import DenseBlock
 from dsm.coherence.turns import TurnPhase
 from dsm.limits import ADDRESS_LOW, TURN_MAX_NS, TURN_WAIT_MAX_NS
@@ -106,6 +106,21 @@ def test_a_turn_begins_with_the_working_set_and_ends_at_its_limit(waiting):
         engine.tick(engine.deadline)
     assert engine.now == began + TURN_MAX_NS
     assert [message.kind for message in sent(engine)] == [Kind.END_TURN]
+
+
+def test_a_node_that_does_not_fault_soon_after_its_turn_stops_taking_turns():
+    engine = make_engine()
+    assert observe(engine, [*range(200)] * 2)
+    engine.turns.before_fault(1)
+    grant(engine, sent(engine)[0].request)
+    for asked in sent(engine):
+        answer = Message(Kind.GRANT, 1, asked.page, asked.count, asked.request, 1, Flag.WRITE | Flag.FRESH)
+        engine.message(answer, engine.now)
+    while engine.turns.phase is TurnPhase.RUNNING:
+        engine.tick(engine.deadline)
+    assert engine.turns.phase is TurnPhase.PAUSED
+    engine.tick(engine.now + 2 * engine.turns.check_ns)
+    assert engine.turns.phase is TurnPhase.OFF
 
 
 def test_a_turn_ends_when_a_worker_synchronizes(waiting):
