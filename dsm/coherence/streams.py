@@ -109,6 +109,8 @@ class Scan:
         self._reached = self._start
         #: The positions that the worker has covered again since it last jumped back.
         self._repeated = range(0)
+        #: The value of `_reached` when it jumped back.
+        self._known_end = self._reached
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = page
 
@@ -172,14 +174,17 @@ class Scan:
         """Fetch pages again that this node has lost since the last pass.
 
         Stop where that pass is known to have ended, because another node may be working on the pages beyond.
+        A reader that goes further has probably lost its windows to a writer, so they start to grow again.
         """
         repeated = self._repeated
         if not repeated or not repeated.stop <= at <= repeated.stop + self._step:
-            self._repeated = range(at, at + 1)
+            self._repeated, self._known_end = range(at, at + 1), self._reached
             return ()
         end = min(at + max(self._smallest, 2 * len(repeated)), self._reached) + 1
         if not self._write and len(repeated) >= _LONG_REPEAT:
             end = max(end, at + len(repeated) // 4)
+        if not self._write and at > self._known_end + self._step:
+            end = max(end, at + min(2 * (at - self._known_end), self._largest))
         self._repeated = range(repeated.start, end)
         return (_run(self._sign, at + 1, end),)
 

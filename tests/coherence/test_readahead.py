@@ -75,6 +75,14 @@ def test_a_repeated_scan_learns_where_it_ends(write, pages):
     assert faults <= min(pages // 2, 6)
 
 
+@pytest.mark.parametrize("sign", [1, -1])
+def test_a_reader_recovers_after_a_writer_has_taken_its_windows(sign):
+    walker, pages = Walker(), column(sign)
+    walker.walk(pages[:130])
+    mark = next(at for at, page in enumerate(pages) if walker.ahead.touched(page, 0))
+    assert walker.walk(pages[mark:])[0] <= 15
+
+
 @pytest.mark.parametrize("write", [False, True])
 def test_a_scan_may_return_the_way_it_came(write):
     walker = Walker(write)
