@@ -171,6 +171,10 @@ class Board:
         """Tell all workers that the cluster has replicas."""
         lib.dsm_board_set_replicated(self._board)
 
+    def set_fenced(self, is_fenced: bool) -> None:
+        """Tell all workers whether a region has multiple writers."""
+        lib.dsm_board_set_fenced(self._board, is_fenced)
+
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
         """Attach a worker, given the file of its board and the eventfd that wakes its service thread."""
         check(lib.dsm_board_add(self._board, worker, worker_fd, nudge_fd), f"attach worker {worker}")

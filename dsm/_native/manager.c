@@ -93,6 +93,8 @@ void dsm_board_free(struct dsm_board *board) {
 
 void dsm_board_set_replicated(struct dsm_board *board) { store_ordered(&board->node->replicated, 1); }
 
+void dsm_board_set_fenced(struct dsm_board *board, int is_fenced) { store_relaxed(&board->node->fenced, is_fenced); }
+
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;
   struct dsm_member *member = &board->members[worker];

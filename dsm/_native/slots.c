@@ -225,6 +225,12 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
   return has_ended;
 }
 
+/* With replicas or multiple writers, most answers need Python in several managers, which polling would slow down. */
+SIGNAL_SAFE static bool expects_quick_peers(void) {
+  const struct dsm_node_board *node = dsm_worker.node;
+  return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) && !load_relaxed(&node->fenced);
+}
+
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
  * stores `sleeping`, then loads `state`, which FUTEX_WAIT does.  So either the thread sees the answer or the manager
  * wakes it.  The thread sleeps in slices, to notice when the manager has died or the worker was stopped. */
@@ -235,9 +241,7 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
   if (is_over(slot, generation, status, result)) return 1;
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
-  /* With replicas, most answers need Python in several managers, which polling would only slow down. */
-  const struct dsm_node_board *node = dsm_worker.node;
-  if (load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated)) spin_ns *= PEER_SPIN_FACTOR;
+  if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
   if (poll_slot(slot, generation, start, spin_ns, status, result)) return 1;
