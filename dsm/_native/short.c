@@ -118,13 +118,13 @@ static const struct dsm_window *find_near_window(const struct dsm_short *path, u
   return NULL;
 }
 
-/* A writer that faults behind a window has written its pages, so losing them is a write conflict (adaptive.py). */
+/* A writer that faults next to its window has probably passed it, so losing its pages is a conflict (adaptive.py). */
 static void stamp_passed_window(const struct dsm_short *path, region_t *region, uint64_t key) {
   const struct dsm_window *window = find_near_window(path, key);
-  if (!window || window->key >> REGION_SHIFT != region->number) return;
+  if (!window || window->key >> REGION_SHIFT != region->number || window->stamp != current_stamp(region)) return;
   uint64_t first = window->key % BIT(REGION_SHIFT);
   for (uint64_t page = first; page < MIN(first + window->count, region->pages); page++) {
-    if (region->states[page] == EXCLUSIVE) region->stamps[page] = current_stamp(region);
+    if (region->states[page] == EXCLUSIVE) region->stamps[page] = window->stamp;
   }
 }
 
@@ -184,8 +184,9 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
   set_time(path, now);
   path->doublings = 0;
   memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
-  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count};
-  region_t *region;
+  region_t *region = find_region(path, number);
+  uint8_t stamp = region && region->stamps && flags & (WRITE | FRESH) ? current_stamp(region) : 0;
+  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count, stamp};
   uint64_t end = page + count;
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;

@@ -139,7 +139,7 @@ def scan_rows(node, first, end, step):
 @pytest.mark.parametrize(
     ("scans", "switches"),
     [
-        ([(0, 3000, 1), (0, 3000, 1)], True),
+        ([(0, 7000, 1), (0, 7000, 1)], True),
         ([(0, 3000, 1), (3000, 6000, 1)], False),
         ([(6000, 3000, -1), (3000, 0, -1)], False),
     ],
@@ -150,7 +150,19 @@ def test_scans_switch_the_array_if_they_overlap_but_not_if_only_their_windows_do
     for worker, scan in zip(pair, scans, strict=True):
         worker.call(scan_rows, *scan)
     two.all(barrier)
-    assert has_several_writers(two) == switches
+    if switches:
+        wait_until(lambda: has_several_writers(two))
+    else:
+        assert not has_several_writers(two)
+
+
+def test_blocks_that_move_on_after_each_barrier_keep_a_single_writer(two, pair):
+    for block in range(8):
+        for stage, worker in enumerate(pair):
+            if block >= stage:
+                worker.call(scan_rows, (block - stage) * 900, (block - stage + 1) * 900, 1)
+        two.all(barrier)
+    assert not has_several_writers(two)
 
 
 def add_while_python_runs(node, rows):
