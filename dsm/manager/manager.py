@@ -244,7 +244,7 @@ class Manager:
         meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
         self.paths.add(meetings.path)
         self.pages.engine.interval = self.board.interval
-        SwitchDriver(self.members, self._client, self.pages, call_later, self.sync.barriers.review)
+        SwitchDriver(self.members, self._client, self.pages, call_later, self._review_fence)
         self.replicator.on_enabled.append(self.board.set_replicated)
         self._statistics = StatisticsRequests(
             self.sessions,
@@ -407,7 +407,7 @@ class Manager:
     def _take_epoch(self) -> None:
         self.pages.epoch = self.sync.epoch = self.members.epoch
         self.paths.set_epoch(self.members.epoch)
-        self.sync.barriers.review()
+        self._review_fence()
         self.on_epoch()
         epoch, nodes, roster = self.members.epoch, tuple(self.members.nodes), self.members.roster
         self.pages.run(partial(self._census.take_epoch, epoch, nodes, roster.replicas > 0))
@@ -423,15 +423,19 @@ class Manager:
         if self.depot is not None:
             self.depot.node_lost(node)
 
+    def _review_fence(self) -> None:
+        self.board.set_fenced(bool(self.pages.engine.fence.regions))
+        self.sync.barriers.review()
+
     def _add_region(self, region: RegionInfo, done: Callable[[], None]) -> None:
         self.pages.add_region(region)
-        self.sync.barriers.review()
+        self._review_fence()
         done()
 
     def _drop_region(self, number: int, done: Callable[[], None]) -> None:
         self._leases.region_ends(number)
         self.pages.drop_region(number, done)
-        self.sync.barriers.review()
+        self._review_fence()
 
     def _add_object(self, described: SyncObject, done: Callable[[], None]) -> None:
         self.sync.create_announced(described)

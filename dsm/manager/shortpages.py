@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import Any
 
-from dsm._native import Board, ffi, lib
+from dsm._native import ffi, lib
 from dsm._native.paths import ShortPaths
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import Discard, Flag, Message
@@ -50,7 +49,7 @@ class ShortPages(Handover):
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
         #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
-        self._conditions = False, False, 0, False
+        self._conditions = False, False, 0
 
     def start(self, paths: ShortPaths, loop: Loop) -> None:
         """Let C serve pages while the loop waits, unless short paths are turned off."""
@@ -62,7 +61,7 @@ class ShortPages(Handover):
             paths.add(self._hooks)
             paths.board.take_back = self._after_wait
             paths.board.advise = lambda: self.advise(time.monotonic_ns())
-            loop.before_wait.append(partial(self._before_wait, paths.board))
+            loop.before_wait.append(self._before_wait)
 
     @property
     def is_on(self) -> bool:
@@ -101,13 +100,11 @@ class ShortPages(Handover):
         """Count the consecutive pages from `page` towards `last` that this node could write to last."""
         return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
 
-    def _before_wait(self, board: Board) -> None:
-        is_fenced = bool(self.engine.fence.regions)
-        conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers, is_fenced
+    def _before_wait(self) -> None:
+        conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
         if conditions != self._conditions:
             native = self.native
-            native.engine_lowers, native.is_gated, native.borrowers, _ = self._conditions = conditions
-            board.set_fenced(is_fenced)
+            native.engine_lowers, native.is_gated, native.borrowers = self._conditions = conditions
         if self.has_news:
             self.hand_over(time.monotonic_ns())
 
