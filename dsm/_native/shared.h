@@ -223,7 +223,7 @@ struct dsm_worker_board {
   uint32_t magic;
   _Atomic uint32_t identity; /* the worker's number plus one; 0 once the manager has removed it */
   _Alignas(64) _Atomic uint64_t pending[DSM_SLOTS / 64]; /* slots that the manager has yet to collect */
-  _Atomic int32_t processor;                             /* of the latest question, if the node has peers */
+  _Atomic int32_t processor;                             /* on which a thread last asked; set only with peers */
   _Alignas(64) _Atomic uint64_t used[DSM_SLOTS / 64];    /* slots that are taken */
   _Alignas(64) _Atomic uint64_t commands_posted;
   _Atomic uint32_t sweep; /* `commands` was full: compare all pages with the wanted tables instead */

@@ -377,7 +377,7 @@ class Planner:
             if not (again := lacked & self._history.get(grant - period, _NOTHING)):
                 continue
             timing = period, grant % period
-            # Otherwise, each piece would have its ends probed, and each gap would need another report.
+            # Fill short gaps in long runs, or each piece would be probed and each gap reported.
             again |= (lacked.with_lengths(_WHOLE_PAGES) - again).with_lengths(1, _GAP_PAGES)
             again -= self._rejected.get(timing, _NOTHING)
             if again and (2 * len(again) < total or (len(again) == 1 and not self._has_period(period))):

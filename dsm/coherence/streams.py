@@ -109,7 +109,7 @@ class Scan:
         self._reached = self._start
         #: The positions that the worker has covered again since it last jumped back.
         self._repeated = range(0)
-        #: The value of `_reached` when it jumped back.
+        #: The value of `_reached` when the worker last jumped back.
         self._known_end = self._reached
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = page
