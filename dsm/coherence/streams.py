@@ -36,6 +36,8 @@ _MAX_STEPS = 24
 _SHORT_STEP = 3.5
 #: A smaller fraction is probably a single shift, as from one tile to the next.
 _LEAST_FRACTION = 1 / 32
+#: The same once a stride has fetched whole runs.  Its faults are then rare, so its estimate is less exact.
+_LEAST_KEPT_FRACTION = 1 / 64
 #: A step that just missed its predicted page is assumed to be this far from the middle of the page it hit.
 _NEAR_EDGE = 0.4
 #: A gap of one or two pages is *narrow* if the gap and the two runs around it span this many pages.
@@ -213,13 +215,14 @@ class Stride:
         self._start = self._end = len(pages) - 1
         #: The step of the latest fault.
         self._latest = 0
+        self._least_fraction = _LEAST_FRACTION
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = pages[-1]
 
     @property
     def is_fractional(self) -> bool:
         """True if a step is not a whole number of pages."""
-        return abs(math.remainder(self._length, 1)) >= _LEAST_FRACTION
+        return abs(math.remainder(self._length, 1)) >= self._least_fraction
 
     @property
     def step(self) -> float:
@@ -245,6 +248,7 @@ class Stride:
         furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
         self.low, self.high = sorted((page + sign, furthest * sign))
         if self._length < _SHORT_STEP and self.is_fractional:
+            self._least_fraction = _LEAST_KEPT_FRACTION
             return (_run(sign, at + 1, self._position(self._end)),)
         return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
 

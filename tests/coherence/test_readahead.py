@@ -54,6 +54,15 @@ def test_streams_may_take_turns(steps):
     assert faults <= 60 * len(steps)
 
 
+def test_short_fractional_steps_keep_fetching_runs_after_an_early_fault():
+    """The steps are 1.953 pages long, and the fault on page 82 makes them seem closer to 2."""
+    ahead = ReadAhead(4096, has_one_writer=True)
+    for page in 7, 9, 11, 13, 15, 25, 42, 80:
+        ahead.fault(page, 0, True)
+    ahead.fault(82, 0, True, is_requested=True)
+    assert len(ahead.fault(177, 0, True)) == 1
+
+
 def test_a_stride_is_found_after_random_access():
     walker = Walker()
     walker.walk(shuffled(range(0, 16000, 16)))
