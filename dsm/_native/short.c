@@ -110,22 +110,11 @@ void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
 
 /* ---- this node's workers ---- */
 
-/* A recent window of read-ahead that ends or begins next to this page, or NULL. */
-static const struct dsm_window *find_near_window(const struct dsm_short *path, uint64_t key) {
+static bool is_near_window(const struct dsm_short *path, uint64_t key) {
   for (const struct dsm_window *window = path->windows; window < path->windows + LENGTH(path->windows); window++) {
-    if (key - (window->key + window->count) < SHORT_STEP || window->key - 1 - key < SHORT_STEP) return window;
+    if (key - (window->key + window->count) < SHORT_STEP || window->key - 1 - key < SHORT_STEP) return true;
   }
-  return NULL;
-}
-
-/* A writer that faults next to its window has probably passed it, so losing its pages is a conflict (adaptive.py). */
-static void stamp_passed_window(const struct dsm_short *path, region_t *region, uint64_t key) {
-  const struct dsm_window *window = find_near_window(path, key);
-  if (!window || window->key >> REGION_SHIFT != region->number || window->stamp != current_stamp(region)) return;
-  uint64_t first = window->key % BIT(REGION_SHIFT);
-  for (uint64_t page = first; page < MIN(first + window->count, region->pages); page++) {
-    if (region->states[page] == EXCLUSIVE) region->stamps[page] = window->stamp;
-  }
+  return false;
 }
 
 /* Count a random read.  Calls of Python are batched, because each evicts the short path from the caches. */
@@ -156,9 +145,8 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
-  if (lead == WEAK_LEAD && find_near_window(path, key)) lead = STRONG_LEAD;
+  if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
-  if (lead == STRONG_LEAD && write && region->stamps) stamp_passed_window(path, region, key);
   if (lead != NO_LEAD || region->homes) {
     uint32_t detail = trail->calls * 2u + is_requested;
     dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, detail});
@@ -184,9 +172,8 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
   set_time(path, now);
   path->doublings = 0;
   memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
-  region_t *region = find_region(path, number);
-  uint8_t stamp = region && region->stamps && flags & (WRITE | FRESH) ? current_stamp(region) : 0;
-  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count, stamp};
+  path->windows[0] = (struct dsm_window){number << REGION_SHIFT | page, count};
+  region_t *region;
   uint64_t end = page + count;
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;

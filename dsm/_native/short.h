@@ -203,8 +203,7 @@ struct dsm_short {
   uint32_t doublings; /* of the batch of faults, since read-ahead last proposed a window */
   struct dsm_window {
     uint64_t key, count;
-    uint8_t stamp; /* of the interval in which it was proposed for writing; otherwise 0 */
-  } windows[4];    /* the latest runs that read-ahead proposed, newest first */
+  } windows[4]; /* the latest runs that read-ahead proposed, newest first */
   struct dsm_short_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */

@@ -8,8 +8,8 @@ multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel,
 for writing in one interval.  Four kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
-  synchronized.  Such pages are falsely shared.  A window of read-ahead counts only once the short path has
-  seen a writer pass it, because it may reach too far.
+  synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
+  not have written to them.
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
   combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages

@@ -131,40 +131,6 @@ def test_fancy_indices_switch_the_array_only_if_most_pages_conflict(two, pair, w
     assert switches_after(two, steps) == switches
 
 
-def scan_rows(node, first, end, step):
-    node.array("table", (8000, ITEMS), "i8", consistency="release")[first:end:step, node.rank] = 1
-
-
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path sees writers pass their windows")
-@pytest.mark.parametrize(
-    ("scans", "switches"),
-    [
-        ([(0, 7000, 1), (0, 7000, 1)], True),
-        ([(0, 3000, 1), (3000, 6000, 1)], False),
-        ([(6000, 3000, -1), (3000, 0, -1)], False),
-    ],
-)
-def test_scans_switch_the_array_if_they_overlap_but_not_if_only_their_windows_do(two, pair, scans, switches):
-    two.all(scan_rows, 0, 0, 1)
-    two.all(barrier)
-    for worker, scan in zip(pair, scans, strict=True):
-        worker.call(scan_rows, *scan)
-    two.all(barrier)
-    if switches:
-        wait_until(lambda: has_several_writers(two))
-    else:
-        assert not has_several_writers(two)
-
-
-def test_blocks_that_move_on_after_each_barrier_keep_a_single_writer(two, pair):
-    for block in range(8):
-        for stage, worker in enumerate(pair):
-            if block >= stage:
-                worker.call(scan_rows, (block - stage) * 900, (block - stage + 1) * 900, 1)
-        two.all(barrier)
-    assert not has_several_writers(two)
-
-
 def add_while_python_runs(node, rows):
     """Each call of `statistics` makes the manager's engine adopt the open requests."""
     with ThreadPoolExecutor(1) as pool:
