@@ -170,6 +170,8 @@ class BarrierState(SyncState):
             waiting.sort(key=lambda waiter: waiter.since)
             workers = sorted((waiter.node, waiter.owner[0]) for waiter in waiting)
             self._streak = self._streak + 1 if workers == self._regulars else 1
+            if self._is_of_ranks and not self._regulars:  # ranks are regular parties from the start
+                self._streak = BARRIER_STREAK
             self._regulars = workers
         return [self.reply(waiter, 0, result) for result, waiter in enumerate(waiting, first)]
 

@@ -192,6 +192,16 @@ def test_a_lent_barrier_adapts_to_a_release_region_and_to_replicas():
         assert not any(part.lent for part in group.status())
 
 
+def meet_all_ranks(node):
+    node.barrier()
+
+
+def test_the_barrier_of_all_ranks_is_lent_after_its_first_round():
+    with Cluster(nodes=2) as cluster:
+        cluster.all(meet_all_ranks)
+        assert any(part.lent for part in ask_status(cluster.managers[0].socket).nodes)
+
+
 def meet_around_a_release_region(node):
     meet(node, "renewed", 2, BARRIER_STREAK + 1)
     node.array("needs notices", 1, consistency="release")
