@@ -1,8 +1,8 @@
 """Read-ahead: recognizes patterns in page faults and proposes the pages to fetch next.
 
-A fault continues one of its worker's `streams`, or reveals a new one together with earlier faults, or counts
-towards the `density` of its block.  Reads and writes are tracked separately.  The requester decides which of
-the proposed pages to request.
+A fault continues one of its worker's `streams` or the latest scan of another worker, or reveals a new stream
+together with earlier faults, or counts towards the `density` of its block.  Reads and writes are tracked
+separately.  The requester decides which of the proposed pages to request.
 """
 
 from __future__ import annotations
@@ -55,6 +55,16 @@ class _Trail:
         """Drop the scans that meet a condition."""
         self.streams[:] = [it for it in self.streams if not (isinstance(it, Scan) and is_obsolete(it))]
 
+    def scan_to_join(self, page: int, is_requested: bool) -> Scan | None:
+        """Return the latest stream if it is a scan that another worker's fault continues.
+
+        Workers that scan the same pages take turns at faulting, so none of them would see a pattern alone.
+        """
+        scan = self.streams[0] if self.streams else None
+        if not isinstance(scan, Scan) or not scan.low <= page <= scan.high:
+            return None
+        return scan if is_requested or scan.is_before(page) else None
+
 
 class ReadAhead:
     """The access patterns of one node's workers in one region.
@@ -74,6 +84,7 @@ class ReadAhead:
         "_densities",
         "_largest",
         "_largest_fresh",
+        "_leaders",
         "_scan_step",
         "_smallest",
         "_trails",
@@ -101,6 +112,8 @@ class ReadAhead:
             defaultdict(_Trail),
             defaultdict(_Trail),
         )
+        #: The trail whose stream has most recently proposed pages.
+        self._leaders = [_Trail(), _Trail()]
 
     def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:
         """Record a fault, and return the runs to fetch.  `is_requested`: the page was already in flight."""
@@ -111,12 +124,15 @@ class ReadAhead:
                 streams.remove(stream)
                 streams.insert(0, stream)
                 if runs:
+                    self._leaders[write] = trail
                     return runs
                 break
         else:
-            found = self._find_stream(trail, page, write)
+            joined = self._leaders[write].scan_to_join(page, is_requested)
+            found = joined or self._find_stream(trail, page, write)
             if found is not None:
                 trail.misses = 0
+                self._leaders[write] = trail
                 streams[:] = found, *streams[: _STREAMS - 1]
                 return found.fault(page, is_requested) or ()
         density = self._densities[write]

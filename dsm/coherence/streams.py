@@ -146,6 +146,10 @@ class Scan:
         """Return the next window if `page` is the mark of the last one."""
         return (self.fault(page, True) or ()) if page * self._sign == self._start else ()
 
+    def is_before(self, page: int) -> bool:
+        """Return whether the last window ends before `page`."""
+        return page * self._sign >= self._end
+
     def has_ended(self, page: int) -> bool:
         """Return whether this is a long scan and `page` lies before the end of its last window."""
         return self._window >= _LONG_REPEAT and page * self._sign < self._end

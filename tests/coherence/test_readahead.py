@@ -17,14 +17,18 @@ class Walker:
         self.ahead = ReadAhead(page_size, has_one_writer=True)
         self.write = write
 
-    def walk(self, pages, owned=()):
-        """Touch missing pages; return the number of faults and the pages fetched.  Others hold `owned`."""
+    def walk(self, pages, owned=(), workers=1):
+        """Touch missing pages; return the number of faults and the pages fetched.
+
+        Other nodes hold `owned`.  After five faults, which reveal any scan, the `workers` take turns.
+        """
         faults, present = 0, set()
         for page in pages:
             if page not in present:
                 faults += 1
                 present.add(page)
-                for start, count, mark in self.ahead.fault(page, 0, self.write):
+                worker = faults % workers if faults > 5 else 0
+                for start, count, mark in self.ahead.fault(page, worker, self.write):
                     run = range(start, start + count)
                     present.update(each for each in run if mark != ONLY_FRESH or each not in owned)
         return faults, present
@@ -52,6 +56,13 @@ def test_streams_may_take_turns(steps):
     columns = [column(step, first=10**6 * (n + 1) ** 2) for n, step in enumerate(steps)]
     faults, _ = Walker().walk(page for row in zip(*columns, strict=True) for page in row)
     assert faults <= 60 * len(steps)
+
+
+@pytest.mark.parametrize("write", [False, True])
+@pytest.mark.parametrize("sign", [1, -1])
+def test_workers_that_scan_the_same_pages_share_their_windows(sign, write):
+    pages = column(sign, rows=5000)
+    assert Walker(write).walk(pages, workers=4) == Walker(write).walk(pages)
 
 
 def test_short_fractional_steps_keep_fetching_runs_after_an_early_fault():
