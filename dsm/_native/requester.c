@@ -163,6 +163,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
+    if (region->stamps && pages.flags & FRESH) memset(region->stamps + pages.page, fresh_stamp(region), pages.count);
     if (region->stamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;

@@ -3,7 +3,8 @@
  */
 #include "roles.h"
 
-#define RELAY_SAMPLES 63 /* pages that stand for a whole relayed run */
+#define RELAY_SAMPLES 63   /* pages that stand for a whole relayed run */
+#define WINDOW_CONFLICTS 3 /* further conflicts for a page of a window, whose other pages move without any */
 
 /* Remove the pages that have been served from the front of a request. */
 static enum outcome advance(message_t *request, uint32_t count) {
@@ -178,14 +179,20 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
   end_revocation(path, find_region(path, asked.region), &asked);
 }
 
-/* AdaptiveHolder._start. */
-static bool is_conflict(const region_t *region, const message_t *asked) {
-  return region->stamps && takes_all(asked) && asked->value != GUESSED &&
-         memchr(region->stamps + asked->page, current_stamp(region), asked->count);
+/* AdaptiveHolder._start.  A page from read-ahead also counts if it arrived as zeros and has changed since. */
+static bool is_conflict(struct dsm_short *path, region_t *region, const message_t *asked) {
+  if (!region->stamps || !takes_all(asked) || asked->value == GUESSED) return false;
+  uint8_t *stamps = region->stamps + asked->page;
+  bool was_zeros = asked->count == 1 && *stamps == fresh_stamp(region) && !region->has_fill;
+  if (was_zeros && perform(path, DSM_DO_INSPECT, 0, region, asked)) {
+    *stamps = current_stamp(region);
+    add_contention(region, WINDOW_CONFLICTS * region->conflict_weight);
+  }
+  return memchr(stamps, current_stamp(region), asked->count);
 }
 
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
-  if (is_conflict(region, asked) && add_contention(region, region->conflict_weight)) return false;
+  if (is_conflict(path, region, asked) && add_contention(region, region->conflict_weight)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */

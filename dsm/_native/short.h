@@ -67,6 +67,7 @@ enum {
   DSM_DO_WAKE,       /* the waiter `argument` */
   DSM_DO_DISCARD,    /* the frames are obsolete */
   DSM_DO_POPULATE,   /* the frames will soon be needed */
+  DSM_DO_INSPECT,    /* returns true if the page's frame has bytes other than zeros */
   DSM_DO_WATCH,      /* pass pages of a window of `argument` pages to dsm_plans_watch */
   DSM_DO_PROBE,      /* find out which pieces of 1 << `argument` pages the workers use */
   DSM_DO_TAKE_USES,  /* pass the pages that the workers have used to dsm_plans_found */

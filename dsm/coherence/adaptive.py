@@ -8,8 +8,8 @@ multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel,
 for writing in one interval.  Four kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
-  synchronized.  Such pages are falsely shared.  Runs from read-ahead do not count, because the workers may
-  not have written to them.
+  synchronized.  Such pages are falsely shared.  The workers may not have written to runs from read-ahead.
+  So these count only if they arrived untouched, and the short path finds that the page has changed.
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
   combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
@@ -37,6 +37,8 @@ from dsm.types import RegionInfo, RegionOptions
 
 _WRITE, _PLANNED, _INVALIDATE = int(Flag.WRITE), int(Flag.PLANNED), int(Kind.INVALIDATE)
 _FRESH = int(Flag.FRESH)
+#: Added to the stamp of pages that read-ahead has obtained untouched.  C checks whether they have changed.
+_UNTOUCHED = 128
 
 
 def can_start_single(options: RegionOptions) -> bool:
@@ -97,6 +99,8 @@ class AdaptiveRequester(Requester):
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
+        elif message.flags & _FRESH:
+            region.stamps[message.page : message.page + message.count] = region.current_stamp | _UNTOUCHED
         if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)
         super().install(message)
@@ -146,7 +150,7 @@ class AdaptiveRegion(SequentialRegion):
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
         super().__init__(engine, info)
         self.info = info
-        #: For each page, the `current_stamp` with which `install` or C last stamped it; 0 if neither has.
+        #: For each page, the stamp that `install` or C last gave it; 0 if neither has.
         self.stamps = np.zeros(info.pages, np.uint8)
         #: The contention and the interval that it belongs to, shared with C.
         self.contention = np.zeros(2, np.int64).data
@@ -167,8 +171,8 @@ class AdaptiveRegion(SequentialRegion):
 
     @property
     def current_stamp(self) -> int:
-        """The stamp of the current interval, from 1 to 255."""
-        return self.engine.interval[0] % 255 + 1
+        """The stamp of the current interval, from 1 to 127."""
+        return self.engine.interval[0] % 127 + 1
 
     def add_contention(self, weight: int) -> None:
         """Add to the contention of the current interval, and ask for the switch at the limit."""

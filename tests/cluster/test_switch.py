@@ -158,6 +158,21 @@ def test_a_walk_down_a_column_keeps_the_single_writer(two, pair):
     assert not switches_after(two, [[np.arange(0, 39_000, 40)]], is_fancy=False)
 
 
+def fill_column(node, rows):
+    array = node.array("table", (1000, ITEMS), "i8", consistency="release")
+    for row in rows:
+        array[row, node.rank] = 1
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path inspects pages")
+@pytest.mark.parametrize(("written", "switches"), [(500, True), (300, False)])
+def test_new_pages_from_read_ahead_conflict_only_if_they_were_written(two, pair, written, switches):
+    """After 300 pages, the first node's last window reaches beyond page 500."""
+    pair[0].call(fill_column, range(written))
+    pair[1].call(fill_column, [470, 310, 440, 345, 495, 400])
+    assert has_several_writers(two) == switches
+
+
 def test_a_pin_switches_the_array(pair):
     pair[1].call(pin)
     assert has_switched(*pair)
