@@ -72,6 +72,7 @@ MAX_UPDATE_BYTES = 32 * 1024 * 1024
 #: Maximum number of bytes of write notices that one message about a synchronization object can carry.
 MAX_NOTICE_BYTES = 4 * 1024 * 1024
 #: A barrier is lent once the same workers have met this many times in a row, unless it has too many parties.
+#: The job's barrier gets its first loan after one round.
 BARRIER_STREAK, MAX_LENT_PARTIES = 3, 32767
 #: Maximum number of children of a node in the tree of a lent barrier (`struct dsm_tree` has room for 8).
 BARRIER_FANOUT = 8

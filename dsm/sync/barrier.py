@@ -40,7 +40,7 @@ from dsm.errors import InternalError, Status
 from dsm.limits import BARRIER_STREAK, MAX_LENT_PARTIES
 from dsm.sync.queue import Departure, Owner, Waiter, WaitQueue
 from dsm.sync.state import Description, Reply, SyncState
-from dsm.types import SyncObject
+from dsm.types import JOB_BARRIER, SyncObject
 from dsm.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, arrival_of, cause_word
 
 _BROKEN = int(Status.BROKEN)
@@ -170,7 +170,7 @@ class BarrierState(SyncState):
             waiting.sort(key=lambda waiter: waiter.since)
             workers = sorted((waiter.node, waiter.owner[0]) for waiter in waiting)
             self._streak = self._streak + 1 if workers == self._regulars else 1
-            if self._is_of_ranks and not self._regulars:  # ranks are regular parties from the start
+            if self.info.name == JOB_BARRIER and not self._regulars:  # its parties never change
                 self._streak = BARRIER_STREAK
             self._regulars = workers
         return [self.reply(waiter, 0, result) for result, waiter in enumerate(waiting, first)]

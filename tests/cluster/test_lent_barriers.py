@@ -15,6 +15,7 @@ from dsm._native import lib
 from dsm.inspection import ask_status
 from dsm.limits import BARRIER_STREAK
 from dsm.testing import Cluster
+from dsm.types import JOB_BARRIER
 from dsm.worker.synchronization import objects
 from helpers.waiting import wait_until
 
@@ -193,13 +194,15 @@ def test_a_lent_barrier_adapts_to_a_release_region_and_to_replicas():
 
 
 def meet_all_ranks(node):
+    node.barrier("once")
     node.barrier()
 
 
-def test_the_barrier_of_all_ranks_is_lent_after_its_first_round():
+def test_only_the_barrier_of_the_job_is_lent_after_its_first_round():
     with Cluster(nodes=2) as cluster:
         cluster.all(meet_all_ranks)
-        assert any(part.lent for part in ask_status(cluster.managers[0].socket).nodes)
+        parts = ask_status(cluster.managers[0].socket).nodes
+        assert {it.name for part in parts for it in part.lent} == {JOB_BARRIER}
 
 
 def meet_around_a_release_region(node):
