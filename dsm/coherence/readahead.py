@@ -51,20 +51,6 @@ class _Trail:
         #: The value of `calls` when it last needed a page that read-ahead had fetched in vain before.
         self.changed_at = -1
 
-    def drop_scans(self, is_obsolete: Callable[[Scan], bool]) -> None:
-        """Drop the scans that meet a condition."""
-        self.streams[:] = [it for it in self.streams if not (isinstance(it, Scan) and is_obsolete(it))]
-
-    def scan_to_join(self, page: int, is_requested: bool) -> Scan | None:
-        """Return the latest stream if it is a scan that another worker's fault continues.
-
-        Workers that scan the same pages take turns at faulting, so none of them would see a pattern alone.
-        """
-        scan = self.streams[0] if self.streams else None
-        if not isinstance(scan, Scan) or not scan.low <= page <= scan.high:
-            return None
-        return scan if is_requested or scan.is_before(page) else None
-
 
 class ReadAhead:
     """The access patterns of one node's workers in one region.
@@ -84,7 +70,7 @@ class ReadAhead:
         "_densities",
         "_largest",
         "_largest_fresh",
-        "_leaders",
+        "_latest",
         "_scan_step",
         "_smallest",
         "_trails",
@@ -112,8 +98,8 @@ class ReadAhead:
             defaultdict(_Trail),
             defaultdict(_Trail),
         )
-        #: The trail whose stream has most recently proposed pages.
-        self._leaders = [_Trail(), _Trail()]
+        #: The stream of the latest fault that belonged to one.  Other workers may join it if it is a scan.
+        self._latest: list[Scan | Stride | None] = [None, None]
 
     def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:
         """Record a fault, and return the runs to fetch.  `is_requested`: the page was already in flight."""
@@ -123,16 +109,15 @@ class ReadAhead:
             if stream.low <= page <= stream.high and (runs := stream.fault(page, is_requested)) is not None:
                 streams.remove(stream)
                 streams.insert(0, stream)
+                self._latest[write] = stream
                 if runs:
-                    self._leaders[write] = trail
                     return runs
                 break
         else:
-            joined = self._leaders[write].scan_to_join(page, is_requested)
-            found = joined or self._find_stream(trail, page, write)
+            found = self._join(trail, page, write, is_requested) or self._find_stream(trail, page, write)
             if found is not None:
                 trail.misses = 0
-                self._leaders[write] = trail
+                self._latest[write] = found
                 streams[:] = found, *streams[: _STREAMS - 1]
                 return found.fault(page, is_requested) or ()
         density = self._densities[write]
@@ -147,14 +132,14 @@ class ReadAhead:
         trail = self._trails[write][worker]
         if trail.calls != calls:
             trail.calls = calls
-            trail.drop_scans(lambda scan: scan.has_ended(page))
+            self._drop_scans(trail, write, lambda scan: scan.has_ended(page))
 
     def note_change(self, page: int, worker: int, write: bool, calls: int) -> None:
         """Record a fault on a page that went unused before.  The scan that skipped it starts again."""
         trail = self._trails[write][worker]
         if trail.changed_at != calls:
             trail.changed_at = calls
-            trail.drop_scans(lambda scan: scan.low <= page <= scan.high)
+            self._drop_scans(trail, write, lambda scan: scan.low <= page <= scan.high)
 
     def has_changed(self, worker: int, write: bool, calls: int) -> bool:
         """Return whether the worker has faulted on an unused page in this step."""
@@ -168,7 +153,7 @@ class ReadAhead:
 
     def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
-        for stream in self._trails[False][worker].streams:
+        for stream in *self._trails[False][worker].streams, self._latest[False]:
             if isinstance(stream, Scan) and (runs := stream.touched(page)):
                 return runs
         return ()
@@ -184,11 +169,27 @@ class ReadAhead:
     def end_writes(self, worker: int) -> None:
         """Drop the stream of a worker's latest write fault."""
         del self._trails[True][worker].streams[:1]
+        self._latest[True] = None
 
     def forget(self, worker: int) -> None:
         """Drop the streams of a worker that has left."""
         for trails in self._trails:
             trails.pop(worker, None)
+
+    def _drop_scans(self, trail: _Trail, write: bool, is_obsolete: Callable[[Scan], bool]) -> None:
+        """Drop the scans that meet a condition, and keep the worker from joining one of them again."""
+        trail.streams[:] = [it for it in trail.streams if not (isinstance(it, Scan) and is_obsolete(it))]
+        self._latest[write] = None
+
+    def _join(self, trail: _Trail, page: int, write: bool, is_requested: bool) -> Scan | None:
+        """Return the latest scan if it is another worker's, and this fault continues it.
+
+        Workers that scan the same pages take turns at faulting, so none of them would see a pattern alone.
+        """
+        scan = self._latest[write]
+        if not isinstance(scan, Scan) or not scan.low <= page <= scan.high or scan in trail.streams:
+            return None
+        return scan if is_requested or scan.is_before(page) else None
 
     def _find_stream(self, trail: _Trail, page: int, write: bool) -> Scan | Stride | None:
         """Add a fault to the trail, and return the stream that it reveals."""

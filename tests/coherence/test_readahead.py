@@ -65,6 +65,21 @@ def test_workers_that_scan_the_same_pages_share_their_windows(sign, write):
     assert Walker(write).walk(pages, workers=4) == Walker(write).walk(pages)
 
 
+def test_any_worker_opens_the_next_window_at_a_mark():
+    ahead = ReadAhead(4096, has_one_writer=True)
+    ahead.fault(0, 0, False)
+    [(start, count, mark)] = ahead.fault(1, 0, False)
+    assert ahead.touched(mark, 1) == ((start + count, 2 * count, start + count),)
+
+
+@pytest.mark.parametrize("has_synchronized", [False, True])
+def test_a_worker_joins_no_scan_of_an_earlier_step(has_synchronized):
+    walker = Walker()
+    end = max(walker.walk(range(100))[1]) + 1
+    walker.ahead.forget_ended(end, 1, False, calls=int(has_synchronized))
+    assert bool(walker.ahead.fault(end, 1, False)) != has_synchronized
+
+
 def test_short_fractional_steps_keep_fetching_runs_after_an_early_fault():
     """The steps are 1.953 pages long, and the fault on page 82 makes them seem closer to 2."""
     ahead = ReadAhead(4096, has_one_writer=True)
