@@ -139,6 +139,12 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
   if (rest.asked.count) path->requests[path->request_count++] = rest;
 }
 
+/* AdaptiveRequester.install, for untouched pages. */
+static void stamp_fresh(region_t *region, const message_t *pages) {
+  memset(region->stamps + pages->page, current_stamp(region) | FRESH_BIT, pages->count);
+  region->contention[2] = *region->interval;
+}
+
 /* AdaptiveRequester.install, for pages that arrive for writing. */
 static void measure_contention(struct dsm_short *path, region_t *region, const message_t *pages) {
   if (pages->count == 1 || pages->flags & PLANNED) {
@@ -163,7 +169,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->stamps && pages.flags & FRESH) memset(region->stamps + pages.page, fresh_stamp(region), pages.count);
+    if (region->stamps && pages.flags & FRESH) stamp_fresh(region, &pages);
     if (region->stamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;

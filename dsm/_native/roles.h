@@ -92,8 +92,7 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
 /* AdaptiveRegion.current_stamp. */
 static inline uint8_t current_stamp(const region_t *region) { return (uint8_t)(*region->interval % 127 + 1); }
 
-/* The stamp of pages that read-ahead has obtained untouched in this interval (_UNTOUCHED in adaptive.py). */
-static inline uint8_t fresh_stamp(const region_t *region) { return current_stamp(region) | 128; }
+#define FRESH_BIT 128 /* _FRESH_BIT in adaptive.py */
 
 /* AdaptiveRegion.add_contention.  Returns true at the limit, where the engine must ask for the switch. */
 static inline bool add_contention(region_t *region, int64_t weight) {

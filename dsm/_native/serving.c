@@ -4,7 +4,7 @@
 #include "roles.h"
 
 #define RELAY_SAMPLES 63   /* pages that stand for a whole relayed run */
-#define WINDOW_CONFLICTS 3 /* further conflicts for a page of a window, whose other pages move without any */
+#define WINDOW_CONFLICTS 4 /* the weight of a page from read-ahead, because the rest of its window moves uncounted */
 
 /* Remove the pages that have been served from the front of a request. */
 static enum outcome advance(message_t *request, uint32_t count) {
@@ -179,20 +179,32 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
   end_revocation(path, find_region(path, asked.region), &asked);
 }
 
-/* AdaptiveHolder._start.  A page from read-ahead also counts if it arrived as zeros and has changed since. */
-static bool is_conflict(struct dsm_short *path, region_t *region, const message_t *asked) {
+/* True if read-ahead has obtained a page untouched in this interval, and the workers have changed it and both its
+ * neighbours.  So the page is not merely at the border of their part. */
+static bool is_inside_filled_run(struct dsm_short *path, region_t *region, uint64_t page) {
+  if (region->stamps[page] != (current_stamp(region) | FRESH_BIT) || region->contention[2] != *region->interval)
+    return false;
+  if (region->has_fill || !page || page + 1 == region->pages) return false;
+  for (uint64_t near = page - 1; near <= page + 1; near++) {
+    if ((region->stamps[near] & ~FRESH_BIT) != current_stamp(region)) return false;
+    if (!perform(path, DSM_DO_INSPECT, 0, region, &(message_t){.page = near, .count = 1})) return false;
+  }
+  return true;
+}
+
+/* AdaptiveHolder._start.  Returns true at the limit, where the engine must take the message and ask for the switch. */
+static bool count_conflict(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (!region->stamps || !takes_all(asked) || asked->value == GUESSED) return false;
   uint8_t *stamps = region->stamps + asked->page;
-  bool was_zeros = asked->count == 1 && *stamps == fresh_stamp(region) && !region->has_fill;
-  if (was_zeros && perform(path, DSM_DO_INSPECT, 0, region, asked)) {
-    *stamps = current_stamp(region);
-    add_contention(region, WINDOW_CONFLICTS * region->conflict_weight);
+  if (asked->count == 1 && is_inside_filled_run(path, region, asked->page)) {
+    *stamps = current_stamp(region); /* so that the engine sees a conflict too */
+    return add_contention(region, WINDOW_CONFLICTS * region->conflict_weight);
   }
-  return memchr(stamps, current_stamp(region), asked->count);
+  return memchr(stamps, current_stamp(region), asked->count) && add_contention(region, region->conflict_weight);
 }
 
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
-  if (is_conflict(path, region, asked) && add_contention(region, region->conflict_weight)) return false;
+  if (count_conflict(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
   if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */

@@ -9,7 +9,7 @@ for writing in one interval.  Four kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
   synchronized.  Such pages are falsely shared.  The workers may not have written to runs from read-ahead.
-  So these count only if they arrived untouched, and the short path finds that the page has changed.
+  So such a page counts only if it arrived untouched and C finds that it has changed.
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
   combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
@@ -38,7 +38,7 @@ from dsm.types import RegionInfo, RegionOptions
 _WRITE, _PLANNED, _INVALIDATE = int(Flag.WRITE), int(Flag.PLANNED), int(Kind.INVALIDATE)
 _FRESH = int(Flag.FRESH)
 #: Added to the stamp of pages that read-ahead has obtained untouched.  C checks whether they have changed.
-_UNTOUCHED = 128
+_FRESH_BIT = 128
 
 
 def can_start_single(options: RegionOptions) -> bool:
@@ -93,14 +93,15 @@ class AdaptiveRequester(Requester):
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages, and stamp those that a fault, plan or prefetch requested for writing."""
+        """Let workers use pages, and stamp those that are untouched or that they certainly want to write."""
         region = self.region
         # A guess: an answer may have lost its flag, and read-ahead may overlap with a prefetch.
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
             region.stamps[message.page : message.page + message.count] = region.current_stamp
         elif message.flags & _FRESH:
-            region.stamps[message.page : message.page + message.count] = region.current_stamp | _UNTOUCHED
+            region.stamps[message.page : message.page + message.count] = region.current_stamp | _FRESH_BIT
+            region.contention[2] = region.engine.interval[0]
         if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)
         super().install(message)
@@ -152,8 +153,8 @@ class AdaptiveRegion(SequentialRegion):
         self.info = info
         #: For each page, the stamp that `install` or C last gave it; 0 if neither has.
         self.stamps = np.zeros(info.pages, np.uint8)
-        #: The contention and the interval that it belongs to, shared with C.
-        self.contention = np.zeros(2, np.int64).data
+        #: The contention, its interval, and the last interval in which untouched pages came; shared with C.
+        self.contention = np.zeros(3, np.int64).data
         #: The contention that calls for the switch.
         self.contention_limit = CONTENTION_LIMIT
         #: True once this node has asked for the switch, or the switch has begun.

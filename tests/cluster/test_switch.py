@@ -36,8 +36,8 @@ def pin(node):
         pass
 
 
-def writers(node, name):
-    rows = node.page_table(node.open(name)[-1])
+def writers(node, name, page=-1):
+    rows = node.page_table(node.open(name)[page])
     return int(np.count_nonzero(rows["permissions"] == "rw-"))
 
 
@@ -164,13 +164,35 @@ def fill_column(node, rows):
         array[row, node.rank] = 1
 
 
+def may_write(node, pages):
+    return all(writers(node, "table", page) == 1 for page in pages)
+
+
+#: Pages within the last window of a scan over the first 300.
+WINDOW_PAGES = [470, 310, 440, 345, 495, 400]
+
+
 @pytest.mark.skipif(not fast_path(os.environ), reason="only the short path inspects pages")
-@pytest.mark.parametrize(("written", "switches"), [(500, True), (300, False)])
-def test_new_pages_from_read_ahead_conflict_only_if_they_were_written(two, pair, written, switches):
-    """After 300 pages, the first node's last window reaches beyond page 500."""
-    pair[0].call(fill_column, range(written))
-    pair[1].call(fill_column, [470, 310, 440, 345, 495, 400])
+@pytest.mark.parametrize(
+    ("offsets", "switches"), [([], False), ([-1, 0], False), ([0, 1], False), ([-1, 0, 1], True)]
+)
+def test_new_pages_from_read_ahead_conflict_only_inside_written_runs(two, pair, offsets, switches):
+    pair[0].call(fill_column, [*range(300), *(page + offset for page in WINDOW_PAGES for offset in offsets)])
+    assert pair[0].call(may_write, WINDOW_PAGES)
+    pair[1].call(fill_column, WINDOW_PAGES)
     assert has_several_writers(two) == switches
+
+
+def synchronize(node, times):
+    for _ in range(times):
+        node.atomic("intervals").fetch_add(1)
+
+
+def test_new_pages_do_not_conflict_when_their_stamp_repeats(two, pair):
+    pair[0].call(fill_column, range(500))
+    pair[0].call(synchronize, 127)
+    pair[1].call(fill_column, WINDOW_PAGES)
+    assert not has_several_writers(two)
 
 
 def test_a_pin_switches_the_array(pair):

@@ -93,7 +93,7 @@ class ShortNode(SimulatedNode):
             lib.DSM_DO_LOWER: self._lower_for_c,
             lib.DSM_DO_WAKE: lambda _, waiter: self._do(Wake(waiter, 0)),
             lib.DSM_DO_DISCARD: lambda pages, _: self._do(Discard(pages.region, pages.page, pages.count)),
-            lib.DSM_DO_INSPECT: lambda pages, _: pages.page % 2 == 0,  # any answer is correct
+            lib.DSM_DO_INSPECT: lambda pages, _: pages.page % 8 != 0,  # any answer is correct
             lib.DSM_DO_WATCH: lambda *_: None,
             lib.DSM_DO_ASK_ADVICE: lambda *_: self._interrupt(self._advise),
             lib.DSM_DO_CALL_ENGINE: lambda *_: self._interrupt(self.enter_python),
