@@ -244,9 +244,11 @@ static void probe(struct dsm_plans *plans, region_t *region, struct dsm_planned_
   uint64_t width = run->probes & (DSM_PROBE_HEAD | DSM_PROBE_TAIL) ? UINT64_C(1) << piece_order(run->count, 2) : 0;
   /* Reading a few pages too many does little harm, but writing them takes them away from their users. */
   uint32_t order = run->write ? 0 : piece_order(width, 8);
+  /* A run that reaches an end of the region has no neighbour there, so its pieces are exact enough. */
+  bool has_head = run->probes & DSM_PROBE_HEAD && run->page > 0;
+  bool has_tail = run->probes & DSM_PROBE_TAIL && run->page + run->count < region->pages;
   for (uint64_t page = asked->page; width && page < asked->page + asked->count; page++) {
-    bool is_head = run->probes & DSM_PROBE_HEAD && page - run->page < width;
-    bool is_tail = run->probes & DSM_PROBE_TAIL && run->page + run->count - page <= width;
+    bool is_head = has_head && page - run->page < width, is_tail = has_tail && run->page + run->count - page <= width;
     if (is_head || is_tail) perform(plans->path, DSM_DO_PROBE, order, region, &(message_t){.page = page, .count = 1});
   }
 }
