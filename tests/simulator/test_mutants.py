@@ -15,7 +15,7 @@ from simulator.sync import run_objects, run_sync
 SEEDS = 400
 #: Seeds to try first for bugs that are slow to find.  An outdated entry usually only costs time.
 KNOWN_SEEDS = {
-    ("sequential", "grant-after-revocation"): 887,
+    ("sequential", "grant-after-revocation"): 1474,
     ("sequential", "idle-checked-once"): 3,
     ("sequential", "pins-ignored"): 3,
     ("sequential", "demands-out-of-order"): 9,
