@@ -171,9 +171,9 @@ class Board:
         """Tell all workers that the cluster has replicas."""
         lib.dsm_board_set_replicated(self._board)
 
-    def set_fenced(self, is_fenced: bool) -> None:
+    def set_multiple_writers(self, exist: bool) -> None:
         """Tell all workers whether a region has multiple writers."""
-        lib.dsm_board_set_fenced(self._board, is_fenced)
+        lib.dsm_board_set_multiple_writers(self._board, exist)
 
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
         """Attach a worker, given the file of its board and the eventfd that wakes its service thread."""

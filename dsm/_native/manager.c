@@ -93,7 +93,9 @@ void dsm_board_free(struct dsm_board *board) {
 
 void dsm_board_set_replicated(struct dsm_board *board) { store_ordered(&board->node->replicated, 1); }
 
-void dsm_board_set_fenced(struct dsm_board *board, int is_fenced) { store_relaxed(&board->node->fenced, is_fenced); }
+void dsm_board_set_multiple_writers(struct dsm_board *board, int exist) {
+  store_relaxed(&board->node->has_multiple_writers, exist);
+}
 
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;

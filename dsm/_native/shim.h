@@ -21,7 +21,7 @@ void dsm_board_free(struct dsm_board *board);
 /* Tell all workers that the cluster has replicas. */
 void dsm_board_set_replicated(struct dsm_board *board);
 /* Tell all workers whether a region has multiple writers. */
-void dsm_board_set_fenced(struct dsm_board *board, int is_fenced);
+void dsm_board_set_multiple_writers(struct dsm_board *board, int exist);
 /* The caller chooses the worker's number, below DSM_WORKERS. */
 int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd);
 int dsm_board_remove(struct dsm_board *board, uint32_t worker);

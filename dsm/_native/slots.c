@@ -228,7 +228,8 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
 /* With replicas or multiple writers, most answers need Python in several managers, which polling would slow down. */
 SIGNAL_SAFE static bool expects_quick_peers(void) {
   const struct dsm_node_board *node = dsm_worker.node;
-  return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) && !load_relaxed(&node->fenced);
+  return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) &&
+         !load_relaxed(&node->has_multiple_writers);
 }
 
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread

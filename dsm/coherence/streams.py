@@ -219,14 +219,15 @@ class Stride:
         self._start = self._end = len(pages) - 1
         #: The step of the latest fault.
         self._latest = 0
-        self._least_fraction = _LEAST_FRACTION
+        self._has_fetched_runs = False
         #: Faults outside the pages [low, high] do not belong to this stream.
         self.low = self.high = pages[-1]
 
     @property
     def is_fractional(self) -> bool:
         """True if a step is not a whole number of pages."""
-        return abs(math.remainder(self._length, 1)) >= self._least_fraction
+        least = _LEAST_KEPT_FRACTION if self._has_fetched_runs else _LEAST_FRACTION
+        return abs(math.remainder(self._length, 1)) >= least
 
     @property
     def step(self) -> float:
@@ -252,7 +253,7 @@ class Stride:
         furthest = max(self._position(self._end) + 1, self.low * sign, self.high * sign)
         self.low, self.high = sorted((page + sign, furthest * sign))
         if self._length < _SHORT_STEP and self.is_fractional:
-            self._least_fraction = _LEAST_KEPT_FRACTION
+            self._has_fetched_runs = True
             return (_run(sign, at + 1, self._position(self._end)),)
         return [(self._position(each) * sign, 1, -1) for each in range(self._start, self._end)]
 

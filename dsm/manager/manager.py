@@ -424,7 +424,7 @@ class Manager:
             self.depot.node_lost(node)
 
     def _review_fence(self) -> None:
-        self.board.set_fenced(bool(self.pages.engine.fence.regions))
+        self.board.set_multiple_writers(bool(self.pages.engine.fence.regions))
         self.sync.barriers.review()
 
     def _add_region(self, region: RegionInfo, done: Callable[[], None]) -> None:
