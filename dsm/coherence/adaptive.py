@@ -8,8 +8,8 @@ multiple-writer protocol when they need it (Amza, Cox, Dwarkadas and Zwaenepoel,
 for writing in one interval.  Four kinds of events change this *contention*:
 
 * A *write conflict* takes a page that this node has itself obtained for writing since its workers last
-  synchronized.  Such pages are falsely shared.  The workers may not have written to runs from read-ahead.
-  So such a page counts only if it arrived untouched and C finds that it has changed.
+  synchronized.  Such pages are falsely shared.  A page from read-ahead may never have been written, so it
+  counts only if it arrived as zeros and C finds other bytes in it and in both its neighbours.
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
   combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
@@ -93,14 +93,15 @@ class AdaptiveRequester(Requester):
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages, and stamp those that are untouched or that they certainly want to write."""
+        """Let workers use pages, and stamp those that are needed for writing or untouched."""
         region = self.region
+        pages = slice(message.page, message.page + message.count)
         # A guess: an answer may have lost its flag, and read-ahead may overlap with a prefetch.
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
-            region.stamps[message.page : message.page + message.count] = region.current_stamp
+            region.stamps[pages] = region.current_stamp
         elif message.flags & _FRESH:
-            region.stamps[message.page : message.page + message.count] = region.current_stamp | _FRESH_BIT
+            region.stamps[pages] = region.current_stamp | _FRESH_BIT
             region.contention[2] = region.engine.interval[0]
         if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)

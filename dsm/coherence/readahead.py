@@ -98,7 +98,7 @@ class ReadAhead:
             defaultdict(_Trail),
             defaultdict(_Trail),
         )
-        #: The stream of the latest fault that belonged to one.  Other workers may join it if it is a scan.
+        #: The stream that any worker used last.  Other workers may join it if it is a scan.
         self._latest: list[Scan | Stride | None] = [None, None]
 
     def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:

@@ -152,7 +152,7 @@ class Scan:
 
     def has_ended(self, page: int) -> bool:
         """Return whether this is a long scan and `page` lies before the end of its last window."""
-        return self._window >= _LONG_REPEAT and page * self._sign < self._end
+        return self._window >= _LONG_REPEAT and not self.is_before(page)
 
     def declined(self, page: int) -> None:
         """Start again with a small window if `page` is in the last one."""
