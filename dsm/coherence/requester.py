@@ -27,7 +27,7 @@ from dsm.errors import Status
 _INVALID, _SHARED, _EXCLUSIVE = int(State.INVALID), int(State.SHARED), int(State.EXCLUSIVE)
 _READABLE = frozenset(int(state) for state in READABLE)
 _PENDING = frozenset(int(state) for state in PENDING)
-_WRITE, _FRESH = int(Flag.WRITE), int(Flag.FRESH)
+_WRITE, _FRESH, _PLANNED = int(Flag.WRITE), int(Flag.FRESH), int(Flag.PLANNED)
 _CONFIRM_FLAG = int(Flag.CONFIRM)
 _WRITE_HAVE = int(Flag.WRITE | Flag.HAVE)
 _GET, _AHEAD, _CONFIRM, _ABSENT = int(Kind.GET), int(Kind.AHEAD), int(Kind.CONFIRM), int(Kind.ABSENT)
@@ -249,6 +249,8 @@ class Requester:
             region.table.versions.run(page, count)
             if flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
+            if flags & _PLANNED:
+                region.engine.pages_planned += count
             mark = region.take_mark(page, count)
             level = self.exclusive_level if write else _LEVEL_READ
             region.effects.append(Raise(region.number, page, count, level, mark))

@@ -83,7 +83,7 @@ class StatisticsRequests:
             "invalidations": pages.invalidations,
             "short_faults": short.faults,
             "short_requests": short.requests_served,
-            "pages_planned": short.pages_planned,
+            "pages_planned": pages.engine.pages_planned + short.pages_planned,
             "pages_announced": short.pages_announced,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.short.python_events + self._sync.python_events,

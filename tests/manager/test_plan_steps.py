@@ -83,6 +83,15 @@ def test_a_probe_stays_due_while_its_pages_are_present():
     assert lib.DSM_DO_PROBE in node.effects
 
 
+def test_planned_pages_count_when_the_engine_receives_them():
+    node = Reader()
+    node.grant()
+    node.handover.take_back(0)
+    engine = node.handover.engine
+    engine.received(Message(Kind.DATA, 1, 0, PAGES, node.sent.request, 0, node.sent.flags), 0)
+    assert engine.pages_planned == PAGES
+
+
 def _read_ahead(faults, unused):
     """Return the pages that read-ahead requests after these faults."""
     node, requested = Reader(), []
