@@ -14,6 +14,7 @@
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
+#define TRIMMED_BYTES 128
 #define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
 
 /* A command that a worker has yet to acknowledge. */
@@ -55,6 +56,13 @@ static bool is_dormant(const struct dsm_short_io *io) {
 
 /* ---- effects ---- */
 
+/* The length of a page without the blocks of zeros at its end.  Most of a small array's page is such padding. */
+static uint32_t trimmed_length(const uint8_t *page, uint32_t length) {
+  static const uint8_t zeros[TRIMMED_BYTES];
+  while (length > sizeof zeros && !memcmp(page + length - sizeof zeros, zeros, sizeof zeros)) length -= sizeof zeros;
+  return length;
+}
+
 static void send_message(struct dsm_short_io *io, uint32_t node, const region_t *region, const message_t *message) {
   struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                               .kind = (uint8_t)message->kind,
@@ -76,7 +84,9 @@ static void send_message(struct dsm_short_io *io, uint32_t node, const region_t 
   }
   bool is_read = header.length && header.length <= sizeof io->copy && !prefers_map(region, message->page) &&
                  pread(region->frames_fd, io->copy, header.length, (off_t)frames.offset) == (ssize_t)header.length;
-  dsm_path_send(&io->hooks, node, &header, is_read ? io->copy : frames.memory, message->kind == CONFIRM);
+  const uint8_t *payload = is_read ? io->copy : frames.memory;
+  if (message->count == 1 && header.length <= sizeof io->copy) header.length = trimmed_length(payload, header.length);
+  dsm_path_send(&io->hooks, node, &header, payload, message->kind == CONFIRM);
 }
 
 static void raise_level(const region_t *region, const message_t *pages, uint64_t mark) {
@@ -306,7 +316,9 @@ static const region_t *awaits(struct dsm_short_io *io, uint32_t sender, const st
   const message_t message = message_of(header);
   if (header->family != DSM_FAMILY_COHERENCE || header->kind != DATA) return NULL;
   const region_t *region = dsm_short_accepts(io->path, sender, &message);
-  return region && header->length == message.count * region->page_size ? region : NULL;
+  if (!region) return NULL;
+  bool is_trimmed = message.count == 1 && header->length < region->page_size && region->page_size <= sizeof io->copy;
+  return is_trimmed || header->length == message.count * region->page_size ? region : NULL;
 }
 
 static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
@@ -322,15 +334,23 @@ static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, cons
   return sink;
 }
 
+static uint8_t *pad(uint8_t *pages, size_t bytes, const uint8_t *payload, size_t length) {
+  memset(pages + length, 0, bytes - length);
+  return memcpy(pages, payload, length);
+}
+
 /* Like on_header, for a payload that has arrived whole. */
-static bool store_pages(const region_t *region, const struct dsm_header *header, const uint8_t *payload) {
+static bool store_pages(struct dsm_short_io *io, uint32_t sender, const struct dsm_header *header,
+                        const uint8_t *payload) {
+  const region_t *region = awaits(io, sender, header);
   if (!region) return false;
+  size_t bytes = header->count * region->page_size;
   if (prefers_map(region, header->page)) {
-    memcpy(frame_of(region, header->page), payload, header->length);
+    pad(frame_of(region, header->page), bytes, payload, header->length);
     return true;
   }
-  off_t at = (off_t)(header->page * region->page_size);
-  return pwrite(region->frames_fd, payload, header->length, at) == (ssize_t)header->length;
+  if (header->length < bytes) payload = pad(io->copy, bytes, payload, header->length);
+  return pwrite(region->frames_fd, payload, bytes, (off_t)(header->page * region->page_size)) == (ssize_t)bytes;
 }
 
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
@@ -348,7 +368,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   io->quiet_steps = 0;
   /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
   if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());
-  if (header->kind == DATA && payload && !store_pages(awaits(io, sender, header), header, payload)) return false;
+  if (header->kind == DATA && payload && !store_pages(io, sender, header, payload)) return false;
   const message_t message = message_of(header);
   if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
   dsm_path_recorded(hooks);
@@ -356,7 +376,7 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
   if (header->kind == DATA) {
     io->payloads -= !payload;
     io->path->pages_in += header->count;
-    io->path->bytes_in += header->length;
+    io->path->bytes_in += header->count * find_region(io->path, header->region)->page_size;
   }
   return true;
 }

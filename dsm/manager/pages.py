@@ -90,6 +90,10 @@ _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
 
 
+def _padded(payload: memoryview, size: int) -> memoryview:
+    return payload if len(payload) >= size else memoryview(payload.tobytes().ljust(size, b"\0"))
+
+
 class MemoryGate(Protocol):
     """Delays the work that needs memory; see `ResidencyDriver`."""
 
@@ -376,6 +380,8 @@ class PageDriver:
 
     def _install(self, message: Message, payload: memoryview) -> None:
         """Write pages into their frames and let the engine grant access."""
+        if message.count == 1 and message.region in self.frames:  # C omits a page's trailing zeros
+            payload = _padded(payload, self.frames[message.region].page_size)
         frames = self._frames_of(message, len(payload))
         if frames is None:
             return

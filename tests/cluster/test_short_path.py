@@ -125,6 +125,34 @@ def _peterson(node, rounds):
     return {int(cells[count]) for count in pages[3::4]}
 
 
+def _fill_front(node, page_size, length):
+    page = node.array(f"front {page_size}", page_size, "u1", page_size=page_size, consistency="sequential")
+    page[:length], page[length:] = 7, 0
+
+
+def _read_front(node, page_size, is_prefetched):
+    """Return the number of leading sevens and trailing zeros, and the bytes that have arrived."""
+    page = node.array(f"front {page_size}", page_size, "u1", page_size=page_size, consistency="sequential")
+    before = node.statistics().message_bytes_in
+    if is_prefetched:  # the engine receives the page
+        node.prefetch(page)
+    data = page.tobytes()
+    counts = [page_size - len(rest) for rest in (data.lstrip(b"\7"), data.rstrip(b"\0"))]
+    return *counts, node.statistics().message_bytes_in - before
+
+
+@pytest.mark.parametrize("is_prefetched", [False, True])
+@pytest.mark.parametrize("page_size", [4096, 16384, 32768])
+def test_a_page_arrives_whole_although_its_trailing_zeros_are_not_sent(three, page_size, is_prefetched):
+    writer, reader, _ = three.workers
+    for length in page_size, page_size - 1, 129, 128, 1, 0:
+        writer.call(_fill_front, page_size, length)
+        sevens, zeros, received = reader.call(_read_front, page_size, is_prefetched)
+        assert (sevens, zeros) == (length, page_size - length)
+        if three.is_short and page_size <= 16384:
+            assert received < length + 2000
+
+
 def test_petersons_lock_excludes(three):
     assert three.all(_peterson, 12) == [{6}] * 3
 
