@@ -8,7 +8,8 @@
  *   the root, at its grant    has answered these, and requests the pages of the step after next; this joins PROCEED
  *
  * Two nodes write a *shared* run in turn, within one step.  The child goes first.  The root's request for the *last
- * turn* waits until the child has arrived, which costs nothing if the root has no other work left.
+ * turn* waits until the child has arrived, which costs nothing if the root has no other work left.  If the root reads
+ * the page before the child writes to it, the child's upgrade waits for that read instead of the barrier.
  *
  * An early request *fails* if it keeps a thread from working, or if its pages are lost again before they are used.
  */
@@ -19,13 +20,13 @@
 #define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16
-#define MOST_FAILURES 3    /* after so many in a row, a run is not requested early until the next retry */
+#define MOST_FAILURES 3    /* after so many in a row, a run moves on to its next stage */
 #define MOST_CREDIT 16     /* a run's successes excuse later failures, which may be due to a busy machine ... */
 #define FAILURE_CREDIT 2   /* ... at this rate */
 #define MOST_LOSSES 8      /* in a step, or the roots of two barriers could take a page from each other forever */
 #define FIRST_RETRY 512    /* all nodes retry in the same rounds, whose distances double from this one ... */
 #define LAST_RETRY 8192    /* ... to this one */
-#define LAST_WORK_NS 75000 /* a thread that computes for longer after a deferred page should not have waited */
+#define MOST_LOST_NS 75000 /* for the child to wait for its turn, or the root to compute after its own */
 #define GATHER_NS 200000   /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000  /* added to each estimate of a step's duration */
 /* With a distant deadline, the manager need not set its timer in every step.  So deferrals may last longer, by
@@ -35,14 +36,30 @@
 
 typedef struct dsm_planned_run run_t;
 
+/* When a run is requested.  Only runs that both nodes write use the stages after the first. */
+enum stage {
+  AT_BARRIER,
+  AFTER_READ,  /* the child's upgrade follows the root's first read, and the root's request follows that */
+  AFTER_FAULT, /* the root's request follows the child's fault */
+  NEVER_EARLY,
+};
+
 _Static_assert(MOST_PAGES < 8 * sizeof((run_t *)0)->early_mask, "a bit for each page");
 
 static uint64_t round_key(uint32_t barrier, uint64_t round) { return (uint64_t)barrier << 32 | (uint32_t)round; }
 
 static bool is_root(const struct dsm_plans *plans) { return plans->early.children > 0; }
 
+static bool takes_turns(const run_t *run) { return run->kind == DSM_RUN_SHARED && run->write; }
+
 static bool has_last_turn(const struct dsm_plans *plans, const run_t *run) {
-  return is_root(plans) && run->kind == DSM_RUN_SHARED && run->write;
+  return is_root(plans) && takes_turns(run);
+}
+
+static enum stage stage_of(const run_t *run) { return (enum stage)MIN(run->failures / MOST_FAILURES, NEVER_EARLY); }
+
+static bool follows_read(const run_t *run) {
+  return takes_turns(run) && run->count == 1 && stage_of(run) == AFTER_READ;
 }
 
 /* ---- requests ---- */
@@ -80,7 +97,7 @@ static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
   run->early_mask = 0;
   run->early_page = first;
   message_t pages = {.page = first, .flags = run->write ? PLANNED | WRITE : PLANNED};
-  pages.value = is_root(plans) ? path->next_round : plans->early.round;
+  pages.value = is_root(plans) || follows_read(run) ? path->next_round : plans->early.round;
   while (!path->is_stuck && has_room(path) && path->request_count < MOST_REQUESTS) {
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, end);
     if (!request) return;
@@ -95,23 +112,34 @@ static void request_next_step(struct dsm_plans *plans) {
   uint32_t round = (uint32_t)plans->early.round;
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (is_retry && run->failures >= MOST_FAILURES) run->failures = run->credit = run->has_failed = 0;
+    if (is_retry && stage_of(run) != AT_BARRIER) run->failures = run->credit = run->has_failed = 0;
     if (run->kind == DSM_RUN_IRREGULAR || run->kind == DSM_RUN_RELAYED) continue;
-    if (has_last_turn(plans, run) || run->failures >= MOST_FAILURES) continue;
-    region_t *region = dsm_due_region(plans, run, plan->grant + 1);
-    if (region) request_run(plans, region, run);
+    region_t *region = has_last_turn(plans, run) ? NULL : dsm_due_region(plans, run, plan->grant + 1);
+    if (!region) continue;
+    /* Only the root of two nodes watches for reads. */
+    bool is_upgrade = follows_read(run) && region->states[run->page] == SHARED && region->member_count <= 2;
+    if (stage_of(run) == AT_BARRIER || is_upgrade) request_run(plans, region, run);
   }
 }
 
+/* If the child is waiting to upgrade this page, let the thread that reads it report that (dsm_short_touched). */
+static void watch_read(struct dsm_short *path, region_t *region, uint64_t page) {
+  if (region->closed || !allows_bulk(path, region)) return;
+  if (region->states[page] != SHARED || !dsm_deferred_upgrade(path, region, page)) return;
+  const message_t copy = {.region = region->number, .page = page, .count = 1, .flags = PLANNED};
+  perform(path, DSM_DO_RAISE, page, region, &copy);
+}
+
 /* Ask for the shared runs that the child has taken.  At the start of a step, this fails if the root reads a run before
- * the child writes to it.  Asking after the child's fault may still work, so that has twice as many attempts. */
+ * the child writes to it. */
 static void request_last_turns(struct dsm_plans *plans, bool is_start) {
   struct dsm_plan *plan = plans->current;
   if (plans->early.children > 1) return; /* a third node could have to wait behind the request */
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (!has_last_turn(plans, run) || run->failures >= (is_start ? 1 : 2) * MOST_FAILURES) continue;
-    region_t *region = dsm_due_region(plans, run, plan->grant);
-    if (!region || region->states[run->page] != INVALID) continue;
+    region_t *region = has_last_turn(plans, run) ? dsm_due_region(plans, run, plan->grant) : NULL;
+    if (!region) continue;
+    if (is_start && stage_of(run) <= AFTER_READ) watch_read(plans->path, region, run->page);
+    if (stage_of(run) > (is_start ? AT_BARRIER : AFTER_FAULT) || region->states[run->page] != INVALID) continue;
     request_run(plans, region, run);
     if (!is_start) run->early_mask = 0; /* no probe, because the root may have had its turn already */
     dsm_begin_run(plans, region, run);
@@ -150,7 +178,8 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   const struct dsm_early last = plans->early;
   uint64_t step_ns = now - last.arrived_at;
   bool is_late = path->defer_until && now >= path->defer_until;
-  if (last.stalled && (is_late || now - last.stalled_until > LAST_WORK_NS)) last.stalled->has_failed = true;
+  uint64_t lost_ns = last.children ? now - last.stalled_until : last.stalled_until - last.stalled_at;
+  if (last.stalled && (is_late || lost_ns > MOST_LOST_NS)) last.stalled->has_failed = true;
 
   struct dsm_early *early = &plans->early;
   *early = (struct dsm_early){.round = round_key(barrier, round), .arrived_at = now, .children = children};
@@ -181,7 +210,7 @@ void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t pag
   if (!plans->early.grant || plans->early.children != 1 || !plans->current) return;
   region_t *region = find_region(path, number);
   run_t *run = region ? dsm_find_run(plans, DSM_RUN_SHARED, region, page) : NULL;
-  if (!run || !has_last_turn(plans, run) || run->failures >= 2 * MOST_FAILURES) return;
+  if (!run || !has_last_turn(plans, run) || stage_of(run) == NEVER_EARLY) return;
   if (region->closed || region->is_paused || !allows_bulk(path, region) || path->is_stuck || !has_room(path)) return;
   if (region->states[page] != SHARED || count_outcome(run)) return;
   dsm_ask_ahead(path, region, &(message_t){.page = page, .flags = WRITE, .value = path->next_round}, page + 1);
@@ -214,13 +243,15 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
   run_t *shared = dsm_find_run(plans, DSM_RUN_SHARED, region, page);
   uint64_t round = requested_round(plans->path, region, page);
   run_t *asked = round ? find_early_run(plan, region, page) : NULL;
-  if (asked) {
+  bool follows_root = shared && !is_root(plans) && follows_read(shared) && round == plans->path->next_round;
+  if (asked && !follows_root) {
     asked->has_failed = true;
-  } else if (shared && has_last_turn(plans, shared)) {
+  } else if (shared && (follows_root || has_last_turn(plans, shared))) {
     if (round != plans->path->next_round || early->stalled) return;
     early->stalled = shared;
     early->is_stalled = true;
-    early->upgrade_token = region->states[page] == UPGRADING ? plans->path->last_token + 1 : 0;
+    early->stalled_at = plans->path->now;
+    early->upgrade_token = is_root(plans) && region->states[page] == UPGRADING ? plans->path->last_token + 1 : 0;
   } else if (shared && !(region->notes[page] & DSM_NOTE_PLANNED)) {
     shared->has_failed = true;
   }

@@ -60,7 +60,8 @@ struct dsm_early {
   uint64_t grant;        /* make early requests when the barrier's plan has this grant; 0: never */
   bool has_requested;
   uint64_t gather_until, last_token, losses;
-  struct dsm_planned_run *stalled; /* a thread has faulted on it before the root's turn ... */
+  struct dsm_planned_run *stalled; /* a thread has faulted on it before this node's turn ... */
+  uint64_t stalled_at;             /* ... at this time ... */
   bool is_stalled;                 /* ... and is still waiting ... */
   uint64_t stalled_until;          /* ... or has waited until this time */
   uint64_t upgrade_token;          /* if the fault is an upgrade: the token of the next revocation */

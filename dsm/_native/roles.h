@@ -192,6 +192,8 @@ enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t
 /* Continue the transaction that is waiting for this INVALIDATED or CONFIRM; false if no transaction is. */
 bool dsm_continue_transaction(struct dsm_short *path, region_t *region, const message_t *answer);
 void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revocation);
+/* The INVALIDATE for this single page that is waiting for this node's next arrival, or NULL. */
+message_t *dsm_deferred_upgrade(struct dsm_short *path, const region_t *region, uint64_t page);
 
 /* ---- trails.c ---- */
 

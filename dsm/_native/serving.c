@@ -250,8 +250,9 @@ static bool keeps_run(const struct dsm_short *path, const message_t *request) {
 /* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
  * or if this node or another request here needs the pages first (ordering rule 78). */
 static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
-  uint64_t until =
-      request->value == STANDING ? path->stand_until : is_for_next_round(path, request) * path->defer_until;
+  /* A child that arrives first may already name the round after this node's next one. */
+  bool is_early = is_for_next_round(path, request) || request->value == path->next_round + 1;
+  uint64_t until = request->value == STANDING ? path->stand_until : is_early * path->defer_until;
   if (path->now < path->relay_until && keeps_run(path, request)) until = MAX(until, path->relay_until);
   path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
@@ -263,6 +264,14 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   }
   path->deadline = dsm_earlier(path->deadline, until);
   return true;
+}
+
+message_t *dsm_deferred_upgrade(struct dsm_short *path, const region_t *region, uint64_t page) {
+  for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
+    bool is_page = request->region == region->number && request->page == page && request->count == 1;
+    if (is_page && request->kind == INVALIDATE && is_for_next_round(path, request)) return request;
+  }
+  return NULL;
 }
 
 /* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  An unmapped page

@@ -14,6 +14,7 @@
 #define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
 #define SHORT_GUESS 16      /* pages */
 #define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
+#define READ_HOLD_NS 35000  /* for a thread to return from its fault and read one page */
 #define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
@@ -159,9 +160,16 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   return true;
 }
 
-bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t worker) {
+bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t worker, uint64_t now) {
   region_t *region = available(path, number, page, 1);
   if (!region || !allows_bulk(path, region)) return false;
+  message_t *upgrade = dsm_deferred_upgrade(path, region, page);
+  if (upgrade) { /* early.c has marked the page */
+    upgrade->value = 0;
+    path->holds[path->hold_count++] = (struct dsm_hold){number, page, 0, worker, now + READ_HOLD_NS, true, true};
+    dsm_short_tick(path, now);
+    return true;
+  }
   dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
   perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;

@@ -115,7 +115,7 @@ struct dsm_revocation {
 struct dsm_hold {
   uint64_t region, page, waiter, worker, until;
   bool is_mapped; /* until then, `until` is only an upper limit */
-  bool is_copy;   /* of a hold that the engine has */
+  bool is_copy;   /* of a hold that the engine has, or does not need */
 };
 
 /* ---- the log, which Python reads at its leisure ---- */
@@ -225,7 +225,7 @@ void dsm_short_reset(struct dsm_short *path);
 
 bool dsm_short_fault(struct dsm_short *path, uint64_t region, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now);
-bool dsm_short_touched(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t worker);
+bool dsm_short_touched(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t worker, uint64_t now);
 /* The region into which the payload of a DATA message must be stored before dsm_short_receive; NULL to leave it. */
 struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t sender,
                                            const struct dsm_short_message *message);

@@ -240,7 +240,9 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   if (dsm_is_call(event)) return false;
   io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
-  if (event->op == DSM_OP_TOUCHED) return dsm_short_touched(io->path, event->object, event->a, event->worker);
+  if (event->op == DSM_OP_TOUCHED) {
+    return dsm_short_touched(io->path, event->object, event->a, event->worker, poll_holds(io));
+  }
   if (event->op == DSM_OP_ANNOUNCE) return gather(io, event);
   bool write = event->op == DSM_OP_FAULT_WRITE;
   if ((!write && event->op != DSM_OP_FAULT_READ) || is_closed(io, event->object, event->a)) return false;

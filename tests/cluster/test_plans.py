@@ -23,6 +23,7 @@ from helpers.planned_programs import (
     peterson,
     sum_in_turn,
     take_tasks,
+    update_in_place,
 )
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
@@ -81,6 +82,10 @@ def test_pages_move_with_a_lock(cluster):
 def test_sums_through_a_shared_page_are_exact(cluster, has_flag):
     with planning(cluster.workers):
         cluster.all(sum_in_turn, f"sums {has_flag}", repeats(200), has_flag)
+
+
+def test_updates_in_place_see_the_neighbours_last_step(cluster):
+    assert all(cluster.all(update_in_place, "in place", repeats(300)))
 
 
 def test_a_page_of_results_keeps_every_row(two):

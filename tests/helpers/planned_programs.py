@@ -155,6 +155,21 @@ def sum_in_turn(node, name, steps, has_flag):
         node.barrier(name)
 
 
+def update_in_place(node, name, steps):
+    """Replace each item with the sum of itself and its neighbours.  The parts meet inside pages."""
+    size = 20_000
+    shared, expected = node.array(name, node.size * size + 2, "i8"), np.zeros(node.size * size + 2, "i8")
+    near = shared[node.rank * size : (node.rank + 1) * size + 2]
+    for _ in range(steps):
+        sides = near[:-2] + near[2:]
+        node.barrier(f"{name} barrier")
+        near[1:-1] = near[1:-1] + sides + 1
+        node.barrier(f"{name} barrier")
+    for _ in range(steps):
+        expected[1:-1] += expected[:-2] + expected[2:] + 1
+    return bool((shared == expected).all())
+
+
 def take_tasks(node, name, tasks):
     """Write one short row for each task from a counter, and return whether all rows are right."""
     rows, counter = node.array(name, (tasks, 50), "i8"), node.atomic(name)

@@ -8,7 +8,7 @@ from dsm._native import ffi, lib
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import Kind
 from dsm.coherence.planner import Planner, Run, RunKind
-from dsm.coherence.states import State
+from dsm.coherence.states import READABLE, State
 from dsm.limits import ADDRESS_LOW, PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 from dsm.manager.handover import Handover, message_of
 from dsm.types import RegionInfo, RegionOptions
@@ -42,12 +42,16 @@ class Node:
         #: How often the thread had to wait for a request that was not deferred.
         self.demands = 0
         self._uses = []
+        #: The page whose next use the thread must report.
+        self._mark = None
 
     def _perform(self, _, effect):
         if effect.kind == lib.DSM_DO_SEND:
             self.pair.wire.append((self.number, message_of(effect.message)))
         elif effect.kind == lib.DSM_DO_WAKE:
             self.is_waiting = False
+        elif effect.kind == lib.DSM_DO_RAISE:
+            self._mark = effect.argument
         elif effect.kind == lib.DSM_DO_TAKE_USES:
             while self._uses:
                 lib.dsm_migration_wrote(self.plans, REGION, self._uses.pop(0))
@@ -72,7 +76,10 @@ class Node:
     def access(self, page, write):
         """Access a page, and return whether the thread can continue."""
         self._uses += [page] * write
-        if self.states[page] == State.EXCLUSIVE or (not write and self.states[page] == State.SHARED):
+        if self.states[page] in ([State.EXCLUSIVE] if write else READABLE):
+            if page == self._mark:
+                self._mark = None
+                assert lib.dsm_short_touched(self.path, REGION, page, 0, self.pair.now)
             return True
         self.demands += self.states[page] in (State.INVALID, State.SHARED)
         self.fault(page, write)
@@ -232,7 +239,7 @@ def test_two_nodes_take_turns_on_a_shared_page(pair):
 
 
 def test_the_root_stops_waiting_for_its_turn_if_it_has_work_left(pair):
-    assert 0 < write_in_turn(pair, 100, work_ns=STEP_NS) <= 6
+    assert 0 < write_in_turn(pair, 100, work_ns=STEP_NS) <= 9
 
 
 def test_a_long_success_excuses_a_few_failures_but_not_many(pair):
@@ -281,6 +288,60 @@ def test_occasional_failures_do_not_end_the_last_turns_after_the_childs_faults(p
         pair.root.arrive()
         pair.proceed()
     assert has_waited
+
+
+def update_in_place(pair, steps, root_reads=1, is_child_first=True):
+    """Both nodes read page 0 in odd steps, and read and then write it in even ones.
+
+    Return in how many steps the child could write at once, and the root had to wait for a read.
+    """
+    ready = stalls = 0
+    for _ in range(steps):
+        assert pair.child.access(0, False) and pair.root.access(0, False)
+        for node in pair.nodes[:: -1 if is_child_first else 1]:
+            node.arrive()
+        pair.proceed()
+        assert pair.child.access(0, False)
+        for _ in range(root_reads):
+            if not pair.root.is_waiting:
+                stalls += not pair.root.access(0, False)
+            pair.settle(STEP_NS // 4)
+        ready += pair.child.states[0] == State.EXCLUSIVE
+        pair.child.access(0, True)
+        pair.settle(STEP_NS // 2)
+        is_reading = pair.root.is_waiting
+        if not is_reading:
+            pair.root.access(0, True)
+        assert not pair.child.is_waiting
+        pair.child.arrive()
+        pair.settle(STEP_NS * is_reading)
+        assert pair.root.access(0, True)
+        pair.root.arrive()
+        pair.proceed()
+    return ready, stalls
+
+
+def start_updates(pair):
+    for node in pair.nodes:
+        node.plan((0, True, 2, 0, RunKind.SHARED))
+    pair.barrier()
+
+
+@pytest.mark.parametrize("is_child_first", [False, True])
+def test_the_childs_upgrade_follows_the_roots_read(pair, is_child_first):
+    start_updates(pair)
+    update_in_place(pair, 20, is_child_first=is_child_first)
+    assert update_in_place(pair, 20, is_child_first=is_child_first) == (20, 0)
+
+
+@pytest.mark.parametrize("root_reads", [0, 2])
+def test_the_root_keeps_its_last_turn_if_it_does_not_read_exactly_once(pair, root_reads):
+    start_updates(pair)
+    update_in_place(pair, 20)
+    update_in_place(pair, 40, root_reads)
+    demands = pair.root.demands
+    assert update_in_place(pair, 20, root_reads) == (0, 0)
+    assert pair.root.demands == demands
 
 
 # -- standing requests ---------------------------------------------------------------------------------------

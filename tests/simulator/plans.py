@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm.coherence.messages import Flag, Message, StepDone, SwitchStep
+from dsm.coherence.messages import Flag, Kind, Message, StepDone, SwitchStep
 from dsm.coherence.planner import MAX_PERIOD, Access, Planner, Run, RunKind
 from dsm.errors import Status
 from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
@@ -131,6 +131,8 @@ class PlanningNode(ShortNode):
             plan.object = number
             self.handover.plans.install(plan, ArbitraryPlanner(self), random.random() < 0.5)
             plan.runs[0].urgent_until = plan.grant + random.randrange(8)
+            for run in plan.runs[0 : plan.run_count]:
+                run.failures = random.choice((0, 0, 3, 6))  # the stages of early.c
         for _ in range(random.choice((1, 1, 3))):
             self._grants += 1
             if lib.dsm_plans_grant(plans, number, self._grants):
@@ -183,6 +185,23 @@ class PlanningNode(ShortNode):
         self.call_c(lib.dsm_early_arrive, plans, barrier, round, self.random.choice((0, 0, 1, 1, 2)), now)
         self.pass_at(self.call_c(lib.dsm_early_advance, plans, now))
 
+    def _read_before_upgrade(self) -> None:
+        """Pretend that a waiting invalidation is a child's early upgrade, and maybe that the root reads."""
+        native, plans, plan = self.native, self.plans, self.plans.current
+        waiting = [it for it in native.inbox[0 : native.inbox_count] if it.kind == Kind.INVALIDATE]
+        if not (waiting and plan and plan.run_count and self.random.random() < self._arrival_chance):
+            return
+        request, run, early = waiting[0], plan.runs[0], plans.early
+        page = run.region, run.page = request.region, request.page
+        run.count, run.write, run.period, run.phase, run.kind = 1, True, 1, 0, RunKind.SHARED
+        request.value = native.next_round = early.round = plan.object << 32
+        early.grant, early.children, early.has_requested = plan.grant, 1, False
+        self.pass_at(self.call_c(lib.dsm_early_advance, plans, self.world.now))
+        if self.random.random() < 0.5:
+            logged = native.record_count
+            is_taken = self.call_c(lib.dsm_short_touched, native, *page, 0, self.world.now)
+            self.losses.tally["upgrades served after a read"] += is_taken and native.record_count == logged
+
     def _check_deferrals(self) -> None:
         native = self.native
         waiting = native.inbox[0 : native.inbox_count]
@@ -211,6 +230,7 @@ class PlanningNode(ShortNode):
         self.pass_at(deadline)
         pages_planned = self.native.pages_planned  # the plan learns of later pages in the next pass
         self.pass_at(self.call_c(lib.dsm_early_advance, self.plans, now))
+        self._read_before_upgrade()
         self.call_c(lib.dsm_migration_advance, self.plans, now)
         self._advance_announcements(now)
         self.pass_at(self.native.deadline)

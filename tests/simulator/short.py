@@ -287,7 +287,8 @@ class ShortNode(SimulatedNode):
 
     def _offer_touch(self, what: tuple[int, int, SimulatedWorker]) -> bool:
         number, page, worker = what
-        return worker.dead or self._took("touch", lib.dsm_short_touched, number, page, worker.number)
+        who = number, page, worker.number
+        return worker.dead or self._took("touch", lib.dsm_short_touched, *who, self._poll_holds())
 
     def _offer_acknowledgement(self, what: tuple[int, int]) -> bool:
         for token, commanded in self.lowering.items():

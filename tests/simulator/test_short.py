@@ -20,6 +20,7 @@ _PLANS = {
     "announced runs requested",
     "threads waiting for urgent runs",
     "early requests waiting",
+    "upgrades served after a read",
     "standing requests waiting",
     "requests waiting for relayed runs",
     "grants withheld for arbitrary plans",
