@@ -142,7 +142,7 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
 /* AdaptiveRequester.install, for untouched pages. */
 static void stamp_fresh(region_t *region, const message_t *pages) {
   memset(region->stamps + pages->page, current_stamp(region) | FRESH_BIT, pages->count);
-  region->contention[2] = *region->interval;
+  *region->fresh_interval = *region->interval;
 }
 
 /* AdaptiveRequester.install, for pages that arrive for writing. */

@@ -89,10 +89,12 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
   return region->notes[page] & (write ? DSM_NOTE_CONTESTED_WRITE : DSM_NOTE_CONTESTED_READ);
 }
 
-/* AdaptiveRegion.current_stamp. */
-static inline uint8_t current_stamp(const region_t *region) { return (uint8_t)(*region->interval % 127 + 1); }
-
 #define FRESH_BIT 128 /* _FRESH_BIT in adaptive.py */
+
+/* AdaptiveRegion.current_stamp. */
+static inline uint8_t current_stamp(const region_t *region) {
+  return (uint8_t)(*region->interval % (FRESH_BIT - 1) + 1);
+}
 
 /* AdaptiveRegion.add_contention.  Returns true at the limit, where the engine must ask for the switch. */
 static inline bool add_contention(region_t *region, int64_t weight) {

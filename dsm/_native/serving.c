@@ -182,7 +182,7 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
 /* True if read-ahead has obtained a page untouched in this interval, and the workers have changed it and both its
  * neighbours.  So the page is not merely at the border of their part. */
 static bool is_inside_filled_run(struct dsm_short *path, region_t *region, uint64_t page) {
-  if (region->stamps[page] != (current_stamp(region) | FRESH_BIT) || region->contention[2] != *region->interval)
+  if (region->stamps[page] != (current_stamp(region) | FRESH_BIT) || *region->fresh_interval != *region->interval)
     return false;
   if (region->has_fill || !page || page + 1 == region->pages) return false;
   for (uint64_t near = page - 1; near <= page + 1; near++) {

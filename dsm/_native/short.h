@@ -38,6 +38,7 @@ struct dsm_short_region {
   /* AdaptiveRegion, or `stamps` is NULL: */
   uint8_t *stamps;
   uint32_t *interval;
+  uint32_t *fresh_interval;
   int64_t *contention, contention_limit, conflict_weight, announced_weight;
   /* The placement: runs of pages go to the members in turn or, with `first_touch`, by a hash. */
   bool first_touch;

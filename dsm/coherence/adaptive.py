@@ -102,7 +102,7 @@ class AdaptiveRequester(Requester):
             region.stamps[pages] = region.current_stamp
         elif message.flags & _FRESH:
             region.stamps[pages] = region.current_stamp | _FRESH_BIT
-            region.contention[2] = region.engine.interval[0]
+            region.fresh_interval[0] = region.engine.interval[0]
         if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)
         super().install(message)
@@ -136,6 +136,7 @@ class AdaptiveRegion(SequentialRegion):
     __slots__ = (
         "contention",
         "contention_limit",
+        "fresh_interval",
         "info",
         "is_frozen",
         "is_handed_over",
@@ -154,8 +155,10 @@ class AdaptiveRegion(SequentialRegion):
         self.info = info
         #: For each page, the stamp that `install` or C last gave it; 0 if neither has.
         self.stamps = np.zeros(info.pages, np.uint8)
-        #: The contention, its interval, and the last interval in which untouched pages came; shared with C.
-        self.contention = np.zeros(3, np.int64).data
+        #: The last interval in which untouched pages arrived, shared with C.
+        self.fresh_interval = np.zeros(1, np.uint32).data
+        #: The contention and the interval that it belongs to, shared with C.
+        self.contention = np.zeros(2, np.int64).data
         #: The contention that calls for the switch.
         self.contention_limit = CONTENTION_LIMIT
         #: True once this node has asked for the switch, or the switch has begun.
@@ -173,8 +176,8 @@ class AdaptiveRegion(SequentialRegion):
 
     @property
     def current_stamp(self) -> int:
-        """The stamp of the current interval, from 1 to 127."""
-        return self.engine.interval[0] % 127 + 1
+        """The stamp of the current interval, which is above 0 and below `_FRESH_BIT`."""
+        return self.engine.interval[0] % (_FRESH_BIT - 1) + 1
 
     def add_contention(self, weight: int) -> None:
         """Add to the contention of the current interval, and ask for the switch at the limit."""

@@ -95,6 +95,7 @@ class Reservations:
         if isinstance(region, AdaptiveRegion):
             fields["stamps"] = ffi.from_buffer("uint8_t[]", region.stamps)
             fields["interval"] = ffi.from_buffer("uint32_t[]", region.engine.interval)
+            fields["fresh_interval"] = ffi.from_buffer("uint32_t[]", region.fresh_interval)
             fields["contention"] = ffi.from_buffer("int64_t[]", region.contention)
             fields["contention_limit"] = region.contention_limit
             fields |= {"conflict_weight": CONFLICT_WEIGHT, "announced_weight": ANNOUNCED_WEIGHT}
