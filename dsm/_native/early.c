@@ -20,15 +20,15 @@
 #define MOST_PAGES 16   /* missing in a run; more would gain little, and lose much if they were served too soon */
 #define LONGEST_RUN 256
 #define MOST_REQUESTS 16
-#define MOST_FAILURES 3    /* after so many in a row, a run moves on to its next stage */
-#define MOST_CREDIT 16     /* a run's successes excuse later failures, which may be due to a busy machine ... */
-#define FAILURE_CREDIT 2   /* ... at this rate */
-#define MOST_LOSSES 8      /* in a step, or the roots of two barriers could take a page from each other forever */
-#define FIRST_RETRY 512    /* all nodes retry in the same rounds, whose distances double from this one ... */
-#define LAST_RETRY 8192    /* ... to this one */
-#define MOST_LOST_NS 75000 /* for the child to wait for its turn, or the root to compute after its own */
-#define GATHER_NS 200000   /* how long a barrier's message waits for revocations */
-#define MARGIN_NS 1000000  /* added to each estimate of a step's duration */
+#define MOST_FAILURES 3     /* after so many in a row, a run moves on to its next stage */
+#define MOST_CREDIT 16      /* a run's successes excuse later failures, which may be due to a busy machine ... */
+#define FAILURE_CREDIT 2    /* ... at this rate */
+#define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
+#define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
+#define LAST_RETRY 8192     /* ... to this one */
+#define MOST_STALL_NS 75000 /* for the child to wait for its turn, or the root to compute after its own */
+#define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
+#define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
 /* With a distant deadline, the manager need not set its timer in every step.  So deferrals may last longer, by
  * 1 / CALM_SHARE of the time since this node last missed a deadline. */
 #define CALM_SHARE 8
@@ -36,7 +36,7 @@
 
 typedef struct dsm_planned_run run_t;
 
-/* When a run is requested.  Only runs that both nodes write use the stages after the first. */
+/* When a run that both nodes write is requested.  Other runs are requested early only in the first stage. */
 enum stage {
   AT_BARRIER,
   AFTER_READ,  /* the child's upgrade follows the root's first read, and the root's request follows that */
@@ -117,7 +117,7 @@ static void request_next_step(struct dsm_plans *plans) {
     region_t *region = has_last_turn(plans, run) ? NULL : dsm_due_region(plans, run, plan->grant + 1);
     if (!region) continue;
     /* Only the root of two nodes watches for reads. */
-    bool is_upgrade = follows_read(run) && region->states[run->page] == SHARED && region->member_count <= 2;
+    bool is_upgrade = follows_read(run) && region->states[run->page] == SHARED && region->has_two_nodes;
     if (stage_of(run) == AT_BARRIER || is_upgrade) request_run(plans, region, run);
   }
 }
@@ -178,8 +178,8 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   const struct dsm_early last = plans->early;
   uint64_t step_ns = now - last.arrived_at;
   bool is_late = path->defer_until && now >= path->defer_until;
-  uint64_t lost_ns = last.children ? now - last.stalled_until : last.stalled_until - last.stalled_at;
-  if (last.stalled && (is_late || lost_ns > MOST_LOST_NS)) last.stalled->has_failed = true;
+  uint64_t stall_ns = last.children ? now - last.stalled_until : last.stalled_until - last.stalled_at;
+  if (last.stalled && (is_late || stall_ns > MOST_STALL_NS)) last.stalled->has_failed = true;
 
   struct dsm_early *early = &plans->early;
   *early = (struct dsm_early){.round = round_key(barrier, round), .arrived_at = now, .children = children};
@@ -250,7 +250,7 @@ void dsm_early_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) 
     if (round != plans->path->next_round || early->stalled) return;
     early->stalled = shared;
     early->is_stalled = true;
-    early->stalled_at = plans->path->now;
+    early->stalled_at = early->stalled_until = plans->path->now;
     early->upgrade_token = is_root(plans) && region->states[page] == UPGRADING ? plans->path->last_token + 1 : 0;
   } else if (shared && !(region->notes[page] & DSM_NOTE_PLANNED)) {
     shared->has_failed = true;

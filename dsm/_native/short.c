@@ -166,7 +166,12 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
   message_t *upgrade = dsm_deferred_upgrade(path, region, page);
   if (upgrade) { /* early.c has marked the page */
     upgrade->value = 0;
-    path->holds[path->hold_count++] = (struct dsm_hold){number, page, 0, worker, now + READ_HOLD_NS, true, true};
+    path->holds[path->hold_count++] = (struct dsm_hold){.region = number,
+                                                        .page = page,
+                                                        .worker = worker,
+                                                        .until = now + READ_HOLD_NS,
+                                                        .is_mapped = true,
+                                                        .stays_in_c = true};
     dsm_short_tick(path, now);
     return true;
   }

@@ -44,6 +44,7 @@ struct dsm_short_region {
   bool first_touch;
   uint64_t run_pages, chunk_pages;
   uint32_t member_count;
+  bool has_two_nodes; /* in all, even if one of them is the home of every page */
   uint16_t *members;
   /* For shortio.c: */
   struct dsm_tables *tables;
@@ -115,8 +116,8 @@ struct dsm_revocation {
 
 struct dsm_hold {
   uint64_t region, page, waiter, worker, until;
-  bool is_mapped; /* until then, `until` is only an upper limit */
-  bool is_copy;   /* of a hold that the engine has, or does not need */
+  bool is_mapped;  /* until then, `until` is only an upper limit */
+  bool stays_in_c; /* the engine has this hold already, or does not need it */
 };
 
 /* ---- the log, which Python reads at its leisure ---- */
@@ -189,7 +190,7 @@ struct dsm_short {
   /* Since dsm_short_reset: */
   uint64_t now;
   uint64_t deadline;    /* when to call dsm_short_tick; 0: never */
-  uint64_t defer_until; /* until then, early requests for `next_round` wait (early.c) */
+  uint64_t defer_until; /* until then, early requests for `next_round` and the round after it wait (early.c) */
   uint64_t stand_until; /* the same for standing requests (migration.c) */
   uint64_t relay_until; /* the same for all requests for the pages in `relayed` (plans.c) */
   bool is_stuck;        /* the first message that is not waiting for anything needs the engine */

@@ -14,7 +14,7 @@
 #define WORKER_OF(waiter) ((uint32_t)((waiter) >> SLOT_BITS))
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
-#define TRIMMED_BYTES 128
+#define ZERO_BLOCK_BYTES 128
 #define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
 
 /* A command that a worker has yet to acknowledge. */
@@ -58,7 +58,7 @@ static bool is_dormant(const struct dsm_short_io *io) {
 
 /* The length of a page without the blocks of zeros at its end.  Most of a small array's page is such padding. */
 static uint32_t trimmed_length(const uint8_t *page, uint32_t length) {
-  static const uint8_t zeros[TRIMMED_BYTES];
+  static const uint8_t zeros[ZERO_BLOCK_BYTES];
   while (length > sizeof zeros && !memcmp(page + length - sizeof zeros, zeros, sizeof zeros)) length -= sizeof zeros;
   return length;
 }

@@ -40,7 +40,7 @@ class Kind(IntEnum):
     INVALIDATE = 4
     #: C to D: my workers can no longer access these pages.
     INVALIDATED = 5
-    #: O to R: the pages, as payload.  That of a single page may omit trailing zeros.
+    #: O to R: the pages, as payload.  A single page of up to 16 KiB may omit its trailing zeros.
     DATA = 6
     #: D to R: you may use these pages.  There is no payload, because you have a copy or (`FRESH`) the pages
     #: are untouched.

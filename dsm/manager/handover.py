@@ -91,6 +91,7 @@ class Reservations:
             "run_pages": region.placement.run_pages,
             "chunk_pages": region.placement.chunk_pages,
             "member_count": len(members),
+            "has_two_nodes": len(info.members) == 2,
         }
         if isinstance(region, AdaptiveRegion):
             fields["stamps"] = ffi.from_buffer("uint8_t[]", region.stamps)
@@ -418,7 +419,7 @@ class Handover:
         """Let the engine continue the hold times."""
         times = self.engine.hold
         for hold in self.native.holds[0 : self.native.hold_count]:
-            if hold.is_copy:
+            if hold.stays_in_c:
                 continue
             times.applied(hold.waiter, now)  # the thread has mapped any page for which the engine woke it
             times.granted(hold.waiter, key_of(hold.region, hold.page), now)

@@ -83,6 +83,8 @@ _FREE_PAUSE_NS = 1_000_000
 #: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
 #: a manager that never sleeps would keep that thread from running.
 _MAPPING_PAUSE_NS = 40_000
+#: The largest page whose trailing zeros the short path omits (`DSM_FEW_BYTES`).
+_MAX_TRIMMED_BYTES = 16 << 10
 #: Bounds for the size at which a spilling node starts a savepoint.
 _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 
@@ -91,7 +93,10 @@ CallHandler = Callable[[int, int, int, int, int, int, int], None]
 
 
 def _padded(payload: memoryview, size: int) -> memoryview:
-    return payload if len(payload) >= size else memoryview(payload.tobytes().ljust(size, b"\0"))
+    """Restore the trailing zeros that the short path omits from a small page."""
+    if len(payload) < size <= _MAX_TRIMMED_BYTES:
+        return memoryview(payload.tobytes().ljust(size, b"\0"))
+    return payload
 
 
 class MemoryGate(Protocol):
@@ -380,7 +385,7 @@ class PageDriver:
 
     def _install(self, message: Message, payload: memoryview) -> None:
         """Write pages into their frames and let the engine grant access."""
-        if message.count == 1 and message.region in self.frames:  # C omits a page's trailing zeros
+        if message.count == 1 and message.region in self.frames:
             payload = _padded(payload, self.frames[message.region].page_size)
         frames = self._frames_of(message, len(payload))
         if frames is None:

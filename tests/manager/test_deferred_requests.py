@@ -293,7 +293,7 @@ def test_occasional_failures_do_not_end_the_last_turns_after_the_childs_faults(p
 def update_in_place(pair, steps, root_reads=1, is_child_first=True):
     """Both nodes read page 0 in odd steps, and read and then write it in even ones.
 
-    Return in how many steps the child could write at once, and the root had to wait for a read.
+    Return in how many steps the child could write immediately, and the root had to wait for a read.
     """
     ready = stalls = 0
     for _ in range(steps):
