@@ -26,7 +26,7 @@
 #define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
 #define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
 #define LAST_RETRY 8192     /* ... to this one */
-#define MOST_STALL_NS 75000 /* for the child to wait for its turn, or the root to compute after its own */
+#define MOST_STALL_NS 75000 /* a turn fails if the child waits longer for it, or the root computes longer after it */
 #define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
 /* With a distant deadline, the manager need not set its timer in every step.  So deferrals may last longer, by
@@ -39,8 +39,8 @@ typedef struct dsm_planned_run run_t;
 /* When a run that both nodes write is requested.  Other runs are requested early only in the first stage. */
 enum stage {
   AT_BARRIER,
-  AFTER_READ,  /* the child's upgrade follows the root's first read, and the root's request follows that */
-  AFTER_FAULT, /* the root's request follows the child's fault */
+  AFTER_READ,  /* the child gets the page after the root's first read; the root then asks for it back */
+  AFTER_FAULT, /* the child gets the page with a fault; the root then asks for it back */
   NEVER_EARLY,
 };
 

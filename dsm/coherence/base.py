@@ -73,10 +73,10 @@ class EngineBase(abc.ABC):
         #: path.
         self.changed: set[int] = set()
         self.last_token = 0
-        #: Pages of prefetch plans that arrived after the engine had adopted their requests.
-        self.pages_planned = 0
         #: The last request number that was assigned.
         self.last_request = 0
+        #: Pages of prefetch plans that arrived after the engine had adopted their requests.
+        self.pages_planned = 0
 
     def next_request(self) -> int:
         """Return a request number that is not in use."""
