@@ -430,7 +430,16 @@ def _enqueue(transaction: DirectoryTransaction | CopySearch, message: Message, p
 class Holder:
     """Sends or drops the pages of this node when a directory requests it."""
 
-    __slots__ = ("deadline", "directory", "lowering", "pending", "region", "requester", "stamp")
+    __slots__ = (
+        "_lowered_pages",
+        "deadline",
+        "directory",
+        "lowering",
+        "postponed",
+        "region",
+        "requester",
+        "stamp",
+    )
 
     #: States in which this node's copy can replace a page whose owner died.
     surviving = _READABLE
@@ -439,11 +448,12 @@ class Holder:
         self.region = region
         self.requester = requester
         self.directory = directory
-        #: Revocations that have not been answered yet.  Those that have started come first, then the others
-        #: in order of arrival.
-        self.pending: list[Revocation] = []
-        #: Token of a `Lower` -> the revocation that is waiting for it.
+        #: Revocations that have not started yet, in order of arrival.
+        self.postponed: list[Revocation] = []
+        #: Token of a `Lower` -> the revocation that is waiting for it.  There can be thousands.
         self.lowering: dict[int, Revocation] = {}
+        #: The pages of these revocations, which never overlap.
+        self._lowered_pages: set[int] = set()
         #: When to retry revocations that are waiting for a hold time; None if there are none.
         self.deadline: int | None = None
         #: The `value` of DATA messages; 0 without replicas.
@@ -453,15 +463,24 @@ class Holder:
         """Return the handlers of the messages to a holder."""
         return {Kind.FETCH: self.revoke, Kind.INVALIDATE: self.revoke, Kind.LOCATE: self.locate}
 
+    @property
+    def pending(self) -> list[Revocation]:
+        """The revocations that have not been answered yet."""
+        return [*self.lowering.values(), *self.postponed]
+
     def revoke(self, message: Message) -> None:
         """Send pages to a requester (FETCH) or drop the copies (INVALIDATE), as soon as that is allowed."""
         revocation = Revocation(message)
-        if self.pending and any(revocation.overlaps(other) for other in self.pending):
+        if self._follows_another(revocation) or self._must_wait(message):
             self._postpone(revocation)
-        elif not self._must_wait(message):
-            self._start(revocation)
         else:
-            self._postpone(revocation)
+            self._start(revocation)
+
+    def _follows_another(self, revocation: Revocation) -> bool:
+        """Return whether an earlier revocation of some of these pages is still open (ordering rule 76)."""
+        if self._lowered_pages and not self._lowered_pages.isdisjoint(revocation.pages):
+            return True
+        return bool(self.postponed) and any(map(revocation.overlaps, self.postponed))
 
     def _postpone(self, revocation: Revocation) -> None:
         """Queue a revocation.  Split a read-ahead at pins, so that a pin delays only its own pages."""
@@ -470,7 +489,7 @@ class Holder:
         pins = self.region.pins if message.flags & _SPECULATIVE else ()
         cuts = sorted({edge for pin in pins for edge in pin[:2] if page < edge < end})
         if not cuts:
-            self.pending.append(revocation)
+            self.postponed.append(revocation)
             return
         for low, high in itertools.pairwise((page, *cuts, end)):
             self.revoke(replace(message, page=low, count=high - low))
@@ -543,7 +562,7 @@ class Holder:
         page, count = revocation.page, revocation.count
         level = _LEVEL_READ if message.kind == _FETCH and not message.flags & _WRITE else _LEVEL_NONE
         revocation.started = True
-        self.pending.append(revocation)
+        self._lowered_pages.update(revocation.pages)
         if self.requester.bulks.active:
             self.requester.bulks.rewind(page, count)
         token = region.engine.next_token(region)
@@ -573,7 +592,7 @@ class Holder:
     def lowered(self, token: int) -> None:
         """Answer a revocation after every worker of this node has lost access."""
         revocation = self.lowering.pop(token)
-        self.pending.remove(revocation)
+        self._lowered_pages.difference_update(revocation.pages)
         region = self.region
         message = revocation.message
         page, count = revocation.page, revocation.count
@@ -611,18 +630,9 @@ class Holder:
         if self.deadline is not None:
             self.deadline = None
             self.region.engine.held_back.discard(self.region.number)
-        if not self.pending:
-            return
-        waiting = [revocation for revocation in self.pending if not revocation.started]
-        # Started revocations stay in front, because later ones for the same pages must wait for them.
-        self.pending = [revocation for revocation in self.pending if revocation.started]
-        for revocation in waiting:
-            if any(revocation.overlaps(other) for other in self.pending) or self._must_wait(
-                revocation.message
-            ):
-                self._postpone(revocation)
-            else:
-                self._start(revocation)
+        postponed, self.postponed = self.postponed, []
+        for revocation in postponed:
+            self.revoke(revocation.message)
 
     def recheck_soon(self) -> None:
         """Bring `deadline` forward to at most `_POLL_NS` from now."""
@@ -635,24 +645,23 @@ class Holder:
     def directory_lost(self, node: int) -> None:
         """Drop the revocations that a dead directory node requested, unless they have started."""
         directory = self.region.placement.directory
-        kept = [each for each in self.pending if each.started or directory(each.page) != node]
-        if len(kept) != len(self.pending):
-            self.pending = kept
+        kept = [each for each in self.postponed if directory(each.page) != node]
+        if len(kept) != len(self.postponed):
+            self.postponed = kept
             self.region.engine.resume_later(self.region)
 
     def withdraw(self, page: int, count: int) -> bool:
         """Drop the revocation of these pages for a dead requester; return False if it has started."""
         kept = [
             each
-            for each in self.pending
-            if each.started
-            or each.message.flags & _SPECULATIVE
+            for each in self.postponed
+            if each.message.flags & _SPECULATIVE
             or each.page >= page + count
             or page >= each.page + each.count
         ]
-        if len(kept) == len(self.pending):
+        if len(kept) == len(self.postponed):
             return False
-        self.pending = kept
+        self.postponed = kept
         self.region.engine.resume_later(self.region)
         return True
 

@@ -123,6 +123,11 @@ class Revocation:
         #: True once the workers are losing access; `Holder.lowered` then completes the revocation.
         self.started = False
 
+    @property
+    def pages(self) -> range:
+        """The pages to send or drop."""
+        return range(self.page, self.page + self.count)
+
     def overlaps(self, other: Revocation) -> bool:
         """Return whether the two revocations have a page in common."""
         return self.page < other.page + other.count and other.page < self.page + self.count

@@ -118,7 +118,7 @@ class SavepointedRegion(SavepointedBase):
         self.requester.abandon_requests()
         self.evictor.abandon_requests()
         self.directory.busy.clear()
-        self.holder.pending = [each for each in self.holder.pending if each.started]
+        self.holder.postponed.clear()
 
     def holdings(self) -> Iterator[tuple[Pages, Stamps]]:
         """Yield the pages with a valid frame (stamp 0), then the other pages of each archive."""

@@ -544,12 +544,10 @@ def no_hold(until, hold, page, count, now):
 # -- the order of revocations, grants and messages -----------------------------------------------------------
 
 
-@mutant(76, breaks=Holder.revoke)
-def demands_out_of_order(revoke, holder, message):
+@mutant(76, breaks=Holder._follows_another)
+def demands_out_of_order(follows_another, holder, revocation):
     """A revocation overtakes an earlier one for the same page."""
-    pending, holder.pending = holder.pending, []
-    revoke(holder, message)
-    holder.pending = pending + holder.pending
+    return False
 
 
 @mutant(breaks=Holder.is_pinned)
