@@ -16,7 +16,7 @@ the same run.
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
 `kernels`     eight patterns of sharing as whole programs, against MPI
 `columns`     workers that write their own columns of one matrix, two nodes against one
-`turns`       workers that update all pages of one array without synchronizing, two nodes against one
+`turns`       workers that update the same pages at the same time, two nodes against one
 `replicas`    releases and Jacobi's method with one backup, against none
 `watched`     a simulation that another node reads
 `dashboard`   a job while the dashboard watches it

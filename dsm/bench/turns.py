@@ -1,4 +1,4 @@
-"""Two workers update all pages of one `sequential` array at the same time: two nodes against one.
+"""Two workers update all pages of `sequential` arrays at the same time: two nodes against one.
 
 Each worker has its own columns, so the result is exact.  The two nodes must take turns, or relay the array.
 """
@@ -16,20 +16,25 @@ from dsm.errors import DSMError
 from dsm.testing import Cluster
 
 _SHAPE, _STEPS, _BATCH = (50_000, 32), 2000, 512
+_STENCIL_WIDTH = 3000
 
 
 def _turns(progress: Progress) -> Iterator[BenchRow]:
-    """Time updates of random rows, of whole columns, and of all columns between barriers."""
+    """Time updates of random rows, of whole columns, of all columns between barriers, and of a stencil."""
     with Cluster(nodes=2) as two, Cluster(nodes=1, workers=2) as one:
-        for pattern in ("random rows", "whole columns", "between barriers"):
+        for pattern in ("random rows", "whole columns", "between barriers", "stencil"):
             runs = [(_run(two, pattern), _run(one, pattern)) for _ in rounds(f"turns: {pattern}", progress)]
             values, floors = zip(*runs, strict=True)
-            target = None if pattern == "between barriers" else 6.0
+            target = None if pattern in ("between barriers", "stencil") else 6.0
             yield combine(f"turns, {pattern}: two nodes against one", "ms", values, floors, target=target)
 
 
 def _run(cluster: Cluster, pattern: str) -> float:
-    return float(max(cluster.all(_update, pattern, _SHAPE, _STEPS, timeout=120))) * 1000
+    if pattern == "stencil":
+        seconds = cluster.all(_smooth, (_SHAPE[0] // 50, _STENCIL_WIDTH), _STEPS // 20, timeout=120)
+    else:
+        seconds = cluster.all(_update, pattern, _SHAPE, _STEPS, timeout=120)
+    return float(max(seconds)) * 1000
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"turns": _turns}
@@ -65,4 +70,27 @@ def _update(node: Any, pattern: str, shape: tuple[int, int], steps: int) -> floa
     node.barrier()
     if node.rank == 0:
         node.destroy("turns")
+    return seconds
+
+
+def _smooth(node: Any, shape: tuple[int, int], steps: int) -> float:
+    """Like `_update`, for a stencil that is divided by columns.  All rows have the same values."""
+    old, new = node.array("old", shape), node.array("new", shape)
+    low, high = (1 + (shape[1] - 2) * rank // node.size for rank in (node.rank, node.rank + 1))
+    source, expected = np.arange(shape[1]) % 7, np.zeros(shape[1])
+    node.barrier()
+    start = time.perf_counter()
+    for _ in range(steps):
+        new[:, low:high] = (old[:, low - 1 : high - 1] + old[:, low + 1 : high + 1] + source[low:high]) / 2
+        node.barrier()
+        old, new = new, old
+    seconds = time.perf_counter() - start
+    for _ in range(steps):
+        expected[1:-1] = (expected[:-2] + expected[2:] + source[1:-1]) / 2
+    if (old[:, low:high] != expected[low:high]).any():
+        raise DSMError("the array differs from the one that numpy computes")
+    node.barrier()
+    if node.rank == 0:
+        node.destroy("old")
+        node.destroy("new")
     return seconds
