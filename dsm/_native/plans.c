@@ -8,7 +8,8 @@
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
  * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
- * Several nodes write to most pages of a *relayed* run in one step.  Each keeps it until its next synchronization call.
+ * Several nodes write to most pages of a *relayed* run in one step, so they take turns.  One of its pages serves as the
+ * *token*: the node that owns it fetches the rest, and keeps it until its next synchronization call.
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only steps with findings.
@@ -19,6 +20,8 @@
 #include <stdlib.h>
 
 #define WINDOW 32         /* requests in flight */
+#define RELAY_WINDOW 1024 /* pages in flight; if their owners alternate, more would overflow the directory's lists */
+#define MOST_REWINDS 16   /* in a step; after that, threads may be waiting for each other in these pages */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
@@ -58,6 +61,66 @@ struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kin
 static bool is_fetched(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
   if (run->kind == DSM_RUN_SHARED) return !run->write && plans->current->object != plans->early.round >> 32;
   return run->kind != DSM_RUN_IRREGULAR;
+}
+
+/* ---- relayed runs ---- */
+
+/* The page in the middle half of a run whose number has the most trailing zeros.  Nodes whose runs differ slightly
+ * still choose the same page. */
+static uint64_t token_of(const struct dsm_planned_run *run) {
+  uint64_t first = run->page + run->count / 4, page = run->page + run->count - run->count / 4 - 1;
+  while (page && (page & (page - 1)) >= first) page &= page - 1;
+  return page;
+}
+
+static void extend_turn(struct dsm_plans *plans, uint64_t now) {
+  struct dsm_short *path = plans->path;
+  uint64_t bytes = 0;
+  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
+    bytes += run->count * find_region(path, run->region)->page_size;
+  }
+  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
+}
+
+/* Defer other nodes' requests for the next step's relayed runs until this node's next call (serving.c).
+ * These requests may arrive before the step begins, while Python reads a report. */
+static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
+  uint32_t object = plans->grants[plans->begun_count].object, longest = 0;
+  const struct dsm_plan *plan = place_of(plans, object);
+  struct dsm_short *path = plans->path;
+  path->relayed_count = 0;
+  if (plan->object != object) return;
+  for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    const region_t *region = run->kind == DSM_RUN_RELAYED ? dsm_due_region(plans, run, plan->grant + 1) : NULL;
+    if (!region || path->relayed_count == LENGTH(path->relayed)) continue;
+    path->relayed[path->relayed_count++] =
+        (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
+    if (run->count <= 2 * (uint64_t)longest) continue; /* nodes must agree, although their runs' lengths differ */
+    longest = (uint32_t)run->count;
+    path->token = (message_t){.region = region->number, .page = token_of(run), .flags = PLANNED | WRITE};
+    /* If the only other node has the token, all requests can wait there, which saves a round trip. */
+    plans->needs_token = !region->has_two_nodes || permits(region->states[path->token.page], false);
+  }
+  extend_turn(plans, now);
+}
+
+/* If a thread lacks a page after all relayed runs were requested, another node has interrupted this one's turn.  Start
+ * again with the first of these runs, which the planner puts last. */
+static void rewind_relay(struct dsm_plans *plans) {
+  const struct dsm_plan *plan = plans->current;
+  if (plans->next_run < plan->run_count || plans->rewinds == MOST_REWINDS) return;
+  plans->rewinds++;
+  plans->needs_token = true;
+  while (plans->next_run && plan->runs[plans->next_run - 1].kind == DSM_RUN_RELAYED) plans->next_run--;
+}
+
+/* Return whether this node may request its relayed runs.  If not, request their token. */
+static bool take_turn(struct dsm_plans *plans) {
+  struct dsm_short *path = plans->path;
+  if (!path->relayed_count || !plans->needs_token) return true;
+  region_t *region = find_region(path, path->token.region);
+  if (!region->closed && dsm_ask_ahead(path, region, &path->token, path->token.page + 1)) dsm_drain(path);
+  return has_token(path);
 }
 
 /* ---- findings ---- */
@@ -139,12 +202,19 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t number, ui
   add_finding(plans, (struct dsm_finding){kind, number, page, count, write});
 }
 
-void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page) {
+void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page, bool write) {
   const region_t *region = find_region(plans->path, number);
   if (++plans->faults % (DSM_USES / 4) == 0) perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL);
   if (!plans->current || !region || page >= region->pages) return;
-  plans->is_overtaken |= plans->next_run < plans->current->run_count;
-  if (!(region->notes[page] & DSM_NOTE_PLANNED)) return;
+  if (plans->next_run < plans->current->run_count) {
+    const struct dsm_planned_run *next = &plans->current->runs[plans->next_run];
+    plans->is_overtaken[write] |= next->kind != DSM_RUN_RELAYED && (next->write || !write);
+  }
+  if (!(region->notes[page] & DSM_NOTE_PLANNED)) {
+    const message_t faulted = {.region = region->number, .page = page, .count = 1};
+    if (write && is_relayed(plans->path, &faulted)) rewind_relay(plans);
+    return;
+  }
   for (uint32_t i = 0; i < plans->current->run_count; i++) {
     struct dsm_planned_run *run = &plans->current->runs[i];
     if (!is_fetched(plans, run) || page - run->page >= run->count || due_region(plans, run) != region) continue;
@@ -188,25 +258,6 @@ static void end_step(struct dsm_plans *plans) {
 
 /* ---- requests ---- */
 
-/* Defer other nodes' requests for the next step's relayed runs until this node's next call (serving.c).
- * These requests may arrive before the step begins, while Python reads a report. */
-static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
-  uint32_t object = plans->grants[plans->begun_count].object;
-  const struct dsm_plan *plan = place_of(plans, object);
-  struct dsm_short *path = plans->path;
-  uint64_t bytes = 0;
-  path->relayed_count = 0;
-  if (plan->object != object) return;
-  for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    const region_t *region = run->kind == DSM_RUN_RELAYED ? dsm_due_region(plans, run, plan->grant + 1) : NULL;
-    if (!region || path->relayed_count == LENGTH(path->relayed)) continue;
-    path->relayed[path->relayed_count++] =
-        (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
-    bytes += run->count * region->page_size;
-  }
-  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
-}
-
 /* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
 static uint64_t timeout_of(const struct dsm_plans *plans) {
   return plans->timeout_ns * (1 + plans->due_runs / MANY_RUNS);
@@ -223,6 +274,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   /* A program with more objects than places must not pay for a report at each grant. */
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
+  plans->path->step = plans->path->step % UINT8_MAX + 1;
   plans->due_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (plan->grant % PROBE_INTERVAL == 0) run->probes |= DSM_PROBE_PIECES;
@@ -230,9 +282,9 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
     plans->is_urgent |= plan->grant < run->urgent_until;
     plans->due_runs += is_fetched(plans, run);
   }
-  plans->next_run = plans->finding_count = 0;
+  plans->next_run = plans->finding_count = plans->rewinds = 0;
   plans->next_page = 0;
-  plans->is_overtaken = false;
+  plans->is_overtaken[false] = plans->is_overtaken[true] = false;
   plans->is_urgent |= plans->due_runs >= MANY_RUNS;
   if (is_first) plans->deadline = now + timeout_of(plans); /* later grants must not prolong the wait */
 }
@@ -267,17 +319,23 @@ void dsm_begin_run(struct dsm_plans *plans, region_t *region, struct dsm_planned
   }
 }
 
+struct flight {
+  uint32_t requests, pages;
+};
+
 /* The requests of the current step that have no answer yet. */
-static uint32_t in_flight(const struct dsm_short *path) {
-  uint32_t count = 0;
+static struct flight in_flight(const struct dsm_short *path) {
+  struct flight flight = {0};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
-    count += request->asked.flags & PLANNED && !is_for_next_round(path, &request->asked);
+    if (!(request->asked.flags & PLANNED) || is_for_next_round(path, &request->asked)) continue;
+    flight.requests++;
+    flight.pages += request->asked.count;
   }
-  return count;
+  return flight;
 }
 
 /* Request further runs.  Returns whether the plan is complete. */
-static bool request_runs(struct dsm_plans *plans) {
+static bool request_runs(struct dsm_plans *plans, uint64_t now) {
   struct dsm_short *path = plans->path;
   while (plans->current && plans->next_run < plans->current->run_count) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
@@ -289,14 +347,17 @@ static bool request_runs(struct dsm_plans *plans) {
       plans->next_page = 0;
       continue;
     }
-    if (path->is_stuck || !has_room(path) || in_flight(path) >= WINDOW) return false;
+    const struct flight flight = in_flight(path);
+    if (path->is_stuck || !has_room(path) || flight.requests >= WINDOW) return false;
+    if (run->kind == DSM_RUN_RELAYED && (flight.pages >= RELAY_WINDOW || !take_turn(plans))) return false;
     const message_t pages = {.page = run->page + plans->next_page, .flags = run->write ? PLANNED | WRITE : PLANNED};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, run->page + run->count);
     plans->next_page = request ? request->asked.page + request->asked.count - run->page : run->count;
+    if (request && run->kind == DSM_RUN_RELAYED) extend_turn(plans, now);
     if (request && run->probes) probe(plans, region, run, &request->asked);
     dsm_drain(path);
   }
-  return !in_flight(path);
+  return !in_flight(path).requests;
 }
 
 /* ---- grants ---- */
@@ -333,11 +394,11 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
     } else {
       perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* they belong to no step */
       begin_step(plans, now);
-      request_runs(plans);
+      request_runs(plans, now);
     }
   }
   if (plans->report) return 0;
-  bool is_complete = request_runs(plans);
+  bool is_complete = request_runs(plans, now);
   if (!plans->grant_count) return 0;
   if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + timeout_of(plans);
   plans->pages_planned = plans->path->pages_planned;

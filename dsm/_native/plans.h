@@ -99,7 +99,9 @@ struct dsm_plans {
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
   uint32_t due_runs;        /* that the step requests */
-  bool is_overtaken;        /* a thread has faulted while runs of the step were waiting for their requests */
+  bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
+  bool needs_token;         /* before it requests the step's relayed runs */
+  uint32_t rewinds;         /* of these runs in this step */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */
@@ -129,7 +131,7 @@ void dsm_plans_resume(struct dsm_plans *plans);
 void dsm_plans_watch(struct dsm_plans *plans, struct dsm_short_region *region, const struct dsm_short_message *pages,
                      uint64_t window);
 /* A thread has faulted on a page. */
-void dsm_plans_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
+void dsm_plans_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page, bool write);
 /* Record a finding of the current step. */
 void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, uint64_t page, uint64_t count,
                      bool write);

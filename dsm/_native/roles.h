@@ -132,6 +132,18 @@ static inline bool transition(const struct dsm_short *path, region_t *region, ui
   return true;
 }
 
+static inline bool is_relayed(const struct dsm_short *path, const message_t *pages) {
+  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
+    if (overlap(run, pages)) return true;
+  }
+  return false;
+}
+
+/* Valid only while there are relayed runs. */
+static inline bool has_token(const struct dsm_short *path) {
+  return find_region(path, path->token.region)->states[path->token.page] == EXCLUSIVE;
+}
+
 /* ---- output ---- */
 
 /* True if the lists have room for everything that one event or message can add. */

@@ -3,7 +3,6 @@
  */
 #include "roles.h"
 
-#define RELAY_SAMPLES 63   /* pages that stand for a whole relayed run */
 #define WINDOW_CONFLICTS 4 /* the weight of a page from read-ahead, because the rest of its window moves uncounted */
 
 /* Remove the pages that have been served from the front of a request. */
@@ -206,6 +205,7 @@ static bool count_conflict(struct dsm_short *path, region_t *region, const messa
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (count_conflict(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
+  if (takes_all(asked)) memset(region->taken + asked->page, path->step, asked->count);
   if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
@@ -231,20 +231,11 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-/* True if the request is for a relayed run, and this node has most of the step's relayed pages.  One decision for all
- * runs keeps two nodes from waiting for each other. */
-static bool keeps_run(const struct dsm_short *path, const message_t *request) {
-  bool is_relayed = false;
-  uint64_t owned = 0, total = 0;
-  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
-    const uint8_t *states = find_region(path, run->region)->states + run->page;
-    for (uint64_t i = 0; i < RELAY_SAMPLES; i++) {
-      if (states[i * run->count / RELAY_SAMPLES] == EXCLUSIVE) owned += run->count;
-    }
-    total += (uint64_t)run->count * RELAY_SAMPLES;
-    is_relayed |= overlap(run, request);
-  }
-  return is_relayed && 2 * owned > total;
+/* True if the request is for a relayed run, and it is this node's turn.  It does not keep read-only copies, because its
+ * own upgrade would wait behind the request. */
+static bool keeps_run(const struct dsm_short *path, const region_t *region, const message_t *request) {
+  return is_relayed(path, request) && has_token(path) &&
+         !memchr(region->states + request->page, SHARED, request->count);
 }
 
 /* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
@@ -253,7 +244,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   /* A child that arrives first may already name the round after this node's next one. */
   bool is_early = is_for_next_round(path, request) || request->value == path->next_round + 1;
   uint64_t until = request->value == STANDING ? path->stand_until : is_early * path->defer_until;
-  if (path->now < path->relay_until && keeps_run(path, request)) until = MAX(until, path->relay_until);
+  if (path->now < path->relay_until && keeps_run(path, region, request)) until = MAX(until, path->relay_until);
   path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
   for (uint64_t page = request->page; page < request->page + request->count; page++) {

@@ -34,7 +34,7 @@ void dsm_short_remove(struct dsm_short *path, region_t *region) {
 
 void dsm_short_reset(struct dsm_short *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
-  path->hold_count = path->inbox_count = path->relayed_count = 0;
+  path->hold_count = path->inbox_count = 0;
   path->deadline = path->defer_until = path->stand_until = 0;
   path->is_stuck = false;
 }

@@ -31,6 +31,7 @@ struct dsm_short_region {
   bool closed;    /* the engine has reserved all pages */
   bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
+  uint8_t *taken; /* the `step` in which another node last took each page for writing */
   /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under the single-writer protocol. */
   uint8_t *states, *counters[3], *twinned, *grouped;
   uint16_t *owners, *homes;
@@ -184,6 +185,11 @@ struct dsm_short {
   uint64_t last_token;
   uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
   bool was_asked_early; /* another node has sent an early request for that round */
+  uint8_t step;         /* counts the steps of all plans, and is never 0 once one has begun */
+  /* While this node owns the page `token`, requests for the pages in `relayed` wait until `relay_until` (plans.c). */
+  uint32_t relayed_count;
+  struct dsm_short_message relayed[8], token;
+  uint64_t relay_until;
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
       bytes_out;
@@ -192,10 +198,8 @@ struct dsm_short {
   uint64_t deadline;    /* when to call dsm_short_tick; 0: never */
   uint64_t defer_until; /* until then, early requests for `next_round` and the round after it wait (early.c) */
   uint64_t stand_until; /* the same for standing requests (migration.c) */
-  uint64_t relay_until; /* the same for all requests for the pages in `relayed` (plans.c) */
   bool is_stuck;        /* the first message that is not waiting for anything needs the engine */
-  uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count, relayed_count;
-  struct dsm_short_message relayed[8];
+  uint32_t request_count, wait_count, transaction_count, revocation_count, hold_count, inbox_count;
   struct dsm_request requests[256];
   struct dsm_fault_wait waits[32];
   struct dsm_transaction transactions[256];

@@ -253,7 +253,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
     return false;
   }
   /* By now, the page has lost DSM_NOTE_PLANNED if the fault had to request it. */
-  dsm_plans_faulted(io->plans, event->object, event->a);
+  dsm_plans_faulted(io->plans, event->object, event->a, write);
   dsm_early_faulted(io->plans, event->object, event->a);
   return true;
 }

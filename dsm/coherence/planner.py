@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import chain
 from typing import NamedTuple
@@ -44,6 +44,8 @@ _GAP_RATIO = 1.5
 _WHOLE_PAGES = 64
 #: A run is relayed once two steps have each lost `_RELAY_PAGES` of its pages, and 1/`_RELAY_SHARE` of them.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
+#: The share for scattered writes.  Two nodes then move at most three times the pages that they need.
+_SCATTERED_RELAY_SHARE = 6
 #: A relayed run includes gaps of up to this many pages.
 _RELAY_GAP_PAGES = 16
 #: Maximum number of relayed runs with the same period and phase.
@@ -191,6 +193,18 @@ class AccessSet:
         ends = {bisect_right(self._edges, start) for start in (self & other)._edges[::2]}
         return AccessSet(edge for end in sorted(ends) for edge in self._edges[end - 1 : end + 1])
 
+    def runs_covered_by(self, other: AccessSet, share: int) -> AccessSet:
+        """Return the runs of which `other` has at least `_RELAY_PAGES` pages, and 1/`share` of all."""
+        runs = self.runs_touching(other)
+        return AccessSet.of(
+            run for run in runs if len(other & AccessSet.of([run])) >= max(_RELAY_PAGES, run.pages // share)
+        )
+
+    def of_kinds(self, reads: bool, writes: bool) -> AccessSet:
+        """Return the reads, the writes, or both."""
+        first_read = bisect_left(self._edges, _READ)
+        return AccessSet(self._edges[0 if writes else first_read : None if reads else first_read])
+
     def with_reads(self) -> AccessSet:
         """Add a read for each write."""
         return self | self._implied_reads()
@@ -212,6 +226,21 @@ def _add(sets: dict[tuple[int, int], AccessSet], timing: tuple[int, int], access
         sets[timing] = sets.get(timing, _NOTHING) | accesses
 
 
+def _due(grant: int, *parts: dict[tuple[int, int], AccessSet]) -> AccessSet:
+    """Return the accesses that these parts of a plan have for a grant."""
+    due = _NOTHING
+    for part in parts:
+        for (period, phase), accesses in part.items():
+            if grant % period == phase:
+                due |= accesses
+    return due
+
+
+def _recent(steps: dict[int, AccessSet], grant: int) -> dict[int, AccessSet]:
+    """Return the steps that began at most two of the longest periods before this grant."""
+    return {old: it for old, it in steps.items() if 0 < grant - old <= 2 * MAX_PERIOD}
+
+
 class Planner:
     """The plan of one synchronization object on one node."""
 
@@ -222,8 +251,8 @@ class Planner:
         self._shared: dict[tuple[int, int], AccessSet] = {}
         self._irregular: dict[tuple[int, int], AccessSet] = {}
         self._relayed: dict[tuple[int, int], AccessSet] = {}
-        #: The runs that a step has lost, and its grant.  They are relayed if another step soon loses them.
-        self._lost, self._lost_at = _NOTHING, 0
+        #: Grant -> the runs that its step has lost.  They are relayed if another step soon loses them.
+        self._lost: dict[int, AccessSet] = {}
         #: Before this grant, C reports only unused pages.
         self.quiet_until = 0
         #: The accesses that must not be planned with a period and phase again.
@@ -237,7 +266,12 @@ class Planner:
         self._pause = _MAX_REPORTS
 
     def learn(
-        self, grant: int, used: AccessSet, unused: AccessSet, is_overtaken: bool = False
+        self,
+        grant: int,
+        used: AccessSet,
+        unused: AccessSet,
+        is_overtaken: Sequence[bool] = (False, False),
+        taken: AccessSet = _NOTHING,
     ) -> list[Access]:
         """Adjust the plan to what happened in one step.
 
@@ -250,8 +284,10 @@ class Planner:
         unused
             Pages that the plan fetched in vain.
         is_overtaken
-            True if a thread faulted before the plan had requested all its runs.  Planned pages in `used`
-            then need not have been lost.
+            For reads and for writes: whether a thread faulted before the plan had requested all such runs.
+            Planned pages in `used` then need not have been lost.
+        taken
+            Among scattered writes, the pages that another node has taken for writing during the step.
 
         Returns
         -------
@@ -259,15 +295,13 @@ class Planner:
             Contested pages: another node takes them away within the step or at irregular times, so no plan
             can avoid their faults.
         """
-        due = [(period, phase) for period, phase in self.plan if grant % period == phase]
-        planned = relayed = _NOTHING
-        for timing in due if is_overtaken else ():
-            used -= self.plan[timing].with_reads()
+        if any(is_overtaken):
+            used -= _due(grant, self.plan).with_reads().of_kinds(*is_overtaken) - taken
+        new_relays, relayed = self._find_relays(grant, used, taken), _NOTHING
+        due = sorted((period, phase) for period, phase in self.plan if grant % period == phase)
         for timing in due:
-            relayed |= self._relay(grant, timing, used, unused)
-        for timing in due:
-            planned |= self.plan[timing]
-        planned = planned.with_reads()
+            relayed |= self._relay(grant, timing, used, unused, new_relays)
+        planned = _due(grant, self.plan).with_reads()
         contested = used.with_lengths(1, _CONTESTED_PAGES) & planned
         planned |= relayed.with_reads()
         if grant >= self._forget_at:
@@ -278,7 +312,7 @@ class Planner:
             self._reject(timing, unused | contested)
         self._pace(grant)
         lacked = (used.without_implied_reads().bridged() - planned).without_implied_reads()
-        self._history = {old: it for old, it in self._history.items() if 0 < grant - old <= 2 * MAX_PERIOD}
+        self._history = _recent(self._history, grant)
         self._history[grant] = lacked
         unplanned = lacked and self._add_repeats(grant, lacked)
         irregular = unplanned and self._count_misses(unplanned)
@@ -299,35 +333,43 @@ class Planner:
         return [dict(part) for part in (self.plan, self._shared, self._irregular, self._relayed)]
 
     def runs(self) -> list[Run]:
-        """Return the plan, with the writes first."""
+        """Return the plan: first the writes, and last the relayed runs, which may have to wait."""
         runs = [
             Run._make((*row, *timing, kind))
             for kind, part in zip(RunKind, self.parts(), strict=True)
             for timing, accesses in part.items()
             for row in accesses.rows()
         ]
-        return sorted(runs, key=lambda run: not run.write)[:_MAX_RUNS]
+        return sorted(runs, key=lambda run: (run.kind is RunKind.RELAYED, not run.write))[:_MAX_RUNS]
 
-    def _relay(self, grant: int, timing: tuple[int, int], used: AccessSet, unused: AccessSet) -> AccessSet:
-        """Relay the long runs whose planned pages were fetched again; return the timing's relayed runs."""
+    def _find_relays(self, grant: int, used: AccessSet, taken: AccessSet) -> AccessSet:
+        """Return the long runs that other nodes have also written in this step and in a recent one."""
+        if len(used) < _RELAY_PAGES:
+            return _NOTHING
+        planned = _due(grant, self.plan, self._shared, self._relayed)
+        written = (planned | used).write_spans().with_lengths(_RELAY_PAGES)
+        lost = written.runs_covered_by(planned & used, _RELAY_SHARE)
+        lost |= written.runs_covered_by(taken & used, _SCATTERED_RELAY_SHARE)
+        self._lost = _recent(self._lost, grant)
+        found = _NOTHING
+        for earlier, runs in reversed(self._lost.items()):
+            again, period = lost.runs_touching(runs) - found, grant - earlier
+            if again - again.runs_touching(planned) and period <= MAX_PERIOD:
+                _add(self.plan, (period, grant % period), again)
+            found |= again
+        self._lost[grant] = lost
+        return found
+
+    def _relay(
+        self, grant: int, timing: tuple[int, int], used: AccessSet, unused: AccessSet, new: AccessSet
+    ) -> AccessSet:
+        """Revise the relayed runs of a timing, add those among `new` that it has planned, and return all."""
         relayed = self._relayed.get(timing, _NOTHING)
-        if not relayed and len(used) < _RELAY_PAGES:
+        if not relayed and not new:
             return relayed
         relayed &= (relayed - unused).write_spans()
         planned = self.plan[timing] | self._shared.get(timing, _NOTHING) | relayed
-        lost = planned & used
-        written = (planned | used).write_spans()
-        relayed = written.runs_touching(relayed)
-        if len(lost) >= _RELAY_PAGES:
-            spans = AccessSet.of(
-                span
-                for span in written.with_lengths(_RELAY_PAGES)
-                if len(lost & AccessSet.of([span])) >= max(_RELAY_PAGES, span.pages // _RELAY_SHARE)
-            )
-            if 0 < grant - self._lost_at <= 2 * MAX_PERIOD:
-                relayed |= spans.runs_touching(self._lost)
-            if spans:
-                self._lost, self._lost_at = spans, grant
+        relayed = (planned | used).write_spans().runs_touching(relayed) | new.runs_touching(planned)
         longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
         relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
         if not relayed:
@@ -339,18 +381,15 @@ class Planner:
             relayed |= self._relayed.get(timing, _NOTHING)
         # Other requests for these pages would break the run apart.
         for part in self.plan, self._shared, self._irregular, self._relayed:
-            for other in part if timing[0] == 1 else part.keys() & {timing}:
-                part[other] -= relayed.with_reads()
+            for period, phase in part:
+                if period % timing[0] == 0 and phase % timing[0] == timing[1]:
+                    part[period, phase] -= relayed.with_reads()
         self._relayed[timing] = relayed
         return relayed
 
     def _needs(self, grant: int) -> AccessSet:
         """Return the accesses that a recent step lacked, or that the plan has for it."""
-        needs = self._history.get(grant, _NOTHING)
-        for (period, phase), accesses in chain(self.plan.items(), self._relayed.items()):
-            if grant % period == phase:
-                needs |= accesses
-        return needs
+        return self._history.get(grant, _NOTHING) | _due(grant, self.plan, self._relayed)
 
     def _set_aside(self, timing: tuple[int, int], contested: AccessSet, unused: AccessSet) -> None:
         """Turn the contested pages of a timing into shared runs, and drop the unused ones."""

@@ -24,6 +24,7 @@ from dsm.coherence import writeahead
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.copysets import INLINE_NODES
 from dsm.coherence.engine import AnyRegion, Engine
+from dsm.coherence.eviction import true_runs
 from dsm.coherence.hold import key_of, page_of
 from dsm.coherence.messages import Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
@@ -61,17 +62,19 @@ Ranges = set[tuple[int, int]]
 class Reservations:
     """The pages of one region that C must leave to the engine."""
 
-    __slots__ = ("_busy", "_members", "_pins", "counters", "native", "notes", "region")
+    __slots__ = ("_busy", "_members", "_pins", "counters", "native", "notes", "region", "taken")
 
     def __init__(self, region: AnyRegion, info: RegionInfo) -> None:
         self.region = region
         #: Why each page is reserved, and other notes (short.h).  Untouched pages need no memory.
         self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
+        #: The step in which another node last took each page for writing.
+        self.taken = np.zeros(info.pages, np.uint8)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
         table, home = region.table, info.options.home
         members = [home] if isinstance(home, int) and len(info.members) > 1 else list(info.members)
-        arrays = {"notes": self.notes, "states": table.state}
+        arrays = {"notes": self.notes, "taken": self.taken.data, "states": table.state}
         self.counters = table.faults_read, table.faults_write, table.versions
         self._members = np.array(members, np.uint16).data
         nodes = {"owners": table.owner, "members": self._members}
@@ -157,7 +160,7 @@ class Handover:
                 "loan_bytes": LOAN_MIN_BYTES,
             },
         )
-        self.plans = PlanTable(self.native, self._note)
+        self.plans = PlanTable(self.native, self._note, self._taken)
         self._records = memoryview(ffi.buffer(self.native.records))
         self.regions: dict[int, Reservations] = {}
         #: How often Python has given advice, plus the number of messages that the engine has adopted.
@@ -191,6 +194,11 @@ class Handover:
     def _note(self, region: int, page: int, count: int, bit: int, on: bool) -> None:
         if region in self.regions:
             lib.dsm_short_note(self.regions[region].native, page, count, bit, on)
+
+    def _taken(self, region: int, page: int, count: int) -> list[tuple[int, int]]:
+        if region not in self.regions:
+            return []
+        return true_runs(page, self.regions[region].taken[page : page + count] == self.native.step)
 
     # -- from the engine to C ----------------------------------------------------------------------------
 

@@ -29,6 +29,8 @@ _FEW_RUNS, _RUNS_PER_CHANGE = 64, 4
 _MAX_TAIL = 64
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
+#: Writes are scattered if they form this many runs.  Otherwise, only read-ahead may have taken their pages.
+_SCATTERED_RUNS = 256
 
 
 def _first_probes(run: Run, known: AccessSet) -> int:
@@ -48,15 +50,23 @@ class PlanTable:
         The node's `struct dsm_short`.
     note
         Sets or clears a bit in the notes of pages: ``note(region, page, count, bit, on)``.
+    taken
+        Returns the runs that other nodes have taken for writing in this step: ``taken(region, page, count)``.
     """
 
-    def __init__(self, path: Any, note: Callable[[int, int, int, int, bool], None]) -> None:
+    def __init__(
+        self,
+        path: Any,
+        note: Callable[[int, int, int, int, bool], None],
+        taken: Callable[[int, int, int], list[tuple[int, int]]],
+    ) -> None:
         #: The `struct dsm_plans`.
         self.native = ffi.new(
             "struct dsm_plans *",
             {"path": path, "timeout_ns": PLAN_TIMEOUT_NS, "deferral_ns": PLAN_DEFERRAL_NS},
         )
         self._note = note
+        self._taken = taken
         self._findings = memoryview(ffi.buffer(self.native.findings))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
         self._entries: dict[int, tuple[int, Planner, Any]] = {}
@@ -84,7 +94,8 @@ class PlanTable:
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
         before = planner.parts()
-        for access in planner.learn(plan.grant, used, unused, native.is_overtaken)[-_MAX_CONTESTED:]:
+        taken = self._taken_among(used) if len(found[0]) >= _SCATTERED_RUNS else AccessSet()
+        for access in planner.learn(plan.grant, used, unused, native.is_overtaken, taken)[-_MAX_CONTESTED:]:
             self._contest(access)
         groups = list(used.bridged().with_lengths(_LONG_RUN))
         for access in groups[-_MAX_GROUPS:]:
@@ -94,6 +105,16 @@ class PlanTable:
             self.install(plan, planner, has_changed=bool(groups or unused) and not is_minor)
         plan.quiet_until = planner.quiet_until
         native.report = ffi.NULL
+
+    def _taken_among(self, used: AccessSet) -> AccessSet:
+        """Return the pages that other nodes have taken from the spans in which the writes are scattered."""
+        spans = used.write_spans().with_lengths(_SCATTERED_RUNS)
+        return AccessSet.of(
+            (span.region, *run, True)
+            for span in spans
+            if len((used & AccessSet.of([span])).rows()) >= _SCATTERED_RUNS
+            for run in self._taken(*span[:3])
+        )
 
     def install(self, plan: Any, planner: Planner, has_changed: bool) -> None:
         """Replace a `struct dsm_plan` whose step has ended.  If the program has changed, probe every run."""

@@ -49,12 +49,38 @@ def update_cyclic_rows(node):
     return (matrix == expected[:, None]).all(), np.diff(faults)
 
 
-def test_round_robin_rows_are_relayed():
-    with Cluster(nodes=2, direct_copy=False) as cluster:
+@pytest.mark.parametrize("nodes", [2, 3, 4])
+def test_round_robin_rows_are_relayed(nodes):
+    with Cluster(nodes=nodes, direct_copy=False) as cluster:
         are_exact, faults = zip(*cluster.all(update_cyclic_rows, timeout=90), strict=True)
     assert all(are_exact)
-    # About 2400 without relaying.  `statistics` disturbs one step of each group.
+    # At least 2400 without relaying.  `statistics` disturbs one step of each group.
     assert min(sum(faults)) < 1000
+
+
+def smooth_columns(node, width):
+    """Return this rank's columns of a stencil's result, and the faults in each group of six steps."""
+    old, new = (node.array(name, (400, width), "i8") for name in ("old", "new"))
+    columns = 1 + np.array_split(np.arange(width - 2), node.size)[node.rank]
+    low, high, faults = columns[0], columns[-1] + 1, []
+    for _ in range(6):
+        faults.append(node.statistics().faults)
+        for _ in range(6):
+            new[:, low:high] = (old[:, low - 1 : high - 1] + old[:, low + 1 : high + 1] + columns) % 1000
+            node.barrier()
+            old, new = new, old
+    return old[::100, low:high].copy(), np.diff(faults)
+
+
+@pytest.mark.parametrize(("nodes", "width"), [(2, 3000), (2, 4000), (3, 3000)])
+def test_a_stencil_that_is_divided_by_columns_is_relayed(nodes, width):
+    with Cluster(nodes=nodes, direct_copy=False) as cluster:
+        parts, faults = zip(*cluster.all(smooth_columns, width, timeout=90), strict=True)
+    row = np.zeros(width, "i8")
+    for _ in range(36):
+        row[1:-1] = (row[:-2] + row[2:] + np.arange(1, width - 1)) % 1000
+    assert (np.hstack(parts) == row[1:-1]).all()
+    assert min(sum(faults)) < 700  # usually below 100, and several thousand without relaying
 
 
 def pass_a_flag(node, rounds):

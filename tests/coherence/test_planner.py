@@ -228,10 +228,40 @@ def test_losses_of_single_pages_relay_their_run():
     assert lose(Planner(), singles, 2) == list(writes(0, 400))
 
 
+def test_two_arrays_that_are_written_in_turn_are_both_relayed():
+    planner = Planner()
+    for grant in range(1, 9):
+        planner.learn(grant, writes(1000 * (grant % 2), 400), NOTHING)
+    for grant in 0, 1:
+        assert list(planned(planner, grant, RunKind.RELAYED)) == list(writes(1000 * grant, 400))
+        assert not planned(planner, grant)
+
+
+@pytest.mark.parametrize("period", [1, 2, MAX_PERIOD])
+@pytest.mark.parametrize(("taken_pages", "is_relayed"), [(2, True), (1, False)])
+def test_scattered_writes_that_other_nodes_take_are_relayed_at_once(period, taken_pages, is_relayed):
+    planner = Planner()
+    used, taken = (
+        AccessSet.of(Access(1, page, pages, True) for page in range(0, 4000, 10))
+        for pages in (5, taken_pages)
+    )
+    for grant in 1, 1 + period:
+        planner.learn(grant, used, NOTHING, taken=taken)
+    assert list(planned(planner, 1 + 2 * period, RunKind.RELAYED)) == list(writes(0, 3995)) * is_relayed
+
+
+@pytest.mark.parametrize(("is_overtaken", "is_relayed"), [((True, False), True), ((False, True), False)])
+def test_only_overtaken_writes_hide_the_loss_of_writes(is_overtaken, is_relayed):
+    planner = Planner()
+    lose(planner, SCATTERED, 1)
+    planner.learn(4, SCATTERED, NOTHING, is_overtaken)
+    assert bool(planned(planner, 0, RunKind.RELAYED)) == is_relayed
+
+
 def test_an_overtaken_plan_has_no_contested_pages():
     planner = Planner()
     run(planner, lambda grant: reads(0), range(1, 3))
-    assert not planner.learn(3, reads(0, 1), NOTHING, is_overtaken=True)
+    assert not planner.learn(3, reads(0, 1), NOTHING, is_overtaken=(True, False))
     assert planner.learn(4, reads(0, 1), NOTHING)
 
 

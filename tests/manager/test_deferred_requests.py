@@ -91,6 +91,7 @@ class Node:
         if write:
             lib.dsm_early_will_write(self.plans, REGION, page)
         assert lib.dsm_short_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
+        lib.dsm_plans_faulted(self.plans, REGION, page, write)
         lib.dsm_early_faulted(self.plans, REGION, page)
 
     def call(self, is_atomic=True):
@@ -402,6 +403,10 @@ def test_a_node_stops_waiting_for_a_much_slower_one(pair):
 # -- relayed runs --------------------------------------------------------------------------------------------
 
 
+#: The page of `start_relay` that decides whose turn it is.
+TOKEN = 4
+
+
 def start_relay(pair, *owners):
     """Give the first pages to these nodes, and begin a step in which both nodes relay all eight."""
     for page, node in enumerate(owners):
@@ -429,10 +434,41 @@ def test_a_relayed_run_moves_once_in_each_step(pair):
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_the_node_with_most_of_a_relayed_run_goes_first(pair, number):
+def test_the_node_with_the_token_goes_first(pair, number):
     first, second = pair.nodes[number], pair.nodes[1 - number]
-    start_relay(pair, *[second] * 3, *[first] * 5)
+    start_relay(pair, *[first if page == TOKEN else second for page in range(8)])
     assert has_run(first)
+
+
+def test_a_relayed_run_that_both_nodes_have_read_goes_to_one_and_moves_once(pair):
+    for page in range(8):
+        assert pair.nodes[page % 2].access(page, True) and pair.nodes[1 - page % 2].access(page, False)
+    pair.sent.clear()
+    start_relay(pair)
+    second, first = sorted(pair.nodes, key=has_run)
+    assert has_run(first) and Kind.DATA not in pair.sent
+    first.arrive()
+    assert has_run(second)
+
+
+def test_a_node_whose_turn_has_expired_gets_the_whole_run_in_a_later_turn(pair):
+    start_relay(pair, *[pair.child] * 8)
+    pair.settle(RELAY_NS)
+    assert has_run(pair.root)
+    for first, second in [(pair.child, pair.root), (pair.root, pair.child)] * 2:
+        first.access(0, True)
+        assert second.states[TOKEN] == State.EXCLUSIVE or has_run(first)
+        pair.settle(RELAY_NS)
+        assert has_run(first) and not first.is_waiting
+
+
+def test_a_node_stops_fetching_a_relayed_run_that_it_keeps_losing_in_one_step(pair):
+    start_relay(pair, *[pair.child] * 8)
+    for node in pair.nodes * 20:
+        pair.settle(RELAY_NS)
+        node.access(0, True)
+    pair.settle(RELAY_NS)
+    assert not any(map(has_run, pair.nodes))
 
 
 def test_nodes_that_each_have_one_relayed_run_do_not_wait_for_each_other(pair):

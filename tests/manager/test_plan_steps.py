@@ -62,7 +62,7 @@ def test_threads_wait_for_a_run_only_after_one_has_faulted_on_it():
     node = Reader()
     node.grant()
     assert lib.DSM_DO_RESUME in node.effects
-    lib.dsm_plans_faulted(node.plans, 1, 3)
+    lib.dsm_plans_faulted(node.plans, 1, 3, False)
     node.get_pages()
     node.lose_pages()
     node.grant()

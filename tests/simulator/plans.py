@@ -107,7 +107,7 @@ class PlanningNode(ShortNode):
             self.call_c(lib.dsm_early_will_write, self.plans, *what[1:3])
         is_taken = super()._offer_fault(what)
         if is_taken:
-            lib.dsm_plans_faulted(self.plans, *what[1:3])
+            lib.dsm_plans_faulted(self.plans, *what[1:4])
             lib.dsm_early_faulted(self.plans, *what[1:3])
         return is_taken
 
