@@ -100,7 +100,7 @@ UNAPPLIED_MAX_NS = 50_000_000
 PLAN_TIMEOUT_NS = 3_000_000
 #: A node defers an early request for at most this long after its threads have last arrived at a barrier.
 #: A thread also waits this long for the next page that it has announced.
-#: A node keeps relayed runs for this long per 4 MiB, and at most 25 times as long.
+#: A node keeps relayed runs for this long per 4 MiB after their arrival, and at most 25 times as long.
 PLAN_DEFERRAL_NS = 20_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.

@@ -198,6 +198,8 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   }
   perform(path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before new requests make the pages look planned */
 
+  /* Other nodes' writes remain concurrent with this step until the round is complete. */
+  if (plans->current && plans->current->object == barrier) path->stamp = plans->stamp;
   path->next_round = round_key(barrier, round + 1);
   path->defer_until = now + MIN(plans->deferral_ns, 3 * early->longest_ns + MARGIN_NS + early->calm_ns / CALM_SHARE);
   dsm_short_tick(path, now);

@@ -8,8 +8,8 @@
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
  * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
- * Several nodes write to most pages of a *relayed* run in one step, so they take turns.  One of its pages serves as the
- * *token*: the node that owns it fetches the rest, and keeps it until its next synchronization call.
+ * Several nodes write to most pages of a *relayed* run in one step.  The node that owns its *lead page* fetches the
+ * rest, and keeps the run until its next synchronization call.
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only steps with findings.
@@ -21,7 +21,9 @@
 
 #define WINDOW 32         /* requests in flight */
 #define RELAY_WINDOW 1024 /* pages in flight; if their owners alternate, more would overflow the directory's lists */
-#define MOST_REWINDS 16   /* in a step; after that, threads may be waiting for each other in these pages */
+/* Rewinds and requests for the lead page in one step.  The page may be lost, or threads may be waiting for each other.
+ */
+#define MOST_ATTEMPTS 32
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
@@ -65,62 +67,69 @@ static bool is_fetched(const struct dsm_plans *plans, const struct dsm_planned_r
 
 /* ---- relayed runs ---- */
 
-/* The page in the middle half of a run whose number has the most trailing zeros.  Nodes whose runs differ slightly
- * still choose the same page. */
-static uint64_t token_of(const struct dsm_planned_run *run) {
-  uint64_t first = run->page + run->count / 4, page = run->page + run->count - run->count / 4 - 1;
-  while (page && (page & (page - 1)) >= first) page &= page - 1;
-  return page;
-}
-
-static void extend_turn(struct dsm_plans *plans, uint64_t now) {
-  struct dsm_short *path = plans->path;
-  uint64_t bytes = 0;
-  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
-    bytes += run->count * find_region(path, run->region)->page_size;
+/* Bisect the region until a page lies in the middle half of the run.  So nodes whose runs differ slightly at the ends
+ * almost always choose the same page. */
+static uint64_t lead_page_of(const region_t *region, const struct dsm_planned_run *run) {
+  uint64_t first = run->page + run->count / 4, end = run->page + run->count - run->count / 4;
+  for (uint64_t low = 0, high = region->pages;;) {
+    uint64_t page = (low + high) / 2;
+    if (page < first) {
+      low = page;
+    } else if (page >= end) {
+      high = page;
+    } else {
+      return page;
+    }
   }
-  path->relay_until = now + plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
 }
 
 /* Defer other nodes' requests for the next step's relayed runs until this node's next call (serving.c).
  * These requests may arrive before the step begins, while Python reads a report. */
 static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
-  uint32_t object = plans->grants[plans->begun_count].object, longest = 0;
+  uint32_t object = plans->grants[plans->begun_count].object;
   const struct dsm_plan *plan = place_of(plans, object);
   struct dsm_short *path = plans->path;
+  uint64_t bytes = 0, lead_count = 0;
   path->relayed_count = 0;
   if (plan->object != object) return;
   for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     const region_t *region = run->kind == DSM_RUN_RELAYED ? dsm_due_region(plans, run, plan->grant + 1) : NULL;
-    if (!region || path->relayed_count == LENGTH(path->relayed)) continue;
+    if (!region || !run->count || path->relayed_count == LENGTH(path->relayed)) continue;
     path->relayed[path->relayed_count++] =
         (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
-    if (run->count <= 2 * (uint64_t)longest) continue; /* nodes must agree, although their runs' lengths differ */
-    longest = (uint32_t)run->count;
-    path->token = (message_t){.region = region->number, .page = token_of(run), .flags = PLANNED | WRITE};
-    /* If the only other node has the token, all requests can wait there, which saves a round trip. */
-    plans->needs_token = !region->has_two_nodes || permits(region->states[path->token.page], false);
+    bytes += run->count * region->page_size;
+    /* The runs' lengths differ between nodes, so a later run wins only if it is more than twice as long. */
+    if (run->count <= 2 * lead_count) continue;
+    lead_count = run->count;
+    path->lead = (message_t){.region = region->number, .page = lead_page_of(region, run), .flags = PLANNED | WRITE};
+    /* If the only other node has the lead page, all requests can wait there, which saves a round trip. */
+    plans->needs_lead = !region->has_two_nodes || permits(region->states[path->lead.page], false);
   }
-  extend_turn(plans, now);
+  path->relay_ns = plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
+  path->relay_until = now + path->relay_ns;
 }
 
-/* If a thread lacks a page after all relayed runs were requested, another node has interrupted this one's turn.  Start
+/* After all relayed runs were requested, a write fault on them shows that another node has taken them too soon.  Start
  * again with the first of these runs, which the planner puts last. */
 static void rewind_relay(struct dsm_plans *plans) {
   const struct dsm_plan *plan = plans->current;
-  if (plans->next_run < plan->run_count || plans->rewinds == MOST_REWINDS) return;
-  plans->rewinds++;
-  plans->needs_token = true;
+  if (plans->next_run < plan->run_count || plans->attempts >= MOST_ATTEMPTS) return;
+  plans->attempts++;
+  plans->needs_lead = true;
   while (plans->next_run && plan->runs[plans->next_run - 1].kind == DSM_RUN_RELAYED) plans->next_run--;
 }
 
-/* Return whether this node may request its relayed runs.  If not, request their token. */
-static bool take_turn(struct dsm_plans *plans) {
+/* Return whether this node may request its relayed runs.  If not, request their lead page. */
+static bool take_lead(struct dsm_plans *plans) {
   struct dsm_short *path = plans->path;
-  if (!path->relayed_count || !plans->needs_token) return true;
-  region_t *region = find_region(path, path->token.region);
-  if (!region->closed && dsm_ask_ahead(path, region, &path->token, path->token.page + 1)) dsm_drain(path);
-  return has_token(path);
+  if (!path->relayed_count || !plans->needs_lead) return true;
+  region_t *region = find_region(path, path->lead.region);
+  bool may_ask = !region->closed && plans->attempts < MOST_ATTEMPTS;
+  if (may_ask && dsm_ask_ahead(path, region, &path->lead, path->lead.page + 1)) {
+    plans->attempts++;
+    dsm_drain(path);
+  }
+  return has_lead(path);
 }
 
 /* ---- findings ---- */
@@ -274,7 +283,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   /* A program with more objects than places must not pay for a report at each grant. */
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
-  plans->path->step = plans->path->step % UINT8_MAX + 1;
+  plans->path->stamp = plans->stamp = plans->stamp % UINT8_MAX + 1;
   plans->due_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (plan->grant % PROBE_INTERVAL == 0) run->probes |= DSM_PROBE_PIECES;
@@ -282,7 +291,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
     plans->is_urgent |= plan->grant < run->urgent_until;
     plans->due_runs += is_fetched(plans, run);
   }
-  plans->next_run = plans->finding_count = plans->rewinds = 0;
+  plans->next_run = plans->finding_count = plans->attempts = 0;
   plans->next_page = 0;
   plans->is_overtaken[false] = plans->is_overtaken[true] = false;
   plans->is_urgent |= plans->due_runs >= MANY_RUNS;
@@ -335,7 +344,7 @@ static struct flight in_flight(const struct dsm_short *path) {
 }
 
 /* Request further runs.  Returns whether the plan is complete. */
-static bool request_runs(struct dsm_plans *plans, uint64_t now) {
+static bool request_runs(struct dsm_plans *plans) {
   struct dsm_short *path = plans->path;
   while (plans->current && plans->next_run < plans->current->run_count) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
@@ -349,11 +358,10 @@ static bool request_runs(struct dsm_plans *plans, uint64_t now) {
     }
     const struct flight flight = in_flight(path);
     if (path->is_stuck || !has_room(path) || flight.requests >= WINDOW) return false;
-    if (run->kind == DSM_RUN_RELAYED && (flight.pages >= RELAY_WINDOW || !take_turn(plans))) return false;
+    if (run->kind == DSM_RUN_RELAYED && (flight.pages >= RELAY_WINDOW || !take_lead(plans))) return false;
     const message_t pages = {.page = run->page + plans->next_page, .flags = run->write ? PLANNED | WRITE : PLANNED};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, run->page + run->count);
     plans->next_page = request ? request->asked.page + request->asked.count - run->page : run->count;
-    if (request && run->kind == DSM_RUN_RELAYED) extend_turn(plans, now);
     if (request && run->probes) probe(plans, region, run, &request->asked);
     dsm_drain(path);
   }
@@ -389,16 +397,17 @@ void dsm_plans_resume(struct dsm_plans *plans) {
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   while (!plans->report && plans->begun_count < plans->grant_count) {
     keep_relayed_runs(plans, now);
+    plans->path->stamp = 0;
     if (plans->current) {
       end_step(plans);
     } else {
       perform(plans->path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* they belong to no step */
       begin_step(plans, now);
-      request_runs(plans, now);
+      request_runs(plans);
     }
   }
   if (plans->report) return 0;
-  bool is_complete = request_runs(plans, now);
+  bool is_complete = request_runs(plans);
   if (!plans->grant_count) return 0;
   if (plans->pages_planned != plans->path->pages_planned) plans->deadline = now + timeout_of(plans);
   plans->pages_planned = plans->path->pages_planned;

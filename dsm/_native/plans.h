@@ -100,8 +100,9 @@ struct dsm_plans {
   bool is_urgent;           /* a plan that has begun has an urgent run */
   uint32_t due_runs;        /* that the step requests */
   bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
-  bool needs_token;         /* before it requests the step's relayed runs */
-  uint32_t rewinds;         /* of these runs in this step */
+  uint8_t stamp;            /* identifies the step in `taken`; from 1 to 255 */
+  bool needs_lead;          /* the node must own the lead page before it requests relayed runs */
+  uint32_t attempts;        /* to get the relayed runs in this step */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;
   uint64_t pages_planned, deadline; /* the progress that was last seen, and when the timeout ends */

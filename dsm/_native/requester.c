@@ -173,6 +173,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
     if (region->stamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
+      if (is_relayed(path, &pages)) path->relay_until = path->now + path->relay_ns;
       /* A plan must not hide false sharing from the page table. */
       uint32_t avoided = pages.flags & WRITE ? DSM_COUNT_WRITES : DSM_COUNT_READS;
       dsm_count(path, region, avoided, pages.page, pages.count);

@@ -140,8 +140,8 @@ static inline bool is_relayed(const struct dsm_short *path, const message_t *pag
 }
 
 /* Valid only while there are relayed runs. */
-static inline bool has_token(const struct dsm_short *path) {
-  return find_region(path, path->token.region)->states[path->token.page] == EXCLUSIVE;
+static inline bool has_lead(const struct dsm_short *path) {
+  return find_region(path, path->lead.region)->states[path->lead.page] == EXCLUSIVE;
 }
 
 /* ---- output ---- */

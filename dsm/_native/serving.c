@@ -205,7 +205,7 @@ static bool count_conflict(struct dsm_short *path, region_t *region, const messa
 static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
   if (count_conflict(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
-  if (takes_all(asked)) memset(region->taken + asked->page, path->step, asked->count);
+  if (takes_all(asked) && path->stamp) memset(region->taken + asked->page, path->stamp, asked->count);
   if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
@@ -231,11 +231,10 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-/* True if the request is for a relayed run, and it is this node's turn.  It does not keep read-only copies, because its
- * own upgrade would wait behind the request. */
+/* True if the request is for a relayed run, and this node has the lead page.  The node does not defer requests for its
+ * read-only copies, because its own upgrade would wait behind them. */
 static bool keeps_run(const struct dsm_short *path, const region_t *region, const message_t *request) {
-  return is_relayed(path, request) && has_token(path) &&
-         !memchr(region->states + request->page, SHARED, request->count);
+  return is_relayed(path, request) && has_lead(path) && !memchr(region->states + request->page, SHARED, request->count);
 }
 
 /* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,

@@ -99,7 +99,7 @@ void dsm_short_tick(struct dsm_short *path, uint64_t now) {
 
 void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
   path->trails[worker].calls++;
-  path->relayed_count = 0;
+  path->relayed_count = path->stamp = 0;
   for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
     if (request->value == STANDING) request->value = 0;
   }

@@ -31,7 +31,7 @@ struct dsm_short_region {
   bool closed;    /* the engine has reserved all pages */
   bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
-  uint8_t *taken; /* the `step` in which another node last took each page for writing */
+  uint8_t *taken; /* the `stamp` at which C last gave up each page for another node's write */
   /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under the single-writer protocol. */
   uint8_t *states, *counters[3], *twinned, *grouped;
   uint16_t *owners, *homes;
@@ -185,11 +185,12 @@ struct dsm_short {
   uint64_t last_token;
   uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
   bool was_asked_early; /* another node has sent an early request for that round */
-  uint8_t step;         /* counts the steps of all plans, and is never 0 once one has begun */
-  /* While this node owns the page `token`, requests for the pages in `relayed` wait until `relay_until` (plans.c). */
+  uint8_t stamp;        /* for `taken`, while other nodes' writes are concurrent with the current step; otherwise 0 */
+  /* While this node owns the page `lead`, requests for the pages in `relayed` wait until `relay_until` (plans.c).  That
+   * is `relay_ns` after the grant, or after the plan has last received some of these pages. */
   uint32_t relayed_count;
-  struct dsm_short_message relayed[8], token;
-  uint64_t relay_until;
+  struct dsm_short_message relayed[8], lead;
+  uint64_t relay_ns, relay_until;
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
       bytes_out;

@@ -29,6 +29,7 @@ struct dsm_short_io {
   struct dsm_discards *discards;
   uint32_t payloads;    /* long ones that are arriving */
   uint32_t quiet_steps; /* in a row without a plan, a fault or a message */
+  uint32_t granted_in;  /* the board's interval at the latest grant */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -277,6 +278,7 @@ static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, u
     if (dsm_plans_skip(io->plans, object)) return false;
     io->quiet_steps = 0;
   }
+  io->granted_in = *dsm_board_interval(hooks->board);
   bool is_withheld = dsm_plans_grant(io->plans, object, worker << SLOT_BITS | slot);
   if (is_withheld) {
     io->quiet_steps = 0;
@@ -411,5 +413,7 @@ uint32_t dsm_short_io_stop(struct dsm_short_io *io) {
   /* No work may start here.  Its frames would be queued after the wait's last flush, where Link.sending misses them. */
   poll_holds(io);
   io->payloads = io->command_count = 0; /* the engine repeats the commands */
+  /* on_call misses the calls that follow an event for Python. */
+  if (*dsm_board_interval(io->hooks.board) != io->granted_in) io->path->relayed_count = 0;
   return payloads;
 }

@@ -23,7 +23,7 @@ from dsm.coherence.hold import key_of
 from dsm.coherence.streams import close_narrow_gaps
 
 MAX_PERIOD = 8
-#: Maximum number of runs in a plan.
+#: Maximum number of runs in a plan, apart from relayed ones.
 _MAX_RUNS = 32768
 #: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
 _MAX_REPORTS = 4 * MAX_PERIOD
@@ -42,9 +42,9 @@ _GAP_PAGES = 4
 _GAP_RATIO = 1.5
 #: A run of at least this many pages repeats as a whole even if an earlier step skipped gaps of `_GAP_PAGES`.
 _WHOLE_PAGES = 64
-#: A run is relayed once two steps have each lost `_RELAY_PAGES` of its pages, and 1/`_RELAY_SHARE` of them.
+#: A planned run is relayed once two steps have each lost `_RELAY_PAGES` and 1/`_RELAY_SHARE` of its pages.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
-#: The share for scattered writes.  Two nodes then move at most three times the pages that they need.
+#: The share for scattered writes, which need no plan.  Two nodes then move at most thrice the needed pages.
 _SCATTERED_RELAY_SHARE = 6
 #: A relayed run includes gaps of up to this many pages.
 _RELAY_GAP_PAGES = 16
@@ -297,7 +297,8 @@ class Planner:
         """
         if any(is_overtaken):
             used -= _due(grant, self.plan).with_reads().of_kinds(*is_overtaken) - taken
-        new_relays, relayed = self._find_relays(grant, used, taken), _NOTHING
+        new_relays = self._plan_relays(grant, used, taken)
+        relayed = _NOTHING
         due = sorted((period, phase) for period, phase in self.plan if grant % period == phase)
         for timing in due:
             relayed |= self._relay(grant, timing, used, unused, new_relays)
@@ -340,10 +341,12 @@ class Planner:
             for timing, accesses in part.items()
             for row in accesses.rows()
         ]
-        return sorted(runs, key=lambda run: (run.kind is RunKind.RELAYED, not run.write))[:_MAX_RUNS]
+        others = sorted((it for it in runs if it.kind is not RunKind.RELAYED), key=lambda it: not it.write)
+        # Every node must find the lead page in the same run.
+        return others[:_MAX_RUNS] + sorted(it for it in runs if it.kind is RunKind.RELAYED)
 
-    def _find_relays(self, grant: int, used: AccessSet, taken: AccessSet) -> AccessSet:
-        """Return the long runs that other nodes have also written in this step and in a recent one."""
+    def _plan_relays(self, grant: int, used: AccessSet, taken: AccessSet) -> AccessSet:
+        """Plan and return the long runs that other nodes have also written in this step and a recent one."""
         if len(used) < _RELAY_PAGES:
             return _NOTHING
         planned = _due(grant, self.plan, self._shared, self._relayed)
@@ -354,8 +357,9 @@ class Planner:
         found = _NOTHING
         for earlier, runs in reversed(self._lost.items()):
             again, period = lost.runs_touching(runs) - found, grant - earlier
-            if again - again.runs_touching(planned) and period <= MAX_PERIOD:
-                _add(self.plan, (period, grant % period), again)
+            if period <= MAX_PERIOD:
+                unplanned = again - again.runs_covered_by(planned, _SCATTERED_RELAY_SHARE)
+                _add(self.plan, (period, grant % period), unplanned)
             found |= again
         self._lost[grant] = lost
         return found
@@ -369,7 +373,8 @@ class Planner:
             return relayed
         relayed &= (relayed - unused).write_spans()
         planned = self.plan[timing] | self._shared.get(timing, _NOTHING) | relayed
-        relayed = (planned | used).write_spans().runs_touching(relayed) | new.runs_touching(planned)
+        relayed = (planned | used).write_spans().runs_touching(relayed)
+        relayed |= new.runs_covered_by(planned, _SCATTERED_RELAY_SHARE)
         longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
         relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
         if not relayed:

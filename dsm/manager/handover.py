@@ -68,7 +68,7 @@ class Reservations:
         self.region = region
         #: Why each page is reserved, and other notes (short.h).  Untouched pages need no memory.
         self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
-        #: The step in which another node last took each page for writing.
+        #: The stamp of the step in which C last gave up each page for another node's write.
         self.taken = np.zeros(info.pages, np.uint8)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
@@ -198,7 +198,7 @@ class Handover:
     def _taken(self, region: int, page: int, count: int) -> list[tuple[int, int]]:
         if region not in self.regions:
             return []
-        return true_runs(page, self.regions[region].taken[page : page + count] == self.native.step)
+        return true_runs(page, self.regions[region].taken[page : page + count] == self.plans.native.stamp)
 
     # -- from the engine to C ----------------------------------------------------------------------------
 

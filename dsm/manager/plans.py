@@ -29,7 +29,7 @@ _FEW_RUNS, _RUNS_PER_CHANGE = 64, 4
 _MAX_TAIL = 64
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
-#: Writes are scattered if they form this many runs.  Otherwise, only read-ahead may have taken their pages.
+#: Writes are scattered if they form this many runs.  With fewer, read-ahead could explain their losses.
 _SCATTERED_RUNS = 256
 
 
@@ -94,7 +94,7 @@ class PlanTable:
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
         before = planner.parts()
-        taken = self._taken_among(used) if len(found[0]) >= _SCATTERED_RUNS else AccessSet()
+        taken = self._taken_among(used)
         for access in planner.learn(plan.grant, used, unused, native.is_overtaken, taken)[-_MAX_CONTESTED:]:
             self._contest(access)
         groups = list(used.bridged().with_lengths(_LONG_RUN))
@@ -108,6 +108,8 @@ class PlanTable:
 
     def _taken_among(self, used: AccessSet) -> AccessSet:
         """Return the pages that other nodes have taken from the spans in which the writes are scattered."""
+        if self.native.finding_count < _SCATTERED_RUNS:
+            return AccessSet()
         spans = used.write_spans().with_lengths(_SCATTERED_RUNS)
         return AccessSet.of(
             (span.region, *run, True)

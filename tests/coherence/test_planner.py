@@ -237,6 +237,14 @@ def test_two_arrays_that_are_written_in_turn_are_both_relayed():
         assert not planned(planner, grant)
 
 
+def test_one_page_that_every_step_writes_does_not_relay_its_run_in_every_step():
+    planner = Planner()
+    run(planner, lambda grant: writes(7, 1), range(1, 5))
+    for grant in 6, 8:
+        planner.learn(grant, SCATTERED, NOTHING, taken=SCATTERED)
+    assert planned(planner, 10, RunKind.RELAYED) and not planned(planner, 11, RunKind.RELAYED)
+
+
 @pytest.mark.parametrize("period", [1, 2, MAX_PERIOD])
 @pytest.mark.parametrize(("taken_pages", "is_relayed"), [(2, True), (1, False)])
 def test_scattered_writes_that_other_nodes_take_are_relayed_at_once(period, taken_pages, is_relayed):

@@ -403,8 +403,8 @@ def test_a_node_stops_waiting_for_a_much_slower_one(pair):
 # -- relayed runs --------------------------------------------------------------------------------------------
 
 
-#: The page of `start_relay` that decides whose turn it is.
-TOKEN = 4
+#: The page of `start_relay` that decides which node goes first.
+LEAD_PAGE = 4
 
 
 def start_relay(pair, *owners):
@@ -434,9 +434,9 @@ def test_a_relayed_run_moves_once_in_each_step(pair):
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_the_node_with_the_token_goes_first(pair, number):
+def test_the_node_with_the_lead_page_goes_first(pair, number):
     first, second = pair.nodes[number], pair.nodes[1 - number]
-    start_relay(pair, *[first if page == TOKEN else second for page in range(8)])
+    start_relay(pair, *[first if page == LEAD_PAGE else second for page in range(8)])
     assert has_run(first)
 
 
@@ -451,15 +451,23 @@ def test_a_relayed_run_that_both_nodes_have_read_goes_to_one_and_moves_once(pair
     assert has_run(second)
 
 
-def test_a_node_whose_turn_has_expired_gets_the_whole_run_in_a_later_turn(pair):
+def test_a_node_that_lost_a_relayed_run_at_its_deadline_gets_it_back_whole(pair):
     start_relay(pair, *[pair.child] * 8)
     pair.settle(RELAY_NS)
     assert has_run(pair.root)
     for first, second in [(pair.child, pair.root), (pair.root, pair.child)] * 2:
         first.access(0, True)
-        assert second.states[TOKEN] == State.EXCLUSIVE or has_run(first)
+        assert second.states[LEAD_PAGE] == State.EXCLUSIVE or has_run(first)
         pair.settle(RELAY_NS)
         assert has_run(first) and not first.is_waiting
+
+
+def test_a_node_that_gets_a_relayed_run_late_keeps_it_for_the_whole_time(pair):
+    start_relay(pair, *[pair.child] * 8)
+    pair.settle(RELAY_NS)
+    assert not pair.child.access(0, True)
+    pair.settle(RELAY_NS - 1)
+    assert has_run(pair.root)
 
 
 def test_a_node_stops_fetching_a_relayed_run_that_it_keeps_losing_in_one_step(pair):
