@@ -371,7 +371,9 @@ class Planner:
         relayed = self._relayed.get(timing, _NOTHING)
         if not relayed and not new:
             return relayed
-        relayed &= (relayed - unused).write_spans()
+        kept = relayed & (relayed - unused).write_spans()
+        # After a large change, the nodes may write to separate parts, and need not wait for each other.
+        relayed = kept if len(relayed - kept) <= len(relayed) // _RELAY_SHARE else _NOTHING
         planned = self.plan[timing] | self._shared.get(timing, _NOTHING) | relayed
         relayed = (planned | used).write_spans().runs_touching(relayed)
         relayed |= new.runs_covered_by(planned, _SCATTERED_RELAY_SHARE)

@@ -216,6 +216,13 @@ def test_a_relayed_run_drops_only_long_unused_parts():
     assert list(planned(planner, 0, RunKind.RELAYED)) == list(writes(64, 336))
 
 
+def test_a_relay_ends_when_the_node_uses_only_its_own_half():
+    planner = Planner()
+    lose(planner, SCATTERED, 2)
+    planner.learn(5, NOTHING, writes(200, 200))
+    assert not planned(planner, 0, RunKind.RELAYED)
+
+
 def test_a_relayed_run_grows_by_the_writes_next_to_it():
     planner = Planner()
     lose(planner, SCATTERED, 2)
