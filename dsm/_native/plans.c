@@ -21,9 +21,7 @@
 
 #define WINDOW 32         /* requests in flight */
 #define RELAY_WINDOW 1024 /* pages in flight; if their owners alternate, more would overflow the directory's lists */
-/* Rewinds and requests for the lead page in one step.  The page may be lost, or threads may be waiting for each other.
- */
-#define MOST_ATTEMPTS 32
+#define MOST_ATTEMPTS 32  /* rewinds and requests for the lead page in one step; the page may be lost */
 #define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */

@@ -31,7 +31,7 @@ struct dsm_short_region {
   bool closed;    /* the engine has reserved all pages */
   bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
-  uint8_t *taken; /* the `stamp` at which C last gave up each page for another node's write */
+  uint8_t *taken; /* the `stamp` at which C last dropped each page for another node's write */
   /* The engine's own arrays.  `homes`, `twinned` and `grouped` are NULL under the single-writer protocol. */
   uint8_t *states, *counters[3], *twinned, *grouped;
   uint16_t *owners, *homes;

@@ -68,7 +68,7 @@ class Reservations:
         self.region = region
         #: Why each page is reserved, and other notes (short.h).  Untouched pages need no memory.
         self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
-        #: The stamp of the step in which C last gave up each page for another node's write.
+        #: The stamp of the step in which C last dropped each page for another node's write.
         self.taken = np.zeros(info.pages, np.uint8)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
