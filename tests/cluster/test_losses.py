@@ -55,6 +55,7 @@ def keep_waiting_in_a_fault(cluster):
     """Let worker 0 wait for a page that worker 1 has mapped, which is stopped."""
     cluster.workers[1].call(write, 1)
     cluster.workers[1].kill(signal.SIGSTOP)
+    wait_until(lambda: processes.process_state(cluster.workers[1].pid) == "T")
     return cluster.workers[0].start(read)
 
 
