@@ -30,7 +30,7 @@ _MAX_TAIL = 64
 #: Maximum number of runs of pages that count as contested.
 _MAX_CONTESTED = 256
 #: Writes are scattered if they form this many runs.  With fewer, read-ahead could explain their losses.
-_SCATTERED_RUNS = 256
+_SCATTERED_RUNS = 64
 
 
 def _first_probes(run: Run, known: AccessSet) -> int:
