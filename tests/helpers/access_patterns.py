@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 PAGE = 4096
+COUNTED_STEPS = 5
 
 
 def _share(length, rank, size):
@@ -58,8 +59,12 @@ class Program(NamedTuple):
     consistency: str
     #: A rank reads the part of the rank that is this much higher.
     shift: int
-    #: Only the last step's bytes count, because read-ahead must have guessed to learn where that is wrong.
-    steps: int = 5
+    #: The bytes of the first steps do not count, because read-ahead must guess to learn where that is wrong.
+    first_steps: int = 4
+
+    @property
+    def steps(self):
+        return self.first_steps + COUNTED_STEPS
 
     def indices(self, rank, size, step, write):
         if write:
@@ -76,7 +81,7 @@ def draw_program(seed, writes, consistency):
 
 
 def run(node, program):
-    """Return the sums that this rank has read, and the bytes that its node has received in the last step."""
+    """Return the sums that this rank has read, and the bytes that its node got in each counted step."""
     matrix, sums = node.array("matrix", program.shape, "i8", consistency=program.consistency), []
     totals = []
     for step in range(program.steps):
@@ -88,18 +93,18 @@ def run(node, program):
         node.barrier()
     if node.rank == 0:
         node.destroy("matrix")
-    return sums, totals[-1] - totals[-2]
+    return sums, np.diff(totals)[-COUNTED_STEPS:]
 
 
 def expect(program, size):
-    """Return the sums of each rank, and the bytes that all ranks need in the last step.
+    """Return the sums of each rank, and the bytes that all ranks need in each counted step.
 
     A rank needs a page if it touches the page between two barriers, and another rank has changed the page
     since the rank's previous interval with it.
     """
     matrix, sums = np.zeros(program.shape, "i8"), [[] for _ in range(size)]
     page_of = np.arange(matrix.size).reshape(program.shape) * matrix.itemsize // PAGE
-    is_stale, needed = np.zeros((size, page_of[-1, -1] + 1), bool), 0
+    is_stale, needed = np.zeros((size, page_of[-1, -1] + 1), bool), np.zeros(program.steps, int)
     for step in range(program.steps):
         for write in True, False:
             touched = np.zeros_like(is_stale)
@@ -112,6 +117,6 @@ def expect(program, size):
                 if not write:
                     sums[rank].append(sum(matrix[index].sum() for index in indices))
             changed_by_others = write & (touched.sum(axis=0) > touched)
-            needed += (step == program.steps - 1) * (touched & (is_stale | changed_by_others)).sum()
+            needed[step] += (touched & (is_stale | changed_by_others)).sum()
             is_stale = is_stale & ~touched | changed_by_others
-    return sums, needed * PAGE
+    return sums, needed[-COUNTED_STEPS:] * PAGE
