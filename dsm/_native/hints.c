@@ -141,14 +141,12 @@ static void isolate(struct dsm_passing *run, uint32_t singles) {
 
 /* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
  * blocked only to lock pages: a handler that faults before that skips the list, and can enter the region too. */
-static void change_passing(enum occasion occasion, bool is_barrier) {
+static void change_passing(enum occasion occasion, bool is_barrier, struct dsm_lazy_mask *mask) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   /* A barrier within the node begins no interval. */
   uint32_t interval = load_relaxed(&dsm_worker.node->forecasts.arrivals);
   bool has_forecasts = is_barrier && interval != dsm_worker.arrived_in;
   if (is_barrier && occasion == AT_RELEASE) dsm_worker.arrived_in = interval;
-  sigset_t mask;
-  bool is_blocked = false;
   uint32_t kept = 0;
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
     struct dsm_passing run = dsm_worker.passing[i];
@@ -156,8 +154,7 @@ static void change_passing(enum occasion occasion, bool is_barrier) {
     bool is_short = run.end - run.page <= DSM_SHORT_RUN;
     enum occasion when = is_short && has_forecasts ? occasion | WITH_FORECAST : occasion;
     if (next_change(run.region, run.page, run.end, when) < run.end) {
-      if (!is_blocked) dsm_block_signals(&mask);
-      is_blocked = true;
+      dsm_block_lazily(mask);
       uint32_t singles = apply_guess(run.region, run.page, run.end, when);
       if (is_short && ++run.changes >= STEADY_CHANGES) isolate(&run, singles);
       run.releases = 0;
@@ -172,15 +169,14 @@ static void change_passing(enum occasion occasion, bool is_barrier) {
   }
   store_relaxed(&dsm_worker.passing_count, kept);
   store_release(&dsm_worker.passing_locked, 0);
-  if (is_blocked) dsm_restore_signals(&mask);
 }
 
-void dsm_drop_passing(bool is_barrier) {
+void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask) {
   store_relaxed(&dsm_worker.releases, load_relaxed(&dsm_worker.releases) + 1);
-  change_passing(AT_RELEASE, is_barrier);
+  change_passing(AT_RELEASE, is_barrier, mask);
 }
 
-void dsm_map_passing(bool is_barrier) { change_passing(AT_GRANT, is_barrier); }
+void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask) { change_passing(AT_GRANT, is_barrier, mask); }
 
 /* ---- widened downgrades ---- */
 

@@ -60,6 +60,15 @@ SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context);
 /* Block every signal of this thread, and restore the mask. */
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old);
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old);
+
+/* A mask that stays blocked until the end of a call, whose parts may each need that.  Starts as zeros. */
+struct dsm_lazy_mask {
+  bool is_blocked;
+  sigset_t old;
+};
+SIGNAL_SAFE void dsm_block_lazily(struct dsm_lazy_mask *mask);
+SIGNAL_SAFE void dsm_restore_lazily(struct dsm_lazy_mask *mask);
+
 SIGNAL_SAFE void dsm_print(const char *message); /* to standard error */
 /* Print the message and end the process with SIGBUS, because it would continue with wrong data. */
 SIGNAL_SAFE void dsm_die(const char *message);

@@ -206,22 +206,18 @@ SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, c
 
 /* Poll for the answer.  If commands are likely, also run them (commands.c). */
 SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
-                                  uint32_t *status, uint64_t *result) {
+                                  uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
   _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
   bool stands_in = dsm_expects_commands(), has_ended = false;
-  sigset_t mask;
   if (stands_in) {
-    dsm_block_signals(&mask);
+    dsm_block_lazily(mask);
     atomic_fetch_add(pollers, 1);
   }
   for (uint64_t now = start; !has_ended && dsm_poll_again(&now, start + spin_ns);) {
     if (stands_in && stand_in_for_service()) now = dsm_now();
     has_ended = is_over(slot, generation, status, result);
   }
-  if (stands_in) {
-    stop_standing_in(pollers);
-    dsm_restore_signals(&mask);
-  }
+  if (stands_in) stop_standing_in(pollers);
   return has_ended;
 }
 
@@ -235,8 +231,8 @@ SIGNAL_SAFE static bool expects_quick_peers(void) {
 /* The thread spins first, then sleeps.  The manager stores the answer and `state`, then loads `sleeping`.  The thread
  * stores `sleeping`, then loads `state`, which FUTEX_WAIT does.  So either the thread sees the answer or the manager
  * wakes it.  The thread sleeps in slices, to notice when the manager has died or the worker was stopped. */
-SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
-                              uint64_t *result) {
+SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once,
+                                    uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
   *result = 0;
   if (is_hopeless(status) && !dsm_worker.board) return 1;
   struct dsm_slot *slot = &dsm_worker.board->slots[number];
@@ -245,7 +241,8 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
   if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
   if (!load_relaxed(&slot->since)) store_relaxed(&slot->since, start); /* unless dsm_call_wait was called before */
   if (timeout_ns >= 0 && (uint64_t)timeout_ns < spin_ns) spin_ns = (uint64_t)timeout_ns;
-  if (poll_slot(slot, generation, start, spin_ns, status, result)) return 1;
+  if (poll_slot(slot, generation, start, spin_ns, status, result, mask)) return 1;
+  dsm_restore_lazily(mask);
   for (;;) {
     uint64_t waited = dsm_now() - start, slice = SLICE_NS;
     if (timeout_ns >= 0 && waited >= (uint64_t)timeout_ns) return 0;
@@ -258,6 +255,14 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t time
     if (once && (woken == -EINTR || (woken == -ETIMEDOUT && slice == SLICE_NS))) return -EINTR;
     if (woken == -EAGAIN) sched_yield(); /* neither posted nor answered: the worker is stopping */
   }
+}
+
+SIGNAL_SAFE int dsm_slot_wait(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once, uint32_t *status,
+                              uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  int outcome = wait_at_slot(number, generation, timeout_ns, once, status, result, &mask);
+  dsm_restore_lazily(&mask);
+  return outcome;
 }
 
 /* ---- calls from Python ---- */
@@ -277,17 +282,23 @@ static bool find_slot(uint32_t call, uint32_t generation, uint32_t *slot) {
   return stamp == 0 || stamp == stamp_of(generation);
 }
 
-int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
   if (op < DSM_OP_CALL) return -EINVAL;
   if (!dsm_worker_runs()) return -ESRCH;
-  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT);
+  if (dsm_is_among(op & ~DSM_OP_NO_REPLY, DSM_RELEASING_CALLS)) dsm_drop_passing(op == DSM_OP_BARRIER_WAIT, mask);
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
-  const uint64_t abc[3] = {a, b, c};
   bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc);
   if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
+}
+
+int dsm_call_begin(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
+  struct dsm_lazy_mask mask = {0};
+  int call = begin_call(op, object, (const uint64_t[]){a, b, c}, &mask);
+  dsm_restore_lazily(&mask);
+  return call;
 }
 
 int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t c) {
@@ -295,17 +306,25 @@ int dsm_call_post(uint32_t op, uint32_t object, uint64_t a, uint64_t b, uint64_t
   return call < 0 ? call : 0;
 }
 
-int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
+static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result,
+                      struct dsm_lazy_mask *mask) {
   uint32_t generation = load_ordered(&dsm_worker.generation), slot;
   if (!find_slot(call, generation, &slot)) {
     *status = load_relaxed(&dsm_worker.status_closed);
     *result = 0;
     return 1;
   }
-  int outcome = dsm_slot_wait(slot, generation, timeout_ns, true, status, result);
+  int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
   if (outcome != 1 || *status || !dsm_worker.board) return outcome;
   uint32_t op = dsm_worker.board->slots[slot].op;
-  if (dsm_is_among(op, DSM_WAITING_CALLS)) dsm_map_passing(op == DSM_OP_BARRIER_WAIT);
+  if (dsm_is_among(op, DSM_WAITING_CALLS)) dsm_map_passing(op == DSM_OP_BARRIER_WAIT, mask);
+  return outcome;
+}
+
+int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  int outcome = await_call(call, timeout_ns, status, result, &mask);
+  dsm_restore_lazily(&mask);
   return outcome;
 }
 
@@ -321,14 +340,24 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
+/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded.  Signals are blocked at
+ * most once, which saves up to four system calls. */
+static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t *result) {
+  struct dsm_lazy_mask mask = {0};
+  uint32_t status;
+  uint64_t answer;
+  int call = begin_call(op, object, abc, &mask);
+  if (call >= 0 && await_call((uint32_t)call, BRIEF_NS, &status, &answer, &mask) == 1 && !status) *result = answer;
+  dsm_restore_lazily(&mask);
+  return call;
+}
+
 uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
   /* Python limits the number of waiting threads. */
   if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return 0;
-  int call = dsm_call_begin(op, object, (uint64_t)a, (uint64_t)b, c);
+  uint64_t result = UINT64_C(1) << 63; /* like the results that Python must fetch itself */
+  int call = call_briefly(op, object, (const uint64_t[]){(uint64_t)a, (uint64_t)b, c}, &result);
   if (call < 0) return 0;
-  uint32_t status;
-  uint64_t result;
-  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status) return (uint64_t)call;
   result += UINT64_C(1) << 63;
   if (result <= UINT32_MAX) return (uint64_t)call;
   dsm_call_end((uint32_t)call);
@@ -344,11 +373,11 @@ int dsm_party_meet(struct dsm_party *party) {
   /* Python keeps track of absent ranks, and limits the number of waiting threads. */
   if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN;
   if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
-  int call = dsm_call_begin(DSM_OP_BARRIER_WAIT, party->object, party->token, party->kind, 0);
+  uint64_t result = UINT64_MAX;
+  int call =
+      call_briefly(DSM_OP_BARRIER_WAIT, party->object, (const uint64_t[]){party->token, party->kind, 0}, &result);
   if (call < 0) return -EAGAIN;
-  uint32_t status;
-  uint64_t result;
-  if (dsm_call_wait((uint32_t)call, BRIEF_NS, &status, &result) != 1 || status || result > INT32_MAX) {
+  if (result > INT32_MAX) {
     party->unfinished = call;
     return -EINPROGRESS;
   }
