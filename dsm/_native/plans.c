@@ -26,11 +26,16 @@
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
 #define TOLERATED_PAGES 4 /* for each MANY_RUNS */
+#define MOST_SHORT 16     /* pages of a short run */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
+#define REPORT_INTERVAL 4  /* grants between reports ... */
+#define POSTPONED_PAGES 7  /* ... while each step lacks at most this many pages */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
+
+_Static_assert((REPORT_INTERVAL - 1) * POSTPONED_PAGES <= LENGTH(((struct dsm_plans *)0)->postponed), "room for all");
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
@@ -229,11 +234,25 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page, 
   }
 }
 
-/* Revising a plan takes time in proportion to its runs, so a large one tolerates a few wrong pages. */
-static bool is_worth_reporting(const struct dsm_plans *plans, const struct dsm_plan *plan) {
+/* Python's caches are cold, so a report costs as much as several faults.  A few uses therefore wait for a later report,
+ * which is at the same grant on all nodes. */
+static void report_findings(struct dsm_plans *plans, struct dsm_plan *plan) {
   uint64_t pages = 0;
-  for (uint32_t i = 0; i < plans->finding_count; i++) pages += plans->findings[i].count;
-  return plan->is_stale || pages > plans->due_runs / MANY_RUNS * TOLERATED_PAGES;
+  bool may_wait = plan->grant % REPORT_INTERVAL && plans->grants[plans->begun_count].object == plan->object;
+  for (uint32_t i = 0; i < plans->finding_count; i++) {
+    pages += plans->findings[i].count;
+    may_wait &= plans->findings[i].kind == DSM_FOUND_USED && !plans->is_overtaken[false] && !plans->is_overtaken[true];
+  }
+  /* Revising a plan takes time in proportion to its runs, so a large one tolerates a few wrong pages. */
+  if (pages <= plans->due_runs / MANY_RUNS * TOLERATED_PAGES) plans->finding_count = 0;
+  if (may_wait && pages <= POSTPONED_PAGES && !plan->is_stale) {
+    for (uint32_t i = 0; i < plans->finding_count; i++) {
+      plans->postponed[plans->postponed_count++] = (struct dsm_postponed){plan->grant, plans->findings[i]};
+    }
+  } else if (plans->finding_count || plans->postponed_count || plan->is_stale) {
+    plans->report = plan;
+    perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
+  }
 }
 
 static void end_step(struct dsm_plans *plans) {
@@ -257,10 +276,7 @@ static void end_step(struct dsm_plans *plans) {
   plans->current = NULL;
   plans->early.stalled = NULL;
   plans->early.is_disturbed = false;
-  if (is_worth_reporting(plans, plan)) {
-    plans->report = plan;
-    perform(plans->path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
-  }
+  report_findings(plans, plan);
 }
 
 /* ---- requests ---- */
@@ -268,6 +284,11 @@ static void end_step(struct dsm_plans *plans) {
 /* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
 static uint64_t timeout_of(const struct dsm_plans *plans) {
   return plans->timeout_ns * (1 + plans->due_runs / MANY_RUNS);
+}
+
+/* A probe of a short run costs as much as its transfer, so only the run's own steps count. */
+static bool is_probe_due(const struct dsm_planned_run *run, uint64_t grant) {
+  return grant % PROBE_INTERVAL == 0 && (run->count > MOST_SHORT || grant / PROBE_INTERVAL % run->period == 0);
 }
 
 /* The threads that leave a barrier together share one step. */
@@ -284,7 +305,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   plans->path->stamp = plans->stamp = plans->stamp % UINT8_MAX + 1;
   plans->due_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    if (plan->grant % PROBE_INTERVAL == 0) run->probes |= DSM_PROBE_PIECES;
+    if (is_probe_due(run, plan->grant)) run->probes |= DSM_PROBE_PIECES;
     if (!due_region(plans, run)) continue;
     plans->is_urgent |= plan->grant < run->urgent_until;
     plans->due_runs += is_fetched(plans, run);
@@ -378,7 +399,8 @@ bool dsm_plans_grant(struct dsm_plans *plans, uint32_t object, uint64_t waiter) 
 
 bool dsm_plans_skip(struct dsm_plans *plans, uint32_t object) {
   struct dsm_plan *plan = place_of(plans, object);
-  if (plan->object != object || plan->run_count || plans->grant_count || plans->finding_count) return false;
+  if (plan->object != object || plan->run_count || plans->grant_count) return false;
+  if (plans->finding_count || plans->postponed_count) return false;
   plan->grant++;
   plans->current = plan;
   plans->due_runs = 0;

@@ -43,6 +43,12 @@ struct dsm_finding {
   uint64_t kind, region, page, count, write;
 };
 
+/* A finding of an earlier step, which waits for the next report. */
+struct dsm_postponed {
+  uint64_t grant;
+  struct dsm_finding found;
+};
+
 struct dsm_grant {
   uint32_t object;
   bool is_withheld;
@@ -110,11 +116,12 @@ struct dsm_plans {
   struct dsm_migration migration;
   uint32_t announcement_count;
   struct dsm_announcement announcements[64]; /* oldest first */
-  uint32_t grant_count, begun_count, finding_count;
-  uint64_t announced_region;    /* the step has announced too many of its runs for a plan; 0: none */
-  uint32_t faults;              /* all that dsm_plans_faulted has seen */
-  bool is_scattered;            /* the step's findings filled the list even after merging */
-  struct dsm_grant grants[256]; /* the first `begun_count` belong to plans that have begun */
+  uint32_t grant_count, begun_count, finding_count, postponed_count;
+  uint64_t announced_region;          /* the step has announced too many of its runs for a plan; 0: none */
+  uint32_t faults;                    /* all that dsm_plans_faulted has seen */
+  bool is_scattered;                  /* the step's findings filled the list even after merging */
+  struct dsm_grant grants[256];       /* the first `begun_count` belong to plans that have begun */
+  struct dsm_postponed postponed[24]; /* all belong to one plan */
   struct dsm_finding findings[16384];
   struct dsm_plan plans[256]; /* objects whose numbers are equal modulo 256 evict each other */
 };

@@ -333,6 +333,12 @@ class Planner:
         """Return a copy of the plan's accesses, for each `RunKind`."""
         return [dict(part) for part in (self.plan, self._shared, self._irregular, self._relayed)]
 
+    def added(self, before: list[dict[tuple[int, int], AccessSet]], grant: int) -> AccessSet:
+        """Return the accesses that were planned for a grant since `parts` returned `before`."""
+        if self.plan == before[RunKind.PLANNED]:
+            return _NOTHING
+        return _due(grant, self.plan).with_reads() - _due(grant, before[RunKind.PLANNED]).with_reads()
+
     def runs(self) -> list[Run]:
         """Return the plan: first the writes, and last the relayed runs, which may have to wait."""
         runs = [

@@ -14,8 +14,8 @@ from dsm._native import ffi, lib
 from dsm.coherence.planner import Access, AccessSet, Planner, Run, RunKind
 from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
 
-#: A `struct dsm_finding` and a `struct dsm_planned_run`.
-_FINDING, _RUN = struct.Struct("5Q"), struct.Struct("14Q")
+#: A `struct dsm_finding`, a `struct dsm_postponed` and a `struct dsm_planned_run`.
+_FINDING, _POSTPONED, _RUN = struct.Struct("5Q"), struct.Struct("6Q"), struct.Struct("14Q")
 #: The planner sets this many fields of a run, and C keeps its progress in the others.
 _PLANNED = len(Run._fields)
 _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_TAIL
@@ -68,6 +68,7 @@ class PlanTable:
         self._note = note
         self._taken = taken
         self._findings = memoryview(ffi.buffer(self.native.findings))
+        self._postponed = memoryview(ffi.buffer(self.native.postponed))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
         self._entries: dict[int, tuple[int, Planner, Any]] = {}
         self._groups: deque[Access] = deque()
@@ -94,8 +95,14 @@ class PlanTable:
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
         before = planner.parts()
-        taken = self._taken_among(used)
-        for access in planner.learn(plan.grant, used, unused, native.is_overtaken, taken)[-_MAX_CONTESTED:]:
+        contested = []
+        # These steps all ran with the old plan, so they cannot have lost the runs that are added now.
+        for grant, earlier in self._take_postponed().items():
+            contested += planner.learn(grant, earlier - planner.added(before, grant), AccessSet())
+        if used or unused:
+            used -= planner.added(before, plan.grant)
+            contested += planner.learn(plan.grant, used, unused, native.is_overtaken, self._taken_among(used))
+        for access in contested[-_MAX_CONTESTED:]:
             self._contest(access)
         groups = list(used.bridged().with_lengths(_LONG_RUN))
         for access in groups[-_MAX_GROUPS:]:
@@ -105,6 +112,14 @@ class PlanTable:
             self.install(plan, planner, has_changed=bool(groups or unused) and not is_minor)
         plan.quiet_until = planner.quiet_until
         native.report = ffi.NULL
+
+    def _take_postponed(self) -> dict[int, AccessSet]:
+        """Return the uses that C has not reported after their own steps, by grant."""
+        steps: dict[int, list[Any]] = {}
+        for row in _POSTPONED.iter_unpack(self._postponed[: self.native.postponed_count * _POSTPONED.size]):
+            steps.setdefault(row[0], []).append(row[2:])
+        self.native.postponed_count = 0
+        return {grant: AccessSet.of(rows) for grant, rows in steps.items()}
 
     def _taken_among(self, used: AccessSet) -> AccessSet:
         """Return the pages that other nodes have taken from the spans in which the writes are scattered."""

@@ -67,7 +67,7 @@ class Node:
     def finish_pass(self):
         now = self.pair.now
         lib.dsm_short_tick(self.path, now)
-        self.plans.report = ffi.NULL
+        self.plans.report, self.plans.postponed_count = ffi.NULL, 0
         for advance in lib.dsm_plans_advance, lib.dsm_early_advance, lib.dsm_migration_advance:
             advance(self.plans, now)
         self.path.record_count = 0

@@ -148,3 +148,44 @@ def test_a_fault_on_the_last_page_of_a_group_does_not_fetch_the_group():
     table.read_report()
     assert table.take_group(1, PAGES - 1, True) is None
     assert table.take_group(1, 1, True) == Access(1, 0, PAGES, True)
+
+
+def test_a_short_run_is_probed_once_in_64_of_its_own_steps():
+    node, probed = Reader(), []
+    node.plans.plans[OBJECT].runs[0].period = 2
+    for grant in range(2, 300, 2):
+        node.grant()
+        node.grant()
+        probed += [grant] * (lib.DSM_DO_PROBE in node.effects)
+        node.get_pages()
+        node.lose_pages()
+    assert probed == [2, 128, 256]
+
+
+def lack(node, pages, steps, objects=(OBJECT + 1,)):
+    """Let each step lack some pages, and return the steps after which Python has read a report."""
+    reported = []
+    for step in range(steps + 1):
+        lib.dsm_plans_grant(node.plans, objects[step % len(objects)], WAITER)
+        lib.dsm_plans_advance(node.plans, 0)
+        if node.plans.report:
+            reported.append(step)
+            node.handover.plans.read_report()
+            lib.dsm_plans_advance(node.plans, 0)
+        if step < steps:
+            lib.dsm_plans_found(node.plans, lib.DSM_FOUND_USED, 1, 0, pages, False)
+    return reported
+
+
+def test_steps_that_lack_a_few_pages_are_reported_together():
+    node = Reader()
+    assert lack(node, 2, steps=4) == [4]
+    plan = node.plans.plans[OBJECT + 1]
+    (run,) = plan.runs[0 : plan.run_count]
+    # The last two steps have not lost the planned pages, so these are not shared.
+    assert (run.count, run.period, run.kind) == (2, 1, lib.DSM_RUN_PLANNED)
+
+
+@pytest.mark.parametrize(("pages", "objects"), [(PAGES, (2,)), (2, (2, 3))])
+def test_many_pages_or_another_object_cause_a_report_at_once(pages, objects):
+    assert lack(Reader(), pages, 2, objects) == [1, 2]
