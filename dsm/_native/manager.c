@@ -459,7 +459,7 @@ static void wake(struct dsm_board *board, struct dsm_slot *slot) {
   board->last_work = WOKE_THREAD;
   slot->is_withheld = false;
   store_ordered(&slot->state, DSM_SLOT_DONE);
-  fence_ordered(); /* see dsm_slot_wait */
+  fence_ordered(); /* see wait_at_slot in slots.c */
   if (load_ordered(&slot->sleeping)) dsm_futex_wake(&slot->state);
 }
 

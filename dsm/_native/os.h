@@ -61,7 +61,7 @@ SIGNAL_SAFE uint64_t dsm_instruction(const ucontext_t *context);
 SIGNAL_SAFE void dsm_block_signals(sigset_t *old);
 SIGNAL_SAFE void dsm_restore_signals(const sigset_t *old);
 
-/* A mask that stays blocked until the end of a call, whose parts may each need that.  Starts as zeros. */
+/* Lets the parts of a call block signals together.  Starts as zeros; restore it before sleeping or returning. */
 struct dsm_lazy_mask {
   bool is_blocked;
   sigset_t old;

@@ -12,30 +12,32 @@
  * rest, and keeps the run until its next synchronization call.
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
- * fetched in vain.  Python sees only steps with findings.
+ * fetched in vain.  Python sees only the findings, and gets those of a few steps together if they are small.
  */
 #include "plans.h"
 #include "roles.h"
+#include "shared.h"
 
 #include <stdlib.h>
 
 #define WINDOW 32         /* requests in flight */
 #define RELAY_WINDOW 1024 /* pages in flight; if their owners alternate, more would overflow the directory's lists */
 #define MOST_ATTEMPTS 32  /* rewinds and requests for the lead page in one step; the page may be lost */
-#define PROBE_INTERVAL 64 /* each run is probed once in this many grants */
+#define PROBE_INTERVAL 64 /* grants between the probes of a run; see is_probe_due */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
 #define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
 #define TOLERATED_PAGES 4 /* for each MANY_RUNS */
-#define MOST_SHORT 16     /* pages of a short run */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
 #define REPORT_INTERVAL 4  /* grants between reports ... */
-#define POSTPONED_PAGES 7  /* ... while each step lacks at most this many pages */
+#define POSTPONED_PAGES 7  /* ... while each step lacks at most this many pages, which is less than a group (plans.py) \
+                            */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
 
-_Static_assert((REPORT_INTERVAL - 1) * POSTPONED_PAGES <= LENGTH(((struct dsm_plans *)0)->postponed), "room for all");
+_Static_assert((REPORT_INTERVAL - 1) * POSTPONED_PAGES <= LENGTH(((struct dsm_plans *)0)->postponed),
+               "the findings between two reports must fit");
 
 static struct dsm_plan *place_of(struct dsm_plans *plans, uint32_t object) {
   return &plans->plans[object % LENGTH(plans->plans)];
@@ -234,18 +236,19 @@ void dsm_plans_faulted(struct dsm_plans *plans, uint64_t number, uint64_t page, 
   }
 }
 
-/* Python's caches are cold, so a report costs as much as several faults.  A few uses therefore wait for a later report,
- * which is at the same grant on all nodes. */
+/* Python's caches are cold, so a report costs as much as several faults.  A few uses therefore wait until every
+ * fourth grant, when the nodes of a barrier usually report together. */
 static void report_findings(struct dsm_plans *plans, struct dsm_plan *plan) {
   uint64_t pages = 0;
   bool may_wait = plan->grant % REPORT_INTERVAL && plans->grants[plans->begun_count].object == plan->object;
+  may_wait &= !plan->is_stale && !plans->is_overtaken[false] && !plans->is_overtaken[true];
   for (uint32_t i = 0; i < plans->finding_count; i++) {
     pages += plans->findings[i].count;
-    may_wait &= plans->findings[i].kind == DSM_FOUND_USED && !plans->is_overtaken[false] && !plans->is_overtaken[true];
+    may_wait &= plans->findings[i].kind == DSM_FOUND_USED;
   }
   /* Revising a plan takes time in proportion to its runs, so a large one tolerates a few wrong pages. */
-  if (pages <= plans->due_runs / MANY_RUNS * TOLERATED_PAGES) plans->finding_count = 0;
-  if (may_wait && pages <= POSTPONED_PAGES && !plan->is_stale) {
+  if (!plan->is_stale && pages <= plans->due_runs / MANY_RUNS * TOLERATED_PAGES) plans->finding_count = 0;
+  if (may_wait && pages <= POSTPONED_PAGES) {
     for (uint32_t i = 0; i < plans->finding_count; i++) {
       plans->postponed[plans->postponed_count++] = (struct dsm_postponed){plan->grant, plans->findings[i]};
     }
@@ -288,7 +291,7 @@ static uint64_t timeout_of(const struct dsm_plans *plans) {
 
 /* A probe of a short run costs as much as its transfer, so only the run's own steps count. */
 static bool is_probe_due(const struct dsm_planned_run *run, uint64_t grant) {
-  return grant % PROBE_INTERVAL == 0 && (run->count > MOST_SHORT || grant / PROBE_INTERVAL % run->period == 0);
+  return grant % PROBE_INTERVAL == 0 && (run->count > DSM_SHORT_RUN || grant / PROBE_INTERVAL % run->period == 0);
 }
 
 /* The threads that leave a barrier together share one step. */

@@ -105,14 +105,18 @@ SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter)
 }
 
 /* Returns false if the call must be posted instead. */
-static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3]) {
+static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
   if (!find_seat(&dsm_worker.board->slots[number], &waiter)) return false;
   int arrival = dsm_meeting_arrive(&dsm_worker.node->meetings, waiter, object, abc[0], abc[1], dsm_now());
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
   uint32_t status = 0;
-  int report = arrival > 0 ? dsm_slot_take(&status) : -1;
+  int report = arrival > 0 ? take_free_slot() : -1;
+  if (arrival > 0 && report < 0) {
+    dsm_restore_lazily(mask); /* the wait for a slot has no time limit */
+    report = dsm_slot_take(&status);
+  }
   if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
   return arrival >= 0;
 }
@@ -289,7 +293,7 @@ static int begin_call(uint32_t op, uint32_t object, const uint64_t abc[3], struc
   uint32_t generation = load_ordered(&dsm_worker.generation);
   int slot = take_free_slot();
   if (slot < 0) return slot;
-  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc);
+  bool is_seated = op == DSM_OP_BARRIER_WAIT && take_seat((uint32_t)slot, object, abc, mask);
   if (!is_seated) dsm_slot_post((uint32_t)slot, op, object, abc, 0);
   return (int)(stamp_of(generation) << STAMP_SHIFT | (uint32_t)slot);
 }
@@ -340,8 +344,8 @@ void dsm_call_end(uint32_t call) {
 
 #define BRIEF_NS 10000000 /* dsm/worker/synchronization/objects.py */
 
-/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded.  Signals are blocked at
- * most once, which saves up to four system calls. */
+/* Begin a call and wait briefly.  Returns the call, and sets `result` only if it has succeeded.  Unless the thread
+ * sleeps, signals are blocked at most once, which saves up to four system calls. */
 static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t *result) {
   struct dsm_lazy_mask mask = {0};
   uint32_t status;

@@ -304,6 +304,7 @@ SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32
 
 /* A fault has mapped these planned pages.  If the worker is walking over many short runs, map the next ones too. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end);
+/* Both may leave signals blocked; the caller restores `mask`. */
 void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask);  /* after a grant */
 /* Call this before running a command for these pages of a region that was entered. */

@@ -334,10 +334,12 @@ class Planner:
         return [dict(part) for part in (self.plan, self._shared, self._irregular, self._relayed)]
 
     def added(self, before: list[dict[tuple[int, int], AccessSet]], grant: int) -> AccessSet:
-        """Return the accesses that were planned for a grant since `parts` returned `before`."""
-        if self.plan == before[RunKind.PLANNED]:
-            return _NOTHING
-        return _due(grant, self.plan).with_reads() - _due(grant, before[RunKind.PLANNED]).with_reads()
+        """Return the accesses that each kind of run has gained for a grant since `before` was copied."""
+        added = _NOTHING
+        for part, earlier in zip(self.parts(), before, strict=True):
+            if part != earlier:
+                added |= _due(grant, part).with_reads() - _due(grant, earlier).with_reads()
+        return added
 
     def runs(self) -> list[Run]:
         """Return the plan: first the writes, and last the relayed runs, which may have to wait."""

@@ -84,7 +84,7 @@ class PlanTable:
             lib.dsm_gather_end(self.native)
 
     def read_report(self) -> None:
-        """Revise the plan whose step has just ended with findings, if there is one."""
+        """Revise a plan with the findings of its latest steps, if C has reported any."""
         native, plan = self.native, self.native.report
         if not plan:
             return
@@ -154,6 +154,7 @@ class PlanTable:
 
     def forget(self, region: int) -> None:
         """Drop a destroyed region from all plans.  C skips its runs, and reports the next step."""
+        self.native.postponed_count = 0  # or they could plan the region again
         for place, (number, planner, _) in self._entries.items():
             before = planner.parts()
             planner.forget(region)

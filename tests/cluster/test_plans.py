@@ -84,6 +84,18 @@ def test_sums_through_a_shared_page_are_exact(cluster, has_flag):
         cluster.all(sum_in_turn, f"sums {has_flag}", repeats(200), has_flag)
 
 
+def _sum_with_a_blocked_signal(node):
+    """Return the signals that are blocked afterwards."""
+    before = signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGUSR2})
+    sum_in_turn(node, "masked sums", 100, False)
+    return signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def test_barriers_that_drop_and_map_pages_restore_the_signal_mask(two):
+    with planning(two.workers):
+        assert two.all(_sum_with_a_blocked_signal) == [{signal.SIGUSR2}] * 2
+
+
 def test_updates_in_place_see_the_neighbours_last_step(cluster):
     assert all(cluster.all(update_in_place, "in place", repeats(300)))
 

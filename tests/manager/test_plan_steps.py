@@ -173,6 +173,7 @@ def lack(node, pages, steps, objects=(OBJECT + 1,)):
             node.handover.plans.read_report()
             lib.dsm_plans_advance(node.plans, 0)
         if step < steps:
+            lib.dsm_short_note(node.handover.regions[1].native, 0, pages, lib.DSM_NOTE_PLANNED, False)
             lib.dsm_plans_found(node.plans, lib.DSM_FOUND_USED, 1, 0, pages, False)
     return reported
 
@@ -186,6 +187,24 @@ def test_steps_that_lack_a_few_pages_are_reported_together():
     assert (run.count, run.period, run.kind) == (2, 1, lib.DSM_RUN_PLANNED)
 
 
-@pytest.mark.parametrize(("pages", "objects"), [(PAGES, (2,)), (2, (2, 3))])
-def test_many_pages_or_another_object_cause_a_report_at_once(pages, objects):
-    assert lack(Reader(), pages, 2, objects) == [1, 2]
+def test_pages_that_are_lost_in_all_postponed_steps_are_only_shared():
+    node = Reader()
+    assert lack(node, 2, steps=8) == [4, 8]
+    plan = node.plans.plans[OBJECT + 1]
+    assert [run.kind for run in plan.runs[0 : plan.run_count]] == [lib.DSM_RUN_SHARED]
+
+
+def test_a_step_that_lacks_many_pages_is_reported_at_once():
+    assert lack(Reader(), PAGES, steps=2) == [1, 2]
+
+
+def test_the_grant_of_another_object_causes_a_report():
+    assert lack(Reader(), 2, steps=2, objects=(OBJECT + 1, OBJECT + 2)) == [1, 2]
+
+
+def test_postponed_findings_do_not_plan_a_destroyed_region():
+    node = Reader()
+    lack(node, 2, steps=3)
+    node.handover.plans.forget(1)
+    lack(node, 2, steps=1)
+    assert not node.plans.plans[OBJECT + 1].run_count
