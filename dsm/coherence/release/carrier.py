@@ -45,6 +45,11 @@ class Carrier:
         #: The carried pages that the current round has found changed.
         self._changes: list[Runs] = []
 
+    @property
+    def has_pages(self) -> bool:
+        """True if the last round has left pages writable."""
+        return len(self._pages) > 0
+
     def request_review(self) -> None:
         """Select the pages again in the next round, because some may have lost their twins or homes."""
         self._groups = []
@@ -101,5 +106,7 @@ class Carrier:
 
     def end_round(self) -> Runs:
         """Return the write notices for the carried diffs of this round."""
+        if not self._changes:
+            return NONE
         changes, self._changes = self._changes, []
         return changes[0] if len(changes) == 1 else union(changes)

@@ -22,7 +22,7 @@ from dsm.coherence.release.eviction import ReleaseEvictions
 from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.intervals import Interval, Log
 from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.release.runs import union
+from dsm.coherence.release.runs import NONE, union
 from dsm.coherence.table import PageTable
 from dsm.types import RegionInfo
 from dsm.vector_time import Time, at, join
@@ -167,8 +167,9 @@ class Fence:
         while queue and (queue[0].time is None) == is_release:
             self._current.append(queue.popleft())
         if is_release:
+            interval = at(self.time, self._engine.node) + 1
             for region in self.regions.values():
-                region.begin_round(at(self.time, self._engine.node) + 1)
+                region.begin_round(interval)
             if self.savepoint:  # ordering rule 36
                 self._is_saving = True
                 self.savepoint(self._saved)
@@ -183,8 +184,9 @@ class Fence:
             self.log.skip(self._target)
             return
         intervals = self.log.since(self.time, self._target)
-        for region in self.regions.values():
-            runs = union(map(region.acquirer.take_stale, intervals))
+        named = {number for each in intervals for number in each.pages}
+        for number, region in self.regions.items():
+            runs = union(map(region.acquirer.take_stale, intervals)) if number in named else NONE
             if len(runs) or region.acquirer.distrusted is not None:
                 region.acquirer.invalidate(runs)
 

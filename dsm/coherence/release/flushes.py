@@ -75,7 +75,7 @@ class Flushes(dict[int, Flush]):
 
     def _distrust_other_homes(self, flush: Flush) -> None:
         """Ignore the updates of other homes, which are not ordered with this diff (ordering rule 82)."""
-        if flush.home != self._region.node and not self._region.replica:
+        if len(flush.pages) and flush.home != self._region.node and not self._region.replica:
             sources = self._region.sources
             sources[flush.pages[sources[flush.pages] != flush.home + 1]] = 0
 

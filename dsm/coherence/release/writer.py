@@ -219,6 +219,8 @@ class Writer:
         self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
         self.region.sharing.begin_round()
+        if not self._written and not self.carrier.has_pages:
+            return NONE
         runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
         if not len(runs):
             return NONE
@@ -366,6 +368,8 @@ class Writer:
         """Return the pages that changed during the interval that has just closed."""
         # An eviction or a move may have flushed pages of this interval during the round (ordering rule 65).
         closing = self._closing + self._changed
+        if not closing:
+            return NONE
         self._closing, self._changed = [], []
         return union(closing)
 
