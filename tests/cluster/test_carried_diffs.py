@@ -93,3 +93,18 @@ def test_a_node_that_has_stopped_writing_gets_no_more_updates(two):
     two.workers[0].call(_write_alone, 20)
     assert two.workers[0].call(_write_alone, 10) < 10_000
     assert two.workers[1].call(_values) == {9.1}
+
+
+def _faults_after_a_pause(node, steps):
+    """Return the faults of one step that follows five idle ones."""
+    _write_columns(node, "paused", steps)
+    for _ in range(5):
+        node.barrier()
+    before = node.statistics().faults
+    _matrix(node, "paused")[:, node.rank] += 1
+    return node.statistics().faults - before
+
+
+@pytest.mark.parametrize("steps", [8, 10])
+def test_pages_are_no_longer_carried_after_four_unchanged_releases(two, steps):
+    assert all(two.all(_faults_after_a_pause, steps))

@@ -27,6 +27,7 @@ class WriteSharing:
         "_conflicts",
         "_is_changed",
         "_last_conflict",
+        "_last_own",
         "_others",
         "_own",
         "_shift",
@@ -43,8 +44,8 @@ class WriteSharing:
         self._others = np.zeros(blocks, np.int64)
         #: The same for a page that both have changed.
         self._conflicts = np.zeros(blocks, np.int64)
-        #: The highest of these rounds.
-        self._last_conflict = 0
+        #: The highest rounds in `_conflicts` and in `_own`.
+        self._last_conflict = self._last_own = 0
         #: True for the pages that the latest round has found changed, and the same pages as lists.
         self._is_changed = np.zeros(pages, np.bool_)
         self._changed: list[Pages] = []
@@ -52,7 +53,7 @@ class WriteSharing:
     @property
     def has_conflicts(self) -> bool:
         """False if no block is write-shared.  This is much faster than checking pages."""
-        return self._last_conflict >= self.round
+        return min(self._last_conflict, self._last_own) >= self.round
 
     def begin_round(self) -> None:
         """Count a round of this node."""
@@ -66,7 +67,7 @@ class WriteSharing:
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""
-        self._own[pages >> self._shift] = self.round + _RECENT_ROUNDS
+        self._own[pages >> self._shift] = self._last_own = self.round + _RECENT_ROUNDS
         self._is_changed[pages] = True
         self._changed.append(pages)
 
