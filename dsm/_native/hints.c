@@ -140,8 +140,7 @@ static void isolate(struct dsm_passing *run, uint32_t singles) {
 }
 
 /* A short run stays in the list for some releases, because the manager may give it a new hint.  Signals are
- * blocked only once a page must be locked: a handler that faults before that skips the list, and can enter the region
- * too. */
+ * blocked before the first page is locked.  A handler that faults earlier skips the list, and can enter the region. */
 static void change_passing(enum occasion occasion, bool is_barrier, struct dsm_lazy_mask *mask) {
   if (!load_relaxed(&dsm_worker.passing_count) || atomic_exchange(&dsm_worker.passing_locked, 1)) return;
   /* A barrier within the node begins no interval. */

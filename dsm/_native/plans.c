@@ -29,9 +29,8 @@
 #define TOLERATED_PAGES 4 /* for each MANY_RUNS */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
-#define REPORT_INTERVAL 4  /* grants between reports ... */
-#define POSTPONED_PAGES 7  /* ... while each step lacks at most this many pages, which is less than a group (plans.py) \
-                            */
+#define POSTPONED_PAGES 7  /* a step that lacks more is reported at once, because they may form a group (plans.py) */
+#define REPORT_INTERVAL 4  /* grants between the reports of postponed findings */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
@@ -289,7 +288,7 @@ static uint64_t timeout_of(const struct dsm_plans *plans) {
   return plans->timeout_ns * (1 + plans->due_runs / MANY_RUNS);
 }
 
-/* A probe of a short run costs as much as its transfer, so only the run's own steps count. */
+/* A probe of a short run costs as much as its transfer, so its interval grows with its period. */
 static bool is_probe_due(const struct dsm_planned_run *run, uint64_t grant) {
   return grant % PROBE_INTERVAL == 0 && (run->count > DSM_SHORT_RUN || grant / PROBE_INTERVAL % run->period == 0);
 }

@@ -110,15 +110,16 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
   uint16_t waiter;
   if (!find_seat(&dsm_worker.board->slots[number], &waiter)) return false;
   int arrival = dsm_meeting_arrive(&dsm_worker.node->meetings, waiter, object, abc[0], abc[1], dsm_now());
+  if (arrival <= 0) return arrival == 0;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
-  uint32_t status = 0;
-  int report = arrival > 0 ? take_free_slot() : -1;
-  if (arrival > 0 && report < 0) {
+  int report = take_free_slot();
+  if (report < 0) {
+    uint32_t status = 0;
     dsm_restore_lazily(mask); /* the wait for a slot has no time limit */
     report = dsm_slot_take(&status);
   }
   if (report >= 0) dsm_slot_post((uint32_t)report, DSM_OP_GATHERED, object, abc, 0);
-  return arrival >= 0;
+  return true;
 }
 
 /* The arrival index, if this is a call whose local round is complete; otherwise negative. */
@@ -359,7 +360,7 @@ static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uin
 uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
   /* Python limits the number of waiting threads. */
   if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return 0;
-  uint64_t result = UINT64_C(1) << 63; /* like the results that Python must fetch itself */
+  uint64_t result = UINT64_C(1) << 63; /* becomes 0 below, so a call without a result goes to Python */
   int call = call_briefly(op, object, (const uint64_t[]){(uint64_t)a, (uint64_t)b, c}, &result);
   if (call < 0) return 0;
   result += UINT64_C(1) << 63;
