@@ -1,7 +1,7 @@
 /* The sockets to other nodes: one queue of output for each, and a buffer in which its input is split into messages.
  *
  * Python and the short paths append to the same queue, so messages leave in the order in which they were sent (ordering
- * rule 31).  A part of the queue either holds a copy of a message or refers to memory, such as frames.  Python keeps
+ * rule 31).  A part of the queue either holds copies of messages or refers to memory, such as frames.  Python keeps
  * that memory alive if it queued the part, and otherwise as long as the link is blocked: the wait always flushes before
  * it returns.
  *
@@ -25,7 +25,7 @@
 #define MOST_PARTS 512 /* in one system call */
 /* How much to read beyond a long payload.  Another one usually follows, and its part in the buffer must be copied. */
 #define AFTER_SINK_BYTES 4096
-#define SPARE_BYTES 8192 /* the largest copy of a message that is kept for reuse */
+#define BATCH_BYTES 32768 /* for the messages of one flush, which then need no malloc and only one part */
 
 struct dsm_part {
   struct dsm_part *next;
@@ -52,7 +52,8 @@ static void write_queue(struct dsm_link *link);
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread) {
   if (links->by_node) return -EALREADY;
   links->by_node = calloc(nodes, sizeof *links->by_node);
-  if (!links->by_node) return -ENOMEM;
+  links->batch = calloc(1, sizeof *links->batch + BATCH_BYTES);
+  if (!links->by_node || !links->batch) return -ENOMEM;
   links->version = version;
   links->nodes = nodes;
   links->max_unread = max_unread;
@@ -69,7 +70,7 @@ void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch
 
 void dsm_links_clear(struct dsm_links *links) {
   for (struct dsm_stray *stray; (stray = links->strays); free(stray)) links->strays = stray->next;
-  free(links->spare);
+  free(links->batch);
   free(links->by_node);
   free(links->by_fd);
 }
@@ -148,13 +149,8 @@ static void drop_first(struct dsm_link *link) {
   if (!link->queue) link->tail = &link->queue;
   link->unread -= part->cost;
   link->referenced -= part->referenced;
-  /* Keep only a short copy of a message.  A part that refers to frames costs just its own size. */
-  if (part->referenced || part->cost == sizeof *part || part->cost > SPARE_BYTES) {
-    free(part);
-  } else {
-    free(link->links->spare);
-    link->links->spare = part;
-  }
+  part->cost = 0;
+  if (part != link->links->batch) free(part);
 }
 
 static void drop_output(struct dsm_link *link, int error) {
@@ -184,23 +180,32 @@ static void fail(struct dsm_link *link, int error) {
   shutdown(link->fd, SHUT_RD);
 }
 
-/* Append a part with room for `own` bytes.  NULL if the link has failed. */
+/* Return a part at the end of the queue that has room for `own` more bytes, or NULL.  A part without bytes of its own
+ * refers to other memory, so it is never the batch. */
+static struct dsm_part *last_part(struct dsm_link *link, uint64_t own) {
+  struct dsm_part *batch = link->links->batch;
+  bool fits = own && batch->cost + own <= BATCH_BYTES;
+  if (fits && link->tail == &batch->next) return batch;
+  struct dsm_part *part = fits && !batch->cost ? batch : malloc(sizeof *part + own);
+  if (!part) return NULL;
+  *part = (struct dsm_part){.data = part->own, .cost = sizeof *part, .fd = -1};
+  *link->tail = part;
+  link->tail = &part->next;
+  link->unread += part->cost;
+  return part;
+}
+
+/* Add `own` bytes to the queue, and return the part that ends with them.  NULL if the link has failed. */
 static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) {
   if (link->send_error) return NULL;
-  struct dsm_part *part = link->links->spare;
-  if (part && part->cost == sizeof *part + own) {
-    link->links->spare = NULL;
-  } else {
-    part = malloc(sizeof *part + own);
-  }
+  struct dsm_part *part = last_part(link, own);
   if (!part) {
     fail(link, ENOMEM);
     return NULL;
   }
-  *part = (struct dsm_part){.data = part->own, .bytes = own, .cost = sizeof *part + own, .fd = -1};
-  *link->tail = part;
-  link->tail = &part->next;
-  link->unread += part->cost;
+  part->bytes += own;
+  part->cost += own;
+  link->unread += own;
   link->urgent |= !later;
   if (!link->listed) {
     link->listed = true;
@@ -213,8 +218,9 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) 
 void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later) {
   struct dsm_part *part = append(link, HEADER_BYTES + bytes, later);
   if (!part) return;
-  memcpy(part->own, header, HEADER_BYTES);
-  if (bytes) memcpy(part->own + HEADER_BYTES, payload, bytes);
+  uint8_t *end = part->own + (part->cost - sizeof *part);
+  memcpy(end - bytes - HEADER_BYTES, header, HEADER_BYTES);
+  if (bytes) memcpy(end - bytes, payload, bytes);
   link->messages_out++;
 }
 
