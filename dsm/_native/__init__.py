@@ -34,7 +34,7 @@ _unpack: Any = ffi.unpack
 
 #: Access levels in a wanted or applied table, and the other bits of their bytes (shared.h).
 NONE, READ, WRITE = 0, 1, 3
-LEVEL, MARK, PINNED, LOCKED = 0x03, 0x10, 0x40, 0x80
+LEVEL, LEAVES, MARK, PINNED, LOCKED = 0x03, 0x08, 0x10, 0x40, 0x80
 
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
 #: `OP_CALL`.

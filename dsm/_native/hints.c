@@ -101,6 +101,8 @@ SIGNAL_SAFE static uint32_t apply_guess(struct dsm_region *region, uint64_t page
   return singles;
 }
 
+void dsm_follow_hint(struct dsm_region *region, uint64_t page) { apply_guess(region, page, page + 1, AT_RELEASE); }
+
 /* Races between threads can only spoil a guess. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t previous = load_relaxed(&region->walk_end);

@@ -1,9 +1,10 @@
 /* The service thread, which revokes access.
  *
  * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
- * while every Python thread waits in a fault or computes.  It does four things:
+ * while every Python thread waits in a fault or computes.  It does five things:
  *
  *   - When the manager revokes access with a command on the board, it runs the command (commands.c).
+ *   - It gives watched pages away after a read (watches.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
  *     not fault would continue to write to them.
@@ -72,12 +73,13 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
   store_ordered(&board->service_sleeping, 1);
   fence_ordered();
   bool work = dsm_has_commands();
-  struct pollfd fds[2] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
-                          {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN}};
+  struct pollfd fds[3] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
+                          {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN},
+                          {.fd = dsm_worker.watch_fd, .events = POLLIN}};
   if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
     uint64_t now = dsm_now(), rest = until > now ? until - now : 0;
     struct timespec timeout = dsm_timespec(rest);
-    ppoll(fds, 2, &timeout, NULL);
+    ppoll(fds, 3, &timeout, NULL);
   }
   dsm_expiry_awake();
   store_ordered(&board->service_sleeping, 0);
@@ -85,6 +87,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
   if ((fds[0].revents & POLLIN) && read(fds[0].fd, &count, sizeof count) < 0) { /* another read emptied it */
   }
   if (fds[1].revents) dsm_check_manager();
+  if (fds[2].revents) dsm_watches_expire();
 }
 
 static void *serve(void *unused) {
@@ -131,8 +134,10 @@ int dsm_service_start(void) {
   store_ordered(&dsm_worker.service_realtime, 0);
   store_ordered(&dsm_worker.next_expiry, DSM_NEVER);
   store_ordered(&dsm_worker.service_sleeps_until, 0);
+  dsm_watches_open();
   int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
   pthread_attr_destroy(&attributes);
+  if (result != 0) dsm_watches_close();
   dsm_worker.service_runs = result == 0;
   store_ordered(&dsm_worker.commands_unlocked, result == 0);
   return -result;
@@ -143,6 +148,7 @@ void dsm_service_stop(void) {
   store_ordered(&dsm_worker.service_stops, 1);
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
+  dsm_watches_close();
   dsm_lock_commands(); /* until the next start, because the boards are about to be replaced */
   dsm_worker.service_runs = false;
 }

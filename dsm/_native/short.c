@@ -14,7 +14,6 @@
 #define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
 #define SHORT_GUESS 16      /* pages */
 #define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
-#define READ_HOLD_NS 35000  /* for a thread to return from its fault and read one page */
 #define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
@@ -166,12 +165,6 @@ bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, u
   message_t *upgrade = dsm_deferred_upgrade(path, region, page);
   if (upgrade) { /* early.c has marked the page */
     upgrade->value = 0;
-    path->holds[path->hold_count++] = (struct dsm_hold){.region = number,
-                                                        .page = page,
-                                                        .worker = worker,
-                                                        .until = now + READ_HOLD_NS,
-                                                        .is_mapped = true,
-                                                        .stays_in_c = true};
     dsm_short_tick(path, now);
     return true;
   }

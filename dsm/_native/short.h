@@ -117,8 +117,8 @@ struct dsm_revocation {
 
 struct dsm_hold {
   uint64_t region, page, waiter, worker, until;
-  bool is_mapped;  /* until then, `until` is only an upper limit */
-  bool stays_in_c; /* the engine has this hold already, or does not need it */
+  bool is_mapped; /* until then, `until` is only an upper limit */
+  bool is_copy;   /* of a hold that the engine has */
 };
 
 /* ---- the log, which Python reads at its leisure ---- */

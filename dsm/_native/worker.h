@@ -19,6 +19,7 @@
  *   commands.c   revoking access at the manager's command
  *   meeting.c    arrivals at lent barriers
  *   slots.c      questions to the manager
+ *   watches.c    giving a page away after its next read
  *   interrupt.c  Ctrl-C during a fault
  *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching
@@ -115,6 +116,7 @@ struct dsm_region {
 };
 
 #define DSM_PASSING_RUNS 32
+#define DSM_WATCHES 16
 
 /* Pages with hints that were mapped recently. */
 struct dsm_passing {
@@ -172,6 +174,10 @@ struct dsm_worker {
   _Atomic uint64_t commands_seen, expectant_waits; /* dsm_expects_commands */
   _Atomic int commands_unlocked;                   /* the service thread exists, and no thread is running commands */
   struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
+
+  /* watches.c */
+  int watch_fd;                          /* a timerfd, or -1 */
+  _Atomic uint64_t watched[DSM_WATCHES]; /* the addresses of pages; 0: none */
 
   /* service.c */
   pthread_t service;
@@ -304,6 +310,7 @@ SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32
 
 /* A fault has mapped these planned pages.  If the worker is walking over many short runs, map the next ones too. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end);
+void dsm_follow_hint(struct dsm_region *region, uint64_t page); /* drop access to a page as a release would */
 /* Both may leave signals blocked; the caller restores `mask`. */
 void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask);  /* after a grant */
@@ -370,6 +377,14 @@ SIGNAL_SAFE bool dsm_expects_commands(void);
 void dsm_run_commands(void);
 SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
 void dsm_lock_commands(void);            /* wait until no thread is running commands, and let none start */
+
+/* ---- watches.c ---- */
+
+void dsm_watches_open(void);
+void dsm_watches_close(void); /* no region may be open */
+/* Let the service thread report the mark of a page soon.  False if the caller must do it.  Enter the region first. */
+SIGNAL_SAFE bool dsm_watch(const struct dsm_region *region, uint64_t page);
+void dsm_watches_expire(void); /* for the service thread, when `watch_fd` is readable */
 
 /* ---- interrupt.c ---- */
 

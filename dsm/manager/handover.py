@@ -427,7 +427,7 @@ class Handover:
         """Let the engine continue the hold times."""
         times = self.engine.hold
         for hold in self.native.holds[0 : self.native.hold_count]:
-            if hold.stays_in_c:
+            if hold.is_copy:
                 continue
             times.applied(hold.waiter, now)  # the thread has mapped any page for which the engine woke it
             times.granted(hold.waiter, key_of(hold.region, hold.page), now)

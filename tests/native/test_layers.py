@@ -23,7 +23,7 @@ LISTED = {
 SYSTEM_CALLS = {
     "madvise", "mincore", "mmap", "mprotect", "mremap", "munmap", "nanosleep", "sched_getcpu",
     "sched_getscheduler", "sched_yield",
-    "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall",
+    "S_ISFIFO", "S_ISSOCK", "sigorset", "sigsetjmp", "syscall", "timerfd_settime",
 }  # fmt: skip
 #: ... and these function pointers (pending.c and samples.c explain why).
 POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}

@@ -127,7 +127,7 @@ class ShortNode(SimulatedNode):
         holds = [
             (it.waiter, key_of(it.region, it.page), it.until)
             for it in native.holds[0 : native.hold_count]
-            if not it.stays_in_c
+            if not it.is_copy
         ]
         holds += [(waiter, key, times.until(key, 1, 0)) for waiter, key in times.unapplied.items()]
         for waiter, key, until in holds:
