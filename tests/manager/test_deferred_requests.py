@@ -335,6 +335,13 @@ def test_the_childs_upgrade_follows_the_roots_read(pair, is_child_first):
     assert update_in_place(pair, 20, is_child_first=is_child_first) == (20, 0)
 
 
+def test_an_upgrade_that_follows_the_roots_read_is_not_retried_at_the_barrier(pair):
+    start_updates(pair)
+    update_in_place(pair, 20)
+    assert update_in_place(pair, 300) == (300, 0)
+    assert pair.round > 512
+
+
 @pytest.mark.parametrize("root_reads", [0, 2])
 def test_the_root_keeps_its_last_turn_if_it_does_not_read_exactly_once(pair, root_reads):
     start_updates(pair)
