@@ -44,7 +44,11 @@ class Invitation(msgspec.Struct, frozen=True):
     def with_addresses(self, hosts: Sequence[str], listening: str) -> Invitation:
         """Return a copy that offers each of `hosts`, with the port in the address `listening`."""
         _, port = parse_address(listening)
-        return msgspec.structs.replace(self, addresses=tuple(show_address(host, port) for host in hosts))
+        return self.offering([show_address(host, port) for host in hosts])
+
+    def offering(self, addresses: Sequence[str]) -> Invitation:
+        """Return a copy that offers exactly these addresses."""
+        return msgspec.structs.replace(self, addresses=tuple(addresses))
 
     def __repr__(self) -> str:
         return f"<Invitation from {self.host}>"

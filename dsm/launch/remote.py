@@ -12,10 +12,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from msgspec.structs import replace
-
 from dsm.compatibility import mismatch
-from dsm.invitation import Invitation
 from dsm.launch import ssh
 from dsm.launch.managers import shutdown_order
 from dsm.launch.processes import ChildProcess, ExitRecord, before_exec, detach
@@ -318,6 +315,8 @@ class HostGroup:
         self._started = len(self._nodes)
         if not others:
             return
+        from dsm.invitation import Invitation  # jobs on one host start faster without msgspec
+
         invitation = Invitation.decode(first.invitation)
         answers: list[list[str]] = []
 
@@ -325,17 +324,17 @@ class HostGroup:
             answers.append(addresses)
             if len(answers) == len(others):
                 shared = tuple(a for a in invitation.addresses if all(a in answer for answer in answers))
-                self._invite(replace(invitation, addresses=shared or invitation.addresses))
+                self._invite(invitation.offering(shared or invitation.addresses).encode())
 
         if len(others) == 1 or len(invitation.addresses) == 1:
-            self._invite(invitation)
+            self._invite(first.invitation)
         else:  # hosts that chose different networks might not reach each other
             for node in others:
                 node.probe(invitation.addresses, reached)
 
-    def _invite(self, invitation: Invitation) -> None:
+    def _invite(self, invitation: str) -> None:
         for node in self._nodes[1:]:
-            node.start(*self._job, None, invitation.encode())
+            node.start(*self._job, None, invitation)
 
     def signal(self, number: int) -> None:
         """Send a signal to every manager."""

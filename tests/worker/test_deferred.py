@@ -62,6 +62,12 @@ def test_a_manager_starts_without_the_slow_modules_of_rare_features(run):
     assert loaded & {"asyncio", "pathlib", "ssl", "tempfile"} == set()
 
 
+def test_a_launcher_starts_without_the_slow_modules_of_workers(run):
+    loaded = set(run("import sys, dsm.launch.run; print(*sys.modules)").split())
+    assert "dsm.launch.job" in loaded
+    assert loaded & {"inspect", "msgspec", "numpy"} == set()
+
+
 def test_a_node_has_all_methods_for_pages_and_objects():
     for name in dir(DepotCalls):
         if callable(getattr(DepotCalls, name)) and not name.startswith("__"):
