@@ -107,3 +107,16 @@ def test_a_copy_whose_home_dies_during_the_flush_stays_unless_it_is_stale(node):
     node.perform()
     assert Evicted(7) in node.others
     assert node.states.tolist() == [State.SHARED, State.INVALID, *[State.EXCLUSIVE] * 4]
+
+
+def test_releases_skip_a_region_until_it_is_written_again(node):
+    fence, region = node.engine.fence, node.engine.regions[1]
+    fence.release(1, 0)
+    assert [node.store() for _ in range(3)] == [(0, 2), (2, 2), (4, 2)]
+    for ticket in range(2, 100):
+        fence.release(ticket, 0)
+    assert fence.is_idle and not region.is_active and region.sharing.round < 10
+    node.engine.prefetch(1, 0, 1, True, 2, 0)
+    node.perform()
+    fence.release(100, 0)
+    assert not fence.is_idle and node.store()[0] == 0

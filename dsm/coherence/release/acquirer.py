@@ -154,6 +154,7 @@ class Acquirer:
     def _lower(self, pages: Pages) -> None:
         region = self.region
         table = region.table
+        region.is_active = True  # also if all pages are pinned
         if not len(pages):
             return
         dirty = table.states[pages] == _EXCLUSIVE

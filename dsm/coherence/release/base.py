@@ -15,10 +15,12 @@ from dsm.coherence.release.sharing import WriteSharing
 class ReleaseBase(RegionBase):
     """One `release` region on one node, without its roles."""
 
-    __slots__ = ("replica", "sharing", "sources")
+    __slots__ = ("is_active", "replica", "sharing", "sources")
 
     has_one_writer = False
     placement: Homes
+    #: If false, releases skip the region.  Set it before tracking a page, sending a diff or dropping a copy.
+    is_active: bool
     #: None if the region has no replicas.
     replica: RegionReplica | None
     sharing: WriteSharing

@@ -144,6 +144,9 @@ class Fence:
         if self.evictions:
             self.evictions.advance()
 
+    def _active(self) -> list[ReleaseRegion]:
+        return [region for region in self.regions.values() if region.is_active]
+
     def _run(self) -> None:
         if self._is_advancing:
             return
@@ -151,7 +154,7 @@ class Fence:
         try:
             while True:
                 if self._current:
-                    if self._is_saving or any(region.is_busy for region in self.regions.values()):
+                    if self._is_saving or any(region.is_busy for region in self._active()):
                         return
                     self._finish()
                 if not self._queue:
@@ -168,7 +171,7 @@ class Fence:
             self._current.append(queue.popleft())
         if is_release:
             interval = at(self.time, self._engine.node) + 1
-            for region in self.regions.values():
+            for region in self._active():
                 region.begin_round(interval)
             if self.savepoint:  # ordering rule 36
                 self._is_saving = True
@@ -198,10 +201,10 @@ class Fence:
         current, self._current = self._current, []
         effects = self._engine.effects
         if current[0].time is None:
-            regions = self.regions.items()
+            regions = self._active()
             # Carried diffs have an interval of their own (ordering rule 81).
-            self._close_interval({number: it.writer.carrier.end_round() for number, it in regions})
-            self._close_interval({number: it.writer.end_round() for number, it in regions})
+            self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
+            self._close_interval({it.number: it.end_round() for it in regions})
             effects += [Released(ticket.number, self.time) for ticket in current]
         else:
             self.time = join(self.time, self._target)

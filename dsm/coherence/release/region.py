@@ -16,7 +16,7 @@ from functools import partial
 import numpy as np
 
 from dsm.coherence.base import EngineBase
-from dsm.coherence.messages import DIFF_KINDS, Flag, Kind, Message
+from dsm.coherence.messages import DIFF_KINDS, Flag, Kind, Message, Runs
 from dsm.coherence.release.acquirer import Acquirer
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
@@ -81,6 +81,7 @@ class ReleaseRegion(ReleaseBase):
         super().__init__(engine, info, Homes(engine.node, info), table)
         self._advance_fence = advance_fence
         self.replica = RegionReplica(self, self.placement) if info.options.replicas else None
+        self.is_active = self.replica is not None
         self.sharing = WriteSharing(info.pages, info.options.page_size)
         self.sources = np.zeros(info.pages, np.uint16)
         patterns = AccessPatterns(self, info.options.page_size)
@@ -114,6 +115,11 @@ class ReleaseRegion(ReleaseBase):
     def begin_round(self, interval: int) -> None:
         """Start closing the open interval (see `Writer.begin_round`)."""
         self.requester.rewind_pins(self.writer.begin_round(interval))
+
+    def end_round(self) -> Runs:
+        """Return the write notices of a round (`Writer.end_round`), and deactivate an unused region."""
+        self.is_active = bool(self.replica) or self.writer.has_pages or self.sharing.has_recent_writes
+        return self.writer.end_round()
 
     def continue_round(self) -> None:
         """Start the next batch of a round, if it is due."""

@@ -53,7 +53,12 @@ class WriteSharing:
     @property
     def has_conflicts(self) -> bool:
         """False if no block is write-shared.  This is much faster than checking pages."""
-        return min(self._last_conflict, self._last_own) >= self.round
+        return self._last_conflict >= self.round and self.has_recent_writes
+
+    @property
+    def has_recent_writes(self) -> bool:
+        """True if this node has recently changed a page."""
+        return self._last_own >= self.round
 
     def begin_round(self) -> None:
         """Count a round of this node."""

@@ -124,6 +124,11 @@ class Writer:
         return bool(self.lowering or self.flushes)
 
     @property
+    def has_pages(self) -> bool:
+        """True if the next round has pages to flush."""
+        return bool(self._written) or self.carrier.has_pages
+
+    @property
     def has_backlog(self) -> bool:
         """True until the last batch of a round has begun."""
         return len(self._backlog) > 0
@@ -167,6 +172,7 @@ class Writer:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
         span = slice(page, page + count)
+        region.is_active = True  # even for private pages, so that a round ends their write streams
         self._patterns.opened(span)
         if region.replica:  # ordering rule 32
             self._twinned[span] = True
@@ -197,6 +203,7 @@ class Writer:
 
     def track(self, page: int, count: int) -> None:
         """Include these writable pages in the next round."""
+        self.region.is_active = True
         written = self._written
         if written and written[-1][0] + written[-1][1] == page:
             written[-1] = written[-1][0], written[-1][1] + count
@@ -219,7 +226,7 @@ class Writer:
         self._patterns.end_interval()
         self._closing, self._changed = self._changed, []
         self.region.sharing.begin_round()
-        if not self._written and not self.carrier.has_pages:
+        if not self.has_pages:
             return NONE
         runs = self.carrier.begin_round(self._take_written(), interval, self._may_carry)
         if not len(runs):
@@ -339,6 +346,7 @@ class Writer:
 
     def _send_diff(self, home: int, runs: Runs, in_round: bool, keep: bool) -> tuple[int, Pages]:
         region = self.region
+        region.is_active = True
         number = region.engine.next_request()
         flush = self.flushes[number] = Flush(home, pages_of(runs), in_round)
         receiver = region.node if region.placement.phase else home  # a census delays the diff

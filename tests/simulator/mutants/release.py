@@ -191,6 +191,14 @@ def notice_dropped(end_round, writer):
     return end_round(writer)[1:]
 
 
+@mutant(breaks=ReleaseRegion.end_round)
+def deactivated_too_early(end_round, region):
+    """Releases skip a region whose pages are still writable."""
+    notices = end_round(region)
+    region.is_active = False
+    return notices
+
+
 # -- rule 4: acquire after every worker has invalidated ----------------------------------------------------
 
 
