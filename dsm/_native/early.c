@@ -113,8 +113,8 @@ static void request_next_step(struct dsm_plans *plans) {
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     /* An upgrade that keeps following the root's read would fail at the barrier again. */
-    bool is_settled = stage_of(run) == AT_BARRIER || (follows_read(run) && run->credit && !is_root(plans));
-    if (is_retry && !is_settled) run->failures = run->credit = run->has_failed = 0;
+    bool is_settled = follows_read(run) && run->credit && !run->has_failed && !is_root(plans);
+    if (is_retry && stage_of(run) != AT_BARRIER && !is_settled) run->failures = run->credit = run->has_failed = 0;
     if (run->kind == DSM_RUN_IRREGULAR || run->kind == DSM_RUN_RELAYED) continue;
     region_t *region = has_last_turn(plans, run) ? NULL : dsm_due_region(plans, run, plan->grant + 1);
     if (!region) continue;
@@ -124,7 +124,7 @@ static void request_next_step(struct dsm_plans *plans) {
   }
 }
 
-/* If the child is waiting to upgrade this page, let the thread that reads it report that (watches.c). */
+/* If the child is waiting to upgrade this page, let the thread that reads it report that (marks.c). */
 static void watch_read(struct dsm_short *path, region_t *region, uint64_t page) {
   if (region->closed || !allows_bulk(path, region)) return;
   if (region->states[page] != SHARED || !dsm_deferred_upgrade(path, region, page)) return;

@@ -161,8 +161,8 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;
-  bool is_watched = level == DSM_READ && notes & DSM_LEAVES;
-  if (dsm_take_mark(region, page) && !(is_watched && dsm_watch(region, page))) *marked = true;
+  bool is_delayed = level == DSM_READ && notes & DSM_LEAVES;
+  if (dsm_take_mark(region, page) && !(is_delayed && dsm_delay_mark(region, page))) *marked = true;
   if (level != DSM_NONE && notes & DSM_RELEASE_HINTS) dsm_mapped_planned(region, first, end);
   if (scan != NO_SCAN && level == DSM_WRITE) prepare_writes(region, page, end, scan);
   return MAPPED;

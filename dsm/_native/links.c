@@ -25,7 +25,7 @@
 #define MOST_PARTS 512 /* in one system call */
 /* How much to read beyond a long payload.  Another one usually follows, and its part in the buffer must be copied. */
 #define AFTER_SINK_BYTES 4096
-#define BATCH_BYTES 32768 /* for the messages of one flush, which then need no malloc and only one part */
+#define SEND_BUFFER_BYTES 32768 /* enough for most flushes, which then need neither malloc nor sendmsg */
 
 struct dsm_part {
   struct dsm_part *next;
@@ -52,8 +52,7 @@ static void write_queue(struct dsm_link *link);
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread) {
   if (links->by_node) return -EALREADY;
   links->by_node = calloc(nodes, sizeof *links->by_node);
-  links->batch = calloc(1, sizeof *links->batch + BATCH_BYTES);
-  if (!links->by_node || !links->batch) return -ENOMEM;
+  if (!links->by_node) return -ENOMEM;
   links->version = version;
   links->nodes = nodes;
   links->max_unread = max_unread;
@@ -70,7 +69,6 @@ void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch
 
 void dsm_links_clear(struct dsm_links *links) {
   for (struct dsm_stray *stray; (stray = links->strays); free(stray)) links->strays = stray->next;
-  free(links->batch);
   free(links->by_node);
   free(links->by_fd);
 }
@@ -150,7 +148,7 @@ static void drop_first(struct dsm_link *link) {
   link->unread -= part->cost;
   link->referenced -= part->referenced;
   part->cost = 0;
-  if (part != link->links->batch) free(part);
+  if (part != link->send_buffer) free(part);
 }
 
 static void drop_output(struct dsm_link *link, int error) {
@@ -162,6 +160,8 @@ static void drop_output(struct dsm_link *link, int error) {
 void dsm_link_close(struct dsm_link *link) {
   if (!link->links) return;
   drop_output(link, EBADF);
+  free(link->send_buffer);
+  link->send_buffer = NULL;
   dsm_link_set_node(link, -1);
   struct dsm_link **at = &link->links->unflushed;
   while (*at && *at != link) at = &(*at)->next_unflushed;
@@ -181,12 +181,16 @@ static void fail(struct dsm_link *link, int error) {
 }
 
 /* Return a part at the end of the queue that has room for `own` more bytes, or NULL.  A part without bytes of its own
- * refers to other memory, so it is never the batch. */
+ * refers to other memory, so it is never the send buffer. */
 static struct dsm_part *last_part(struct dsm_link *link, uint64_t own) {
-  struct dsm_part *batch = link->links->batch;
-  bool fits = own && batch->cost + own <= BATCH_BYTES;
-  if (fits && link->tail == &batch->next) return batch;
-  struct dsm_part *part = fits && !batch->cost ? batch : malloc(sizeof *part + own);
+  if (!link->send_buffer) {
+    link->send_buffer = malloc(sizeof *link->send_buffer + SEND_BUFFER_BYTES);
+    if (link->send_buffer) link->send_buffer->cost = 0;
+  }
+  struct dsm_part *buffer = link->send_buffer;
+  bool fits = buffer && own && buffer->cost + own <= SEND_BUFFER_BYTES;
+  if (fits && link->tail == &buffer->next) return buffer;
+  struct dsm_part *part = fits && !buffer->cost ? buffer : malloc(sizeof *part + own);
   if (!part) return NULL;
   *part = (struct dsm_part){.data = part->own, .cost = sizeof *part, .fd = -1};
   *link->tail = part;
@@ -218,7 +222,7 @@ static struct dsm_part *append(struct dsm_link *link, uint64_t own, bool later) 
 void dsm_link_send(struct dsm_link *link, const char *header, const char *payload, uint64_t bytes, _Bool later) {
   struct dsm_part *part = append(link, HEADER_BYTES + bytes, later);
   if (!part) return;
-  uint8_t *end = part->own + (part->cost - sizeof *part);
+  uint8_t *end = (uint8_t *)part->data + part->bytes;
   memcpy(end - bytes - HEADER_BYTES, header, HEADER_BYTES);
   if (bytes) memcpy(end - bytes, payload, bytes);
   link->messages_out++;

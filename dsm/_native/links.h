@@ -22,7 +22,6 @@ struct dsm_links {
   struct dsm_link **by_node, **by_fd;   /* NULL where there is no link */
   struct dsm_link *unflushed;           /* a list of the links that may have new output */
   struct dsm_stray *strays;             /* oldest first */
-  struct dsm_part *batch;               /* a reusable part for several messages; its cost is 0 unless it is queued */
   uint64_t max_unread;                  /* a link fails if its queue needs more memory */
   uint32_t too_long[DSM_FAMILIES][256]; /* by family and kind: the shortest invalid payload */
 };

@@ -4,7 +4,7 @@
  * while every Python thread waits in a fault or computes.  It does five things:
  *
  *   - When the manager revokes access with a command on the board, it runs the command (commands.c).
- *   - It gives watched pages away after a read (watches.c).
+ *   - It unmaps and reports a marked page after a thread has read it (marks.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
  *     not fault would continue to write to them.
@@ -75,7 +75,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
   bool work = dsm_has_commands();
   struct pollfd fds[3] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
                           {.fd = closed ? -1 : dsm_worker.options.manager_pidfd, .events = POLLIN},
-                          {.fd = dsm_worker.watch_fd, .events = POLLIN}};
+                          {.fd = load_relaxed(&dsm_worker.mark_fd), .events = POLLIN}};
   if (!work && !load_ordered(&dsm_worker.service_stops) && dsm_expiry_may_sleep(until)) {
     uint64_t now = dsm_now(), rest = until > now ? until - now : 0;
     struct timespec timeout = dsm_timespec(rest);
@@ -87,7 +87,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
   if ((fds[0].revents & POLLIN) && read(fds[0].fd, &count, sizeof count) < 0) { /* another read emptied it */
   }
   if (fds[1].revents) dsm_check_manager();
-  if (fds[2].revents) dsm_watches_expire();
+  if (fds[2].revents) dsm_report_delayed_marks();
 }
 
 static void *serve(void *unused) {
@@ -118,6 +118,7 @@ static void *serve(void *unused) {
     /* With a short slice, polling would delay the worker. */
     bool may_poll = burst.slice != DSM_SLICE_SHORT && !load_relaxed(&dsm_worker.service_realtime);
     may_poll &= burst.slice == DSM_SLICE_FIXED || !load_relaxed(&dsm_worker.node->preempts);
+    may_poll &= !dsm_has_delayed_marks(); /* only a sleep notices their timer */
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
     dsm_burst_end(&burst);
     sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
@@ -134,10 +135,10 @@ int dsm_service_start(void) {
   store_ordered(&dsm_worker.service_realtime, 0);
   store_ordered(&dsm_worker.next_expiry, DSM_NEVER);
   store_ordered(&dsm_worker.service_sleeps_until, 0);
-  dsm_watches_open();
+  dsm_marks_open();
   int result = pthread_create(&dsm_worker.service, &attributes, serve, NULL);
   pthread_attr_destroy(&attributes);
-  if (result != 0) dsm_watches_close();
+  if (result != 0) dsm_marks_close();
   dsm_worker.service_runs = result == 0;
   store_ordered(&dsm_worker.commands_unlocked, result == 0);
   return -result;
@@ -148,7 +149,7 @@ void dsm_service_stop(void) {
   store_ordered(&dsm_worker.service_stops, 1);
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
-  dsm_watches_close();
+  dsm_marks_close();
   dsm_lock_commands(); /* until the next start, because the boards are about to be replaced */
   dsm_worker.service_runs = false;
 }

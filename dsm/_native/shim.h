@@ -92,6 +92,7 @@ struct dsm_link {
   int receive_error;
   /* Output. */
   struct dsm_part *queue, **tail;
+  struct dsm_part *send_buffer; /* a reusable part for consecutive short messages; its cost is 0 unless it is queued */
   struct dsm_link *next_unflushed;
   uint64_t unread;     /* memory that the queue uses */
   uint32_t referenced; /* how many of the latest payloads of dsm_link_send_ref Python must keep alive */

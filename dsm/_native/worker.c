@@ -10,7 +10,7 @@ struct dsm_worker dsm_worker = {
     .status_closed = 1,
     .status_limit = 5,
     .next_expiry = DSM_NEVER,
-    .watch_fd = -1,
+    .mark_fd = -1,
 };
 
 #define LEAST_MAP_LIMIT 32  /* an instruction may need several pages at the same time */
@@ -75,7 +75,7 @@ static void in_child(void) {
   dsm_worker.options.bell_fd = dsm_worker.options.nudge_fd = -1; /* they belong to the parent */
   dsm_worker.options.error_fd = dsm_worker.options.manager_pidfd = -1;
   dsm_worker.service_runs = false;
-  dsm_watches_close();
+  dsm_marks_close();
   empty_boards();
   dsm_poison_reset();
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {

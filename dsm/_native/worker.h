@@ -19,7 +19,7 @@
  *   commands.c   revoking access at the manager's command
  *   meeting.c    arrivals at lent barriers
  *   slots.c      questions to the manager
- *   watches.c    giving a page away after its next read
+ *   marks.c      reporting the mark of a page after its next read
  *   interrupt.c  Ctrl-C during a fault
  *   lock.c       acquiring and releasing a lock
  *   samples.c    the source lines of faults, while a dashboard is watching
@@ -116,7 +116,7 @@ struct dsm_region {
 };
 
 #define DSM_PASSING_RUNS 32
-#define DSM_WATCHES 16
+#define DSM_DELAYED_MARKS 16
 
 /* Pages with hints that were mapped recently. */
 struct dsm_passing {
@@ -175,9 +175,9 @@ struct dsm_worker {
   _Atomic int commands_unlocked;                   /* the service thread exists, and no thread is running commands */
   struct dsm_region *_Atomic recent_regions[DSM_RECENT_REGIONS]; /* the last one mapped, by number modulo the length */
 
-  /* watches.c */
-  int watch_fd;                          /* a timerfd, or -1 */
-  _Atomic uint64_t watched[DSM_WATCHES]; /* the addresses of pages; 0: none */
+  /* marks.c */
+  _Atomic int mark_fd;                               /* a timerfd, or -1 */
+  _Atomic uint64_t delayed_marks[DSM_DELAYED_MARKS]; /* the addresses of pages; 0: none */
 
   /* service.c */
   pthread_t service;
@@ -310,7 +310,8 @@ SIGNAL_SAFE bool dsm_is_sampled(struct dsm_region *region, uint64_t page, uint32
 
 /* A fault has mapped these planned pages.  If the worker is walking over many short runs, map the next ones too. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end);
-void dsm_follow_hint(struct dsm_region *region, uint64_t page); /* drop access to a page as a release would */
+/* Drop access to a page as a release would.  Enter the region first. */
+void dsm_follow_hint(struct dsm_region *region, uint64_t page);
 /* Both may leave signals blocked; the caller restores `mask`. */
 void dsm_drop_passing(bool is_barrier, struct dsm_lazy_mask *mask); /* before a call that releases memory */
 void dsm_map_passing(bool is_barrier, struct dsm_lazy_mask *mask);  /* after a grant */
@@ -378,13 +379,14 @@ void dsm_run_commands(void);
 SIGNAL_SAFE bool dsm_try_commands(void); /* the same; false if the service thread must do it */
 void dsm_lock_commands(void);            /* wait until no thread is running commands, and let none start */
 
-/* ---- watches.c ---- */
+/* ---- marks.c ---- */
 
-void dsm_watches_open(void);
-void dsm_watches_close(void); /* no region may be open */
+void dsm_marks_open(void);
+void dsm_marks_close(void); /* no region may be open */
 /* Let the service thread report the mark of a page soon.  False if the caller must do it.  Enter the region first. */
-SIGNAL_SAFE bool dsm_watch(const struct dsm_region *region, uint64_t page);
-void dsm_watches_expire(void); /* for the service thread, when `watch_fd` is readable */
+SIGNAL_SAFE bool dsm_delay_mark(const struct dsm_region *region, uint64_t page);
+bool dsm_has_delayed_marks(void);
+void dsm_report_delayed_marks(void); /* for the service thread, when `mark_fd` is readable */
 
 /* ---- interrupt.c ---- */
 

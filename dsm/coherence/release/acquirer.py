@@ -146,6 +146,7 @@ class Acquirer:
     def _revoke(self, pages: Pages) -> None:
         region = self.region
         if region.pins and (pinned := region.pinned(pages)).any():
+            region.is_active = True
             self._pinned = pages[pinned]
             pages = pages[~pinned]
         region.invalidations += len(pages)
@@ -154,9 +155,9 @@ class Acquirer:
     def _lower(self, pages: Pages) -> None:
         region = self.region
         table = region.table
-        region.is_active = True  # also if all pages are pinned
         if not len(pages):
             return
+        region.is_active = True
         dirty = table.states[pages] == _EXCLUSIVE
         table.transition_pages("invalidate", pages)
         runs = runs_of(pages)

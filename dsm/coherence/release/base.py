@@ -19,7 +19,8 @@ class ReleaseBase(RegionBase):
 
     has_one_writer = False
     placement: Homes
-    #: If false, releases skip the region.  Set it before tracking a page, sending a diff or dropping a copy.
+    #: If false, rounds skip the region and acquires do not wait for it.  Set it before tracking a page,
+    #: sending a diff or dropping a copy.
     is_active: bool
     #: None if the region has no replicas.
     replica: RegionReplica | None

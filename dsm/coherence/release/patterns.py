@@ -220,6 +220,7 @@ class AccessPatterns:
 
     def opened(self, span: slice) -> None:
         """Record that pages have become writable."""
+        self.region.is_active = True  # even private pages need `end_interval`
         self._since_opened[span] = 0
         self._stamps[span] = self._stamp
 

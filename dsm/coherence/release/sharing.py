@@ -36,7 +36,7 @@ class WriteSharing:
 
     def __init__(self, pages: int, page_size: int) -> None:
         self._shift = max(1, _BLOCK_BYTES // page_size).bit_length() - 1
-        #: The number of this node's latest round.
+        #: The number of this node's latest round.  It counts only those in which the region was active.
         self.round = 1
         blocks = (pages >> self._shift) + 1
         #: For each block, the last round in which a change by this node, or by another, is still recent.

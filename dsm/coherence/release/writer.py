@@ -172,7 +172,6 @@ class Writer:
         """Track pages that have become EXCLUSIVE, unless they are private.  A `Raise` for them follows."""
         region = self.region
         span = slice(page, page + count)
-        region.is_active = True  # even for private pages, so that a round ends their write streams
         self._patterns.opened(span)
         if region.replica:  # ordering rule 32
             self._twinned[span] = True

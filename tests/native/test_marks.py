@@ -1,4 +1,4 @@
-"""Pages that a worker gives away after its next read (dsm/_native/watches.c)."""
+"""Marks that a worker reports only after it has read the page (dsm/_native/marks.c)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 _HELPERS = """
     import time
 
-    def watch(page):
+    def mark(page):
         manager.grant(1, page, 1, _native.READ | _native.LEAVES, page)
 
     def await_reports(count):
@@ -30,14 +30,14 @@ def run(run):
     return lambda script: run(dedent(_HELPERS) + dedent(script))
 
 
-def test_a_watched_page_is_reported_once_and_then_needs_no_command(run):
+def test_a_marked_page_is_reported_once_and_then_needs_no_command(run):
     run("""
         node = Node(); r = node.region(pages=4)
         with running(node) as manager:
             r.frames[:] = 7
             commands = 0
             for _ in range(20):
-                watch(1)
+                mark(1)
                 assert r.bytes[PAGE] == 7
                 assert await_reports(1) == [1]
                 commands += len(manager.lower_runs(1, [[1, 1]], 0))
@@ -46,12 +46,12 @@ def test_a_watched_page_is_reported_once_and_then_needs_no_command(run):
     """)
 
 
-def test_a_watched_page_stays_readable_until_it_is_revoked(run):
+def test_a_marked_page_stays_readable_until_it_is_revoked(run):
     run("""
         node = Node(); r = node.region(pages=4)
         with running(node) as manager:
             r.frames[:] = 7
-            watch(1)
+            mark(1)
             r.bytes[PAGE]
             await_reports(1)
             assert r.bytes[PAGE] == 7 and not manager.log()
@@ -59,13 +59,13 @@ def test_a_watched_page_stays_readable_until_it_is_revoked(run):
 
 
 @pytest.mark.parametrize("count", [2, 16, 40])
-def test_every_watched_page_is_reported(run, count):
+def test_every_marked_page_is_reported(run, count):
     run(f"""
         node = Node(); r = node.region(pages=80)
         with running(node) as manager:
             pages = list(range(0, 2 * {count}, 2))
             for page in pages:
-                watch(page)
+                mark(page)
             r.bytes[: 2 * {count} * PAGE : 2 * PAGE].sum()
             assert await_reports({count}) == pages
     """)
