@@ -1143,6 +1143,12 @@ class Node(DepotCalls):
         self._held.clear()
         self._objects.clear()
         self._attachment.renew()
-        self._regions.remap()
-        if used := self._used_features:
-            used.renew()
+        try:
+            self._regions.remap()
+            if used := self._used_features:
+                used.renew()
+        except Exception:
+            # Not `close`, because the features may still refer to the parent's resources.
+            self._attachment.claim_close()
+            self._attachment.close()
+            raise

@@ -190,6 +190,31 @@ def _with_few_descriptors(node):
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
 
 
+def _fork_with_spare_descriptors(node):
+    """Return each child's status: 1 if its array works, 2 if it is closed."""
+    array = node.array("first", 4096, "u1")
+    array[:] = 1
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    used = max(map(int, os.listdir("/proc/self/fd"))) + 1
+    free = [os.dup(0) for _ in range(used)]
+    statuses = []
+    for spare in range(12):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1 + spare, hard))
+        if not (child := os.fork()):
+            try:
+                os._exit(2 if node.closed else int(array[0]))
+            finally:
+                os._exit(3)
+        statuses.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    return statuses
+
+
+def test_a_child_with_few_descriptors_gets_all_arrays_or_a_closed_node():
+    with Cluster(workers=1) as cluster:
+        assert set(cluster.workers[0].call(_fork_with_spare_descriptors)) == {1, 2}
+
+
 def _fill_maps():
     """Use up this process's memory maps; return a function that frees them."""
     libc = ctypes.CDLL(None, use_errno=True)
