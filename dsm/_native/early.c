@@ -112,7 +112,7 @@ static void request_next_step(struct dsm_plans *plans) {
   uint32_t round = (uint32_t)plans->early.round;
   bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    /* An upgrade that keeps following the root's read would fail at the barrier again. */
+    /* If the root keeps reading the page first, a request at the barrier would only fail again. */
     bool is_settled = follows_read(run) && run->credit && !run->has_failed && !is_root(plans);
     if (is_retry && stage_of(run) != AT_BARRIER && !is_settled) run->failures = run->credit = run->has_failed = 0;
     if (run->kind == DSM_RUN_IRREGULAR || run->kind == DSM_RUN_RELAYED) continue;

@@ -14,7 +14,7 @@
 
 void dsm_marks_open(void) { dsm_worker.mark_fd = timerfd_create(CLOCK_MONOTONIC, TFD_CLOEXEC | TFD_NONBLOCK); }
 
-/* Forget the descriptor first, because a forked child closes it too. */
+/* Clear `mark_fd` before closing it, or a child that is forked in between could close an unrelated file. */
 void dsm_marks_close(void) {
   int fd = atomic_exchange(&dsm_worker.mark_fd, -1);
   if (fd >= 0) close(fd);

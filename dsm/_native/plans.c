@@ -29,7 +29,7 @@
 #define TOLERATED_PAGES 4 /* for each MANY_RUNS */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
-#define POSTPONED_PAGES 7  /* a step that lacks more is reported at once, because they may form a group (plans.py) */
+#define POSTPONED_PAGES 7  /* more missing pages may form a group (plans.py), so they are reported immediately */
 #define REPORT_INTERVAL 4  /* grants between the reports of postponed findings */
 /* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
