@@ -114,7 +114,8 @@ class ReadAhead:
                     return runs
                 break
         else:
-            found = self._join(trail, page, write, is_requested) or self._find_stream(trail, page, write)
+            joined = self._join(trail, page, write, is_requested)
+            found = joined or self._find_stream(trail, page, worker, write)
             if found is not None:
                 trail.misses = 0
                 self._latest[write] = found
@@ -191,7 +192,7 @@ class ReadAhead:
             return None
         return scan if is_requested or scan.is_before(page) else None
 
-    def _find_stream(self, trail: _Trail, page: int, write: bool) -> Scan | Stride | None:
+    def _find_stream(self, trail: _Trail, page: int, worker: int, write: bool) -> Scan | Stride | None:
         """Add a fault to the trail, and return the stream that it reveals."""
         pages = trail.pages
         is_adjacent = page - 1 in pages[-4:]
@@ -199,7 +200,7 @@ class ReadAhead:
         if len(pages) > _HISTORY:
             del pages[0]
         if is_adjacent:
-            return self._scan(page, 1, write)
+            return self._scan(page, 1, worker, write)
         trail.misses += 1
         if trail.misses > 2 * _HISTORY and trail.misses % _SEARCH_EVERY:
             return None
@@ -211,11 +212,11 @@ class ReadAhead:
                 if all(steps) and max(steps) - min(steps) <= 1:
                     step = max(steps, key=abs)
                     if abs(step) <= self._scan_step[write] or min(map(abs, steps)) == 1:
-                        return self._scan(page, step, write)
-                    return self._merge(trail, Stride(hit, self._largest[write]), page, write)
+                        return self._scan(page, step, worker, write)
+                    return self._merge(trail, Stride(hit, self._largest[write]), page, worker, write)
         return None
 
-    def _merge(self, trail: _Trail, stride: Stride, page: int, write: bool) -> Scan | Stride:
+    def _merge(self, trail: _Trail, stride: Stride, page: int, worker: int, write: bool) -> Scan | Stride:
         """Replace a new stride and the others around `page` with a scan, if together they hit most pages."""
         reach = abs(stride.step)
         others = [
@@ -225,10 +226,17 @@ class ReadAhead:
         if abs(share) < _SCAN_SHARE or not any(it.is_fractional for it in (stride, *others)):
             return stride
         trail.streams[:] = [it for it in trail.streams if it not in others]
-        return self._scan(page, _MERGED_STEP if share > 0 else -_MERGED_STEP, write)
+        return self._scan(page, _MERGED_STEP if share > 0 else -_MERGED_STEP, worker, write)
 
-    def _scan(self, page: int, step: int, write: bool) -> Scan:
-        """Begin a scan.  Untouched pages have no holder, so writes to them may use the windows of reads."""
-        scan = Scan(page, step, self._smallest, self._largest[write], write, self._largest_fresh)
+    def _scan(self, page: int, step: int, worker: int, write: bool) -> Scan:
+        """Begin a scan.  Writes get the windows of reads if the pages are untouched, or were just swept."""
+        largest = self._largest[write and not self._has_swept(page, worker)]
+        scan = Scan(page, step, self._smallest, largest, write, self._largest_fresh)
         scan.is_frugal = self.is_limited()
         return scan
+
+    def _has_swept(self, page: int, worker: int) -> bool:
+        """Return whether a worker that writes to `page` has read it in a long scan during the same step."""
+        reads, writes = (trails[worker] for trails in self._trails)
+        scans = (it for it in reads.streams if isinstance(it, Scan))
+        return 0 < reads.calls == writes.calls and any(it.has_swept(page) for it in scans)

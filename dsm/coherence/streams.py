@@ -150,6 +150,11 @@ class Scan:
         """Return whether the last window ends before `page`."""
         return page * self._sign >= self._end
 
+    def has_swept(self, page: int) -> bool:
+        """Return whether this scan has passed `page`, and has earned longer windows than usual."""
+        first = self._origin - self._smallest  # the faults that revealed the scan come before its origin
+        return self._window > self._largest and first <= page * self._sign < self._end
+
     def has_ended(self, page: int) -> bool:
         """Return whether this is a long scan and `page` lies before the end of its last window."""
         return self._window >= _LONG_REPEAT and not self.is_before(page)

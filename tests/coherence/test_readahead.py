@@ -138,6 +138,26 @@ def test_writes_to_the_pages_of_others_keep_short_windows():
     assert max(fetched) <= 8000 + 256
 
 
+def faults_of_rewriting(read_pages, sign=1, calls=1):
+    """Read pages of other nodes in the first step, and count the faults of writing 8000 pages afterwards."""
+    walker, pages = Walker(), range(100, 8100)
+    walker.ahead.forget_ended(pages[0], 0, False, calls=1)
+    walker.walk(pages[:read_pages])
+    walker.write = True
+    walker.ahead.forget_ended(pages[::sign][0], 0, True, calls)
+    return walker.walk(pages[::sign], owned=range(10**6))[0]
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_an_update_in_place_gets_long_windows_after_a_long_read(sign):
+    assert faults_of_rewriting(8000, sign) <= 0.6 * faults_of_rewriting(0, sign)
+
+
+@pytest.mark.parametrize(("read_pages", "sign", "calls"), [(500, 1, 1), (4000, -1, 1), (8000, 1, 2)])
+def test_a_short_distant_or_earlier_read_does_not_lengthen_the_windows_for_writing(read_pages, sign, calls):
+    assert faults_of_rewriting(read_pages, sign, calls) == faults_of_rewriting(0, sign)
+
+
 def test_writes_with_replicas_use_only_ordinary_windows():
     ahead = ReadAhead(4096, has_one_writer=True, has_replicas=True)
     page = 0
