@@ -148,9 +148,7 @@ class ReadAhead:
 
     def is_reading(self, page: int, worker: int, calls: int) -> bool:
         """Return whether a read scan covers `page`, and the worker has had a read fault in this step."""
-        trail = self._trails[False][worker]
-        scans = (it for it in trail.streams if isinstance(it, Scan))
-        return trail.calls == calls and any(it.low <= page <= it.high for it in scans)
+        return any(it.low <= page <= it.high for it in self._read_scans(worker, calls))
 
     def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
@@ -176,6 +174,11 @@ class ReadAhead:
         """Drop the streams of a worker that has left."""
         for trails in self._trails:
             trails.pop(worker, None)
+
+    def _read_scans(self, worker: int, calls: int) -> list[Scan]:
+        """Return a worker's scans for reading, unless it has had no read fault in this step."""
+        trail = self._trails[False][worker]
+        return [it for it in trail.streams if isinstance(it, Scan)] if trail.calls == calls else []
 
     def _drop_scans(self, trail: _Trail, write: bool, is_obsolete: Callable[[Scan], bool]) -> None:
         """Drop the scans that meet a condition, and keep the worker from joining one of them again."""
@@ -229,14 +232,15 @@ class ReadAhead:
         return self._scan(page, _MERGED_STEP if share > 0 else -_MERGED_STEP, worker, write)
 
     def _scan(self, page: int, step: int, worker: int, write: bool) -> Scan:
-        """Begin a scan.  Writes get the windows of reads if the pages are untouched, or were just swept."""
-        largest = self._largest[write and not self._has_swept(page, worker)]
+        """Begin a scan.  Writes may use the windows of reads on untouched pages, or after a long read."""
+        largest = self._largest[write]
+        if write and self._follows_long_read(page, worker):
+            largest = self._largest[False]
         scan = Scan(page, step, self._smallest, largest, write, self._largest_fresh)
         scan.is_frugal = self.is_limited()
         return scan
 
-    def _has_swept(self, page: int, worker: int) -> bool:
+    def _follows_long_read(self, page: int, worker: int) -> bool:
         """Return whether a worker that writes to `page` has read it in a long scan during the same step."""
-        reads, writes = (trails[worker] for trails in self._trails)
-        scans = (it for it in reads.streams if isinstance(it, Scan))
-        return 0 < reads.calls == writes.calls and any(it.has_swept(page) for it in scans)
+        calls = self._trails[True][worker].calls  # 0 if the steps are unknown
+        return calls > 0 and any(it.has_swept(page) for it in self._read_scans(worker, calls))
