@@ -83,7 +83,7 @@ class Attachment:
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called."""
+        """Whether `close` was called, or this forked child could not attach."""
         return bool(self._closer)
 
     @property

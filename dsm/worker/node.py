@@ -1090,7 +1090,7 @@ class Node(DepotCalls):
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called."""
+        """Whether `close` was called, or this forked child could not attach."""
         return self._attachment.closed
 
     @property
@@ -1148,7 +1148,8 @@ class Node(DepotCalls):
             if used := self._used_features:
                 used.renew()
         except Exception:
-            # Not `close`, because the features may still refer to the parent's resources.
+            # `Node.close` would also close the features, which may still refer to the parent's resources.
             self._attachment.claim_close()
             self._attachment.close()
+            self._regions.abandon()
             raise

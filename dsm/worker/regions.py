@@ -540,6 +540,12 @@ class RegionTable:
                 region._info = opened.region
                 self._restrict(region, created=False)
 
+    def abandon(self) -> None:
+        """Close and forget all regions after `remap` has failed, including those that it did not reach."""
+        for number in self._open:
+            _native.region_close(number)
+        self.clear()
+
     def clear(self) -> None:
         """Forget all regions, which the shim has already closed."""
         for number in list(self._open):

@@ -9,6 +9,7 @@ import os
 import resource
 import subprocess
 import sys
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -190,6 +191,16 @@ def _with_few_descriptors(node):
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
 
 
+def _status_of_child(function):
+    """Call `function` in a forked child, and return its result, or 3 if it raises."""
+    if not (child := os.fork()):
+        try:
+            os._exit(function())
+        finally:
+            os._exit(3)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
 def _fork_with_spare_descriptors(node):
     """Return each child's status: 1 if its array works, 2 if it is closed."""
     array = node.array("first", 4096, "u1")
@@ -198,21 +209,47 @@ def _fork_with_spare_descriptors(node):
     used = max(map(int, os.listdir("/proc/self/fd"))) + 1
     free = [os.dup(0) for _ in range(used)]
     statuses = []
-    for spare in range(12):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1 + spare, hard))
-        if not (child := os.fork()):
-            try:
-                os._exit(2 if node.closed else int(array[0]))
-            finally:
-                os._exit(3)
-        statuses.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    try:
+        for spare in range(12):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1 + spare, hard))
+            statuses.append(_status_of_child(lambda: 2 if node.closed else int(array[0])))
+    finally:
+        for descriptor in free:
+            os.close(descriptor)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     return statuses
 
 
-def test_a_child_with_few_descriptors_gets_all_arrays_or_a_closed_node():
+def test_a_child_with_few_descriptors_gets_its_array_or_a_closed_node():
     with Cluster(workers=1) as cluster:
-        assert set(cluster.workers[0].call(_fork_with_spare_descriptors)) == {1, 2}
+        statuses = cluster.workers[0].call(_fork_with_spare_descriptors)
+    assert set(statuses) == {1, 2}
+    assert statuses == sorted(statuses, reverse=True)
+
+
+def _fork_and_map_only_one_array(node):
+    arrays = [node.array(name, 4096, "u1") for name in ("first", "second")]
+    maps = [regions.map_region]
+
+    def map_once(info, received):
+        if not maps:
+            raise dsm.LimitError("no memory map is left")
+        maps.pop()(info, received)
+
+    def touch_both():
+        for array in arrays:
+            with pytest.raises(dsm.ClosedError):
+                array.sum()
+                node.check()
+        return int(not node.closed)
+
+    with mock.patch.object(regions, "map_region", map_once):
+        return _status_of_child(touch_both)
+
+
+def test_a_child_that_maps_only_some_arrays_finds_all_of_them_closed():
+    with Cluster(workers=1) as cluster:
+        assert cluster.workers[0].call(_fork_and_map_only_one_array) == 0
 
 
 def _fill_maps():
