@@ -35,7 +35,8 @@ DIRECTORY_BLOCK_BYTES = 1024 * 1024
 READ_AHEAD_MIN_BYTES = 16 * 1024
 READ_AHEAD_MAX_BYTES = 1024 * 1024
 #: Size in bytes of the largest window for consecutive write faults.  It is smaller than the read-ahead window
-#: because writing invalidates the copies on other nodes.  Untouched pages get the read-ahead window.
+#: because writing invalidates the copies on other nodes.  Untouched pages, and writes after a long read,
+#: get the read-ahead window.
 WRITE_AHEAD_MAX_BYTES = 256 * 1024
 #: If a worker's steps are at most this many bytes long, read-ahead also fetches the pages between them.
 SCAN_STEP_MAX_BYTES = 32 * 1024

@@ -241,6 +241,8 @@ class ReadAhead:
         return scan
 
     def _follows_long_read(self, page: int, worker: int) -> bool:
-        """Return whether a worker that writes to `page` has read it in a long scan during the same step."""
-        calls = self._trails[True][worker].calls  # 0 if the steps are unknown
-        return calls > 0 and any(it.has_swept(page) for it in self._read_scans(worker, calls))
+        """Return whether a long read scan has fetched `page`, and the worker has read in this step."""
+        calls = self._trails[True][worker].calls  # 0 before the first synchronization, or without plans
+        if not calls or self.is_limited():  # under a memory limit, `calls` stops counting
+            return False
+        return any(it.has_swept(page) for it in self._read_scans(worker, calls))

@@ -151,7 +151,7 @@ class Scan:
         return page * self._sign >= self._end
 
     def has_swept(self, page: int) -> bool:
-        """Return whether this scan has passed `page`, and has earned longer windows than usual."""
+        """Return whether this scan has proposed `page`, and its window exceeds the usual limit."""
         first = self._origin - self._smallest  # the faults that revealed the scan come before its origin
         return self._window > self._largest and first <= page * self._sign < self._end
 

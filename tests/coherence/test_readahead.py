@@ -138,24 +138,39 @@ def test_writes_to_the_pages_of_others_keep_short_windows():
     assert max(fetched) <= 8000 + 256
 
 
-def faults_of_rewriting(read_pages, sign=1, calls=1):
-    """Read pages of other nodes in the first step, and count the faults of writing 8000 pages afterwards."""
-    walker, pages = Walker(), range(100, 8100)
-    walker.ahead.forget_ended(pages[0], 0, False, calls=1)
+def rewrite(read_pages, sign=1, calls=(1, 1), is_limited=False):
+    """Read pages of other nodes, and then write 8000.  Return the faults and the pages of the second pass.
+
+    `calls` counts the synchronizations before each pass.
+    """
+    walker, pages = Walker(), range(2000, 10000)
+    walker.ahead.forget_ended(pages[0], 0, False, calls[0])
     walker.walk(pages[:read_pages])
     walker.write = True
-    walker.ahead.forget_ended(pages[::sign][0], 0, True, calls)
-    return walker.walk(pages[::sign], owned=range(10**6))[0]
+    walker.ahead.is_limited = lambda: is_limited
+    walker.ahead.forget_ended(pages[::sign][0], 0, True, calls[1])
+    return walker.walk(pages[::sign], owned=range(10**6))
 
 
 @pytest.mark.parametrize("sign", [1, -1])
 def test_an_update_in_place_gets_long_windows_after_a_long_read(sign):
-    assert faults_of_rewriting(8000, sign) <= 0.6 * faults_of_rewriting(0, sign)
+    faults, taken = rewrite(8000, sign)
+    assert faults <= 0.6 * rewrite(0, sign)[0]
+    assert len(taken) <= 8000 + 1024
 
 
-@pytest.mark.parametrize(("read_pages", "sign", "calls"), [(500, 1, 1), (4000, -1, 1), (8000, 1, 2)])
-def test_a_short_distant_or_earlier_read_does_not_lengthen_the_windows_for_writing(read_pages, sign, calls):
-    assert faults_of_rewriting(read_pages, sign, calls) == faults_of_rewriting(0, sign)
+@pytest.mark.parametrize(
+    ("read_pages", "options"),
+    [
+        pytest.param(500, {}, id="short"),
+        pytest.param(4000, {"sign": -1}, id="distant"),
+        pytest.param(8000, {"calls": (1, 2)}, id="earlier"),
+        pytest.param(8000, {"calls": (0, 0)}, id="unsynchronized"),
+        pytest.param(8000, {"is_limited": True}, id="limited"),
+    ],
+)
+def test_other_reads_do_not_lengthen_the_windows_for_writing(read_pages, options):
+    assert rewrite(read_pages, **options) == rewrite(0, **options)
 
 
 def test_writes_with_replicas_use_only_ordinary_windows():
