@@ -111,8 +111,8 @@ class OwnerDiedError(PeerError):
 
 
 class BrokenBarrierError(PeerError):
-    """A barrier cannot complete: a thread stopped waiting, a worker that the barrier needs has exited, or the
-    node that manages the barrier died.
+    """A barrier cannot complete: a thread stopped waiting, a worker that the barrier needs has exited or
+    closed its node, or the node that manages the barrier died.
     """
 
 
