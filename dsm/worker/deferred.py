@@ -18,10 +18,13 @@ import _thread
 import atexit
 import concurrent.futures  # noqa: F401
 import contextlib
+import functools
 import gc
 import importlib
 import os
 import sys
+import weakref
+from _queue import Empty, SimpleQueue  # the program may have its own queue.py
 from types import ModuleType
 from typing import Any
 
@@ -90,28 +93,29 @@ def load(name: str) -> ModuleType:
 
 def _import_in_thread(name: str) -> None:
     """Try to import a module.  After a failure, the caller's own import reports the error."""
-    running = _thread.allocate_lock()
-    running.acquire()
+    ended: SimpleQueue[object] = SimpleQueue()
+    # A thread that gets no memory for its first frame runs no Python code, but it still frees its target.
+    target = functools.partial(_try_import, name)
+    _watch = weakref.ref(target, ended.put)
+    with contextlib.suppress(RuntimeError, Empty):
+        _thread.start_new_thread(target, ())
+        del target
+        ended.get(timeout=_THREAD_WAIT_S)
 
-    def run() -> None:
-        if collects := gc.isenabled():
-            gc.disable()
-        with contextlib.suppress(BaseException):
-            importlib.import_module(name)
-        if collects:
-            gc.enable()
-        running.release()
 
-    try:
-        _thread.start_new_thread(run, ())
-    except RuntimeError:
-        return
-    running.acquire(timeout=_THREAD_WAIT_S)
+def _try_import(name: str) -> None:
+    if collects := gc.isenabled():
+        gc.disable()
+    with contextlib.suppress(BaseException):
+        importlib.import_module(name)
+    if collects:
+        gc.enable()
 
 
 def _load_all() -> None:
     for name in list(_modules):
-        with contextlib.suppress(ImportError, OSError, LimitError, UsageError):  # the first use reports it
+        # The first use reports the error.
+        with contextlib.suppress(ImportError, MemoryError, OSError, LimitError, UsageError):
             load(name)
 
 

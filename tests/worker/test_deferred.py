@@ -146,6 +146,25 @@ def test_loading_can_be_retried_after_it_has_reached_a_limit(run):
     assert run(NO_DESCRIPTORS) == "[]"
 
 
+#: As when no memory map is left: new threads end before they run, and imports fail.
+NO_MEMORY = """
+import _thread, dsm, importlib, os
+from dsm.worker import deferred
+node = dsm.attach()
+def refuse(name):
+    raise MemoryError
+_thread.start_new_thread, importlib.import_module = lambda function, args: 0, refuse
+deferred._THREAD_WAIT_S = 1000
+if not os.fork():
+    os._exit(0)
+print(os.wait()[1])
+"""
+
+
+def test_a_fork_does_not_wait_for_importing_threads_that_have_died(run):
+    assert run(NO_MEMORY) == "0"
+
+
 TOO_LATE = """
 import dsm
 def generate(node):
