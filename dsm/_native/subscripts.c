@@ -103,6 +103,7 @@ static struct dsm_region *examine(const void *array, const void *index) {
 static bool announce_index(struct dsm_region *region, void *function, void *array, void *index) {
   if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return true;
   add_relaxed(&region->idle_subscripts, 1);
+  if (dsm_holds_all_pages(region)) return true;
   void *result = abi.call(function, array, index, NULL);
   abi.release(result);
   return result != NULL;

@@ -259,6 +259,16 @@ def test_an_update_asks_for_write_access_only_once_before_its_store(pair):
     assert pair[0].call(_list_announcements, _rows(50)) == [True, False, False, True]
 
 
+def _prefetch(node, rows):
+    node.prefetch(_table(node)[:rows], write=True)
+
+
+@pytest.mark.parametrize("rows", [SHAPE[0], SHAPE[0] - 1])
+def test_an_index_runs_no_python_if_the_node_may_write_every_page(pair, rows):
+    pair[0].call(_prefetch, rows)
+    assert (pair[0].call(_count_python_calls, _rows(50)) == 0) == (rows == SHAPE[0])
+
+
 def _gather_densely(node):
     """Return the pages that five gathers announced, and how many of the gathers ran Python."""
     column, before = _table(node)[:, 0], _counts(node)
@@ -275,5 +285,6 @@ def test_a_sample_of_a_dense_index_is_announced(pair):
 
 
 def test_a_dense_index_runs_python_only_twice_if_its_pages_are_present(pair):
+    pair[0].call(_read, _rows(1))
     _, calls = pair[1].call(_gather_densely)
     assert calls == 2
