@@ -444,6 +444,6 @@ void dsm_link_set_sink(struct dsm_link *link, struct dsm_extent sink) {
   link->start = link->end;
 }
 
-void dsm_link_sink(struct dsm_link *link, char *payload) {
-  dsm_link_set_sink(link, (struct dsm_extent){.memory = payload, .fd = -1});
+void dsm_link_sink(struct dsm_link *link, char *payload, int fd, uint64_t offset) {
+  dsm_link_set_sink(link, (struct dsm_extent){payload, fd, offset});
 }

@@ -135,8 +135,9 @@ uint32_t dsm_link_flush(struct dsm_link *link);
 uint32_t dsm_link_cut(struct dsm_link *link);
 /* Accept the header that DSM_LINK_HEADER reported.  dsm_link_sink must follow. */
 void dsm_link_begin(struct dsm_link *link, uint32_t length);
-/* Store the rest of the long payload at its place in `payload`, or drop it (NULL). */
-void dsm_link_sink(struct dsm_link *link, char *payload);
+/* Store the rest of the long payload at its place in `payload`, or drop it (NULL).  Unless `fd` is -1, `payload`
+ * maps that file from `offset` on, and the bytes are written to the file. */
+void dsm_link_sink(struct dsm_link *link, char *payload, int fd, uint64_t offset);
 
 /* ---- the manager: access to pages (tables.c) -------------------------------------------------------- */
 

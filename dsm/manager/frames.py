@@ -204,6 +204,10 @@ class Frames:
                     return True
         return os.preadv(fd, [self.view(page, count)], offset) == length
 
+    def is_unallocated(self, page: int) -> bool:
+        """Return whether a page's frame is a hole in a memory file."""
+        return not self.on_disk and self._is_hole(page * self.page_size)
+
     def _is_hole(self, at: int) -> bool:
         try:
             return os.lseek(self.frames_fd, at, os.SEEK_DATA) != at

@@ -309,15 +309,16 @@ class Link:
         else:
             self._inbox.families[fields[2]](self, fields, memoryview(ffi.buffer(memory)))
 
-    def sink(self, target: memoryview | None) -> None:
+    def sink(self, target: memoryview | None, fd: int = -1, offset: int = 0) -> None:
         """Set the memory for the whole of the long payload that is arriving; None drops the payload.
 
         Another call redirects the `missing` bytes.  Bytes that have already been stored stay where they are.
+        If `target` maps the file `fd` from `offset` on, passing both makes the link write to the file.
         """
         if target is not None and len(target) != self._arriving[7]:
             raise InternalError(f"sink() was given {len(target)} bytes for a payload of {self._arriving[7]}")
         self._sink = ffi.NULL if target is None else _from_buffer(target, require_writable=True)
-        lib.dsm_link_sink(self._c, self._sink)
+        lib.dsm_link_sink(self._c, self._sink, fd, offset)
 
     @property
     def missing(self) -> int:

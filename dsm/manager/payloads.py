@@ -61,7 +61,10 @@ class Payloads:
         elif frames is not None and self._engine.wanted_runs(message):
             scratch = bytearray(length)
         self.arriving[link] = _Payload(message, target is not None, scratch)
-        link.sink(target if scratch is None else memoryview(scratch)[:length])
+        if frames is not None and target is not None and frames.is_unallocated(message.page):
+            link.sink(target, frames.frames_fd, message.page * frames.page_size)  # saves a fault per page
+        else:
+            link.sink(target if scratch is None else memoryview(scratch)[:length])
 
     def finish(self, link: Link, length: int) -> tuple[Message, memoryview | None]:
         """Complete a payload, and copy the pages that are still wanted from scratch memory to their frames.

@@ -103,6 +103,19 @@ def test_a_payload_can_be_redirected_while_it_arrives(stored, drop):
     assert rig.messages[1:] == expected(GET)
 
 
+@pytest.mark.parametrize("is_writable", [True, False])
+def test_a_payload_goes_to_the_file_of_its_sink_or_else_to_the_memory(tmp_path, is_writable):
+    memory, path = bytearray(LONG), tmp_path / "frames"
+    path.write_bytes(b"")
+    with LinkRig() as rig, path.open("r+b" if is_writable else "rb") as file:
+        rig.feed(PAGES[:HEADER_BYTES])
+        rig.link.sink(memoryview(memory), file.fileno(), 4096)
+        rig.feed(PAGES[HEADER_BYTES:] + GET)
+    stored = (bytes(4096) + NOISE[:LONG], bytes(LONG)) if is_writable else (b"", NOISE[:LONG])
+    assert (path.read_bytes(), memory) == stored
+    assert rig.messages[1:] == expected(GET)
+
+
 def test_redirecting_a_payload_that_has_just_been_completed_loses_nothing():
     """Another link's message may do this between the wait and the delivery."""
     with LinkRig() as rig:

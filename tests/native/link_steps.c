@@ -92,7 +92,7 @@ static int wait_and_advise(struct dsm_board *board, struct dsm_wait *wait, int e
 /* Like Link.adopt_payload. */
 static void adopt(struct dsm_link *link) {
   link->receiver = NULL;
-  dsm_link_sink(link, sink);
+  dsm_link_sink(link, sink, -1, 0);
   payloads_adopted++;
 }
 
@@ -124,7 +124,7 @@ static bool handle(struct dsm_link *link, uint32_t news) {
   if (messages_seen == MESSAGES) return true;
   uint32_t length = starts[messages_seen + 1] - starts[messages_seen] - HEADER;
   dsm_link_begin(link, length);
-  dsm_link_sink(link, sink = below(4) ? malloc(length) : NULL);
+  dsm_link_sink(link, sink = below(4) ? malloc(length) : NULL, -1, 0);
   return false;
 }
 
