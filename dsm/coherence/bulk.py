@@ -63,12 +63,15 @@ class BulkRequests:
         `Requester.ask`, which requests missing pages.
     """
 
-    __slots__ = ("_ask", "active", "region")
+    __slots__ = ("_ask", "_due", "_is_requesting", "active", "region")
 
     def __init__(self, region: RegionBase, ask: Callable[[int, int, bool], None]) -> None:
         self.region = region
         self._ask = ask
         self.active: list[BulkRequest] = []
+        #: The calls that may have to request more pages, oldest first.
+        self._due: list[BulkRequest] = []
+        self._is_requesting = False
 
     def begin(self, page: int, count: int, write: bool, waiter: int, pin: bool) -> None:
         """Fetch pages, then wake `waiter` once each page has arrived or, for a pin, once all are held."""
@@ -162,9 +165,8 @@ class BulkRequests:
         if bulk not in self.active:
             return
         region = self.region
-        table = region.table
         before = bulk.cursor
-        bulk.cursor = table.present_end(bulk.cursor, bulk.end, bulk.write)
+        bulk.cursor = region.table.present_end(bulk.cursor, bulk.end, bulk.write)
         if bulk.cursor == bulk.end:
             self._complete(bulk)
             return
@@ -173,9 +175,26 @@ class BulkRequests:
             if bulk.pin:
                 # The next page that the pin needs may be in a range whose revocation the pin has delayed.
                 region.engine.resume_later(region)
+        if bulk not in self._due:
+            self._due.append(bulk)
+        if not self._is_requesting:
+            self._request_due()
+
+    def _request_due(self) -> None:
+        """Request pages in a loop.  Local pages arrive at once, so recursion would nest for each run."""
+        self._is_requesting = True
+        try:
+            while self._due:
+                if (bulk := self._due.pop(0)) in self.active:
+                    self._request(bulk)
+        finally:
+            self._is_requesting = False
+
+    def _request(self, bulk: BulkRequest) -> None:
         self._request_window(bulk)
-        if bulk not in self.active:  # the pages that it requested are lost
+        if bulk not in self.active:  # it has finished, or the pages that it requested are lost
             return
+        table = self.region.table
         state = table.state[bulk.cursor]
         if state == _INVALID or (bulk.write and state == _SHARED):
             # The page was revoked again before the cursor reached it.

@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Evicted, Flag, Kind, LowerRuns, Message, Released, Send, SendDiff
+from dsm.coherence.messages import Evicted, Flag, Kind, LowerRuns, Message, Released, Send, SendDiff, Wake
 from dsm.coherence.release.intervals import Interval
 from dsm.coherence.states import State
 from dsm.types import RegionInfo, RegionOptions
@@ -120,3 +120,17 @@ def test_releases_skip_a_region_until_it_is_written_again(node):
     node.perform()
     fence.release(100, 0)
     assert not fence.is_idle and node.store()[0] == 0
+
+
+@pytest.mark.parametrize("call", ["prefetch", "pin"])
+def test_upgrading_many_short_runs_of_local_pages_does_not_recurse(call):
+    engine, pages = Engine(0), 4000
+    engine.add_region(RegionInfo(1, RegionOptions(pages * 4096, consistency="release", home=0), 0, (0, 1)))
+    table = engine.regions[1].table
+    table.transition("receive", 0, pages)
+    for page in range(0, pages, 2):
+        table.transition("upgrade", page, 1)
+    assert len(table.missing_runs(0, pages, True)) == pages // 2
+    getattr(engine, call)(1, 0, pages, True, 2, 0)
+    assert Wake(2, 0) in engine.effects
+    assert table.present_end(0, pages, True) == pages
