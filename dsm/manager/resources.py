@@ -62,6 +62,8 @@ def region_shortage(
             f"{what}: cannot create its file in {spill!r}: {error.strerror}. Check that the directory of "
             "--spill exists, has free space and allows files of this size."
         )
+    if isinstance(error, OSError) and error.errno == errno.EFBIG:
+        return f"{what}: its memory file would be too large. Start the manager under a higher `ulimit -f`."
     tables = _table_bytes(region)
     return (
         f"{what}: {_reason(error)}. Its manager needs {region.size + tables} bytes of address space for the "

@@ -252,6 +252,18 @@ def test_a_child_that_maps_only_some_arrays_finds_all_of_them_closed():
         assert cluster.workers[0].call(_fork_and_map_only_one_array) == 0
 
 
+def _create_with_a_file_limit(node):
+    with pytest.raises(dsm.LimitError, match="higher `ulimit -f`"):
+        node.array("large", 64 << 20, "u1")
+    return int(node.array("small", 4096, "u1").sum())
+
+
+def test_a_region_beyond_the_file_size_limit_names_that_limit():
+    with Cluster(workers=1) as cluster:
+        resource.prlimit(cluster.managers[0].pid, resource.RLIMIT_FSIZE, (32 << 20, 32 << 20))
+        assert cluster.workers[0].call(_create_with_a_file_limit) == 0
+
+
 def _fill_maps():
     """Use up this process's memory maps; return a function that frees them."""
     libc = ctypes.CDLL(None, use_errno=True)
