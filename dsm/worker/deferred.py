@@ -24,7 +24,6 @@ import importlib
 import os
 import sys
 import weakref
-from _queue import Empty, SimpleQueue  # the program may have its own queue.py
 from types import ModuleType
 from typing import Any
 
@@ -93,14 +92,18 @@ def load(name: str) -> ModuleType:
 
 def _import_in_thread(name: str) -> None:
     """Try to import a module.  After a failure, the caller's own import reports the error."""
-    ended: SimpleQueue[object] = SimpleQueue()
+    running = _thread.allocate_lock()
+    running.acquire()
     # A thread that gets no memory for its first frame runs no Python code, but it still frees its target.
+    # The callback, which is C code, then releases the lock.
     target = functools.partial(_try_import, name)
-    _watch = weakref.ref(target, ended.put)
-    with contextlib.suppress(RuntimeError, Empty):
+    _watch = weakref.ref(target, functools.partial(running.__exit__, None, None))
+    try:
         _thread.start_new_thread(target, ())
-        del target
-        ended.get(timeout=_THREAD_WAIT_S)
+    except RuntimeError:
+        return
+    del target
+    running.acquire(timeout=_THREAD_WAIT_S)
 
 
 def _try_import(name: str) -> None:

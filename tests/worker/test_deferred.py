@@ -146,14 +146,15 @@ def test_loading_can_be_retried_after_it_has_reached_a_limit(run):
     assert run(NO_DESCRIPTORS) == "[]"
 
 
-#: As when no memory map is left: new threads end before they run, and imports fail.
+#: As when no memory map is left: new threads die, and imports fail.
 NO_MEMORY = """
-import _thread, dsm, importlib, os
+import dsm, importlib, os, sys
 from dsm.worker import deferred
 node = dsm.attach()
 def refuse(name):
     raise MemoryError
-_thread.start_new_thread, importlib.import_module = lambda function, args: 0, refuse
+deferred._try_import = importlib.import_module = refuse
+sys.unraisablehook = lambda error: None
 deferred._THREAD_WAIT_S = 1000
 if not os.fork():
     os._exit(0)
