@@ -101,7 +101,7 @@ static void leave(struct dsm_region *region, const sigset_t *mask) {
   dsm_restore_signals(mask);
 }
 
-bool dsm_holds_all_pages(struct dsm_region *region) {
+bool dsm_may_write_all_pages(struct dsm_region *region) {
   sigset_t mask;
   if (!enter(region, &mask)) return false;
   uint64_t page = 0, pages = region->pages;

@@ -103,7 +103,10 @@ static struct dsm_region *examine(const void *array, const void *index) {
 static bool announce_index(struct dsm_region *region, void *function, void *array, void *index) {
   if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return true;
   add_relaxed(&region->idle_subscripts, 1);
-  if (dsm_holds_all_pages(region)) return true;
+  static bool follows_load; /* Python must see the store after a load, to learn that the two form an update */
+  bool is_store = function == abi.before_store;
+  if (!(is_store && follows_load) && dsm_may_write_all_pages(region)) return true;
+  follows_load = !is_store;
   void *result = abi.call(function, array, index, NULL);
   abi.release(result);
   return result != NULL;

@@ -269,6 +269,19 @@ def test_an_index_runs_no_python_if_the_node_may_write_every_page(pair, rows):
     assert (pair[0].call(_count_python_calls, _rows(50)) == 0) == (rows == SHAPE[0])
 
 
+def _update_the_last_rows(node):
+    """Return how many subscripts ran Python."""
+    table = _table(node)
+    with mock.patch.object(indices, "_fingerprint", wraps=indices._fingerprint) as fingerprint:
+        table[np.arange(SHAPE[0] - 50, SHAPE[0])] += 1
+    return fingerprint.call_count
+
+
+def test_python_sees_the_store_after_a_load_that_fetched_the_last_missing_pages(pair):
+    pair[0].call(_prefetch, SHAPE[0] - 50)
+    assert pair[0].call(_update_the_last_rows) == 2
+
+
 def _gather_densely(node):
     """Return the pages that five gathers announced, and how many of the gathers ran Python."""
     column, before = _table(node)[:, 0], _counts(node)
@@ -285,6 +298,6 @@ def test_a_sample_of_a_dense_index_is_announced(pair):
 
 
 def test_a_dense_index_runs_python_only_twice_if_its_pages_are_present(pair):
-    pair[0].call(_read, _rows(1))
+    pair[0].call(_read, _rows(1))  # so that the second node may not write every page
     _, calls = pair[1].call(_gather_densely)
     assert calls == 2
