@@ -198,7 +198,7 @@ class Frames:
         self.restore(page, count)
         at, length = page * self.page_size, count * self.page_size
         # The kernel's copy avoids a page fault for each new frame, but is slower for allocated ones.
-        if not self.on_disk and self._is_hole(at) and hasattr(os, "copy_file_range"):
+        if self.is_unallocated(page) and hasattr(os, "copy_file_range"):
             with contextlib.suppress(OSError):
                 if os.copy_file_range(fd, self.frames_fd, length, offset, at) == length:
                     return True

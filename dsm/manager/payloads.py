@@ -1,8 +1,11 @@
 """Receives page messages that arrive in parts because they do not fit into one socket read.
 
-The payload goes straight from the socket into the frames of its pages.  If some of these pages are
-invalidated in the meantime, the rest of the payload goes to scratch memory, and only the pages that are still
-wanted are copied from there to their frames (ordering rule 5).  A diff always goes to scratch memory first.
+The payload goes straight from the socket into the frames of its pages.  If these are unallocated, the link
+writes it to their file, which saves a fault per page.
+
+If some of the pages are invalidated in the meantime, the rest of the payload goes to scratch memory, and only
+the pages that are still wanted are copied from there to their frames (ordering rule 5).  A diff always goes
+to scratch memory first.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ class _Payload:
 
     def __init__(self, message: Message, in_frames: bool, scratch: bytearray | None) -> None:
         self.message = message
-        #: True if the payload goes directly from the socket into the frames.
+        #: True if the payload goes into the frames, not into `scratch`.
         self.in_frames = in_frames
         self.scratch = scratch
         #: Number of bytes at the beginning that went directly into the frames, if the rest is in `scratch`.
@@ -61,8 +64,9 @@ class Payloads:
         elif frames is not None and self._engine.wanted_runs(message):
             scratch = bytearray(length)
         self.arriving[link] = _Payload(message, target is not None, scratch)
-        if frames is not None and target is not None and frames.is_unallocated(message.page):
-            link.sink(target, frames.frames_fd, message.page * frames.page_size)  # saves a fault per page
+        last = message.page + message.count - 1  # a short path may have stored the first pages
+        if frames is not None and target is not None and frames.is_unallocated(last):
+            link.sink(target, frames.direct_fd, message.page * frames.page_size)
         else:
             link.sink(target if scratch is None else memoryview(scratch)[:length])
 

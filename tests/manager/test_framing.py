@@ -116,6 +116,17 @@ def test_a_payload_goes_to_the_file_of_its_sink_or_else_to_the_memory(tmp_path, 
     assert rig.messages[1:] == expected(GET)
 
 
+def test_a_redirected_payload_no_longer_goes_to_the_file(tmp_path):
+    scratch, path = bytearray(LONG), tmp_path / "frames"
+    with LinkRig() as rig, path.open("wb") as file:
+        rig.feed(PAGES[:HEADER_BYTES])
+        rig.link.sink(memoryview(bytearray(LONG)), file.fileno(), 0)
+        rig.feed(PAGES[HEADER_BYTES : HEADER_BYTES + 1000])
+        rig.link.sink(memoryview(scratch))
+        rig.feed(PAGES[HEADER_BYTES + 1000 :])
+    assert (path.read_bytes(), scratch) == (NOISE[:1000], bytes(1000) + NOISE[1000:LONG])
+
+
 def test_redirecting_a_payload_that_has_just_been_completed_loses_nothing():
     """Another link's message may do this between the wait and the delivery."""
     with LinkRig() as rig:
