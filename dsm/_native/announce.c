@@ -7,7 +7,6 @@
 
 #define REFUSED_SUBSCRIPTS 64 /* after a refusal, so many subscripts must fault before the next attempt */
 #define MOST_STALLS 4         /* answers in a row without progress */
-#define MOST_CHECKED 32768    /* pages; checking a larger region would cost about as much as an announcement */
 
 /* A *large* index has more than LARGE_RANGES ranges for each page of its region.  Only LARGE_READS of them are
  * announced for reading in a row, because a plan costs less. */
@@ -99,15 +98,6 @@ static bool enter(struct dsm_region *region, sigset_t *mask) {
 static void leave(struct dsm_region *region, const sigset_t *mask) {
   dsm_region_leave(region);
   dsm_restore_signals(mask);
-}
-
-bool dsm_may_write_all_pages(struct dsm_region *region) {
-  sigset_t mask;
-  if (!enter(region, &mask)) return false;
-  uint64_t page = 0, pages = region->pages;
-  while (pages <= MOST_CHECKED && page < pages && !is_missing(region, page, true)) page++;
-  leave(region, &mask);
-  return page == pages;
 }
 
 /* A large index counts as several idle subscripts.  `idle` is the count before its announcement. */

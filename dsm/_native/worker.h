@@ -452,9 +452,6 @@ int dsm_apply_wanted(struct dsm_region *region, uint64_t page, uint64_t end, int
 #define DSM_FEWEST_ANNOUNCED 8     /* fewer missing pages are left to faults */
 #define DSM_MOST_IDLE_SUBSCRIPTS 8 /* after so many in a row that fetched nothing, wait for one that faults */
 
-/* Always false for a region of more than MOST_CHECKED pages. */
-bool dsm_may_write_all_pages(struct dsm_region *region);
-
 SIGNAL_SAFE void dsm_subscripts_restore(void); /* after a fault: wrap the slots again, if the wrappers have left */
 
 /* ---- service.c ---- */

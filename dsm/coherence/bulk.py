@@ -181,7 +181,7 @@ class BulkRequests:
             self._request_due()
 
     def _request_due(self) -> None:
-        """Request pages in a loop.  Local pages arrive at once, so recursion would nest for each run."""
+        """Request pages in a loop.  Local pages arrive immediately, so each run would nest a call."""
         self._is_requesting = True
         try:
             while self._due:
