@@ -13,10 +13,6 @@
 #define LARGE_RANGES 4
 #define LARGE_READS 2
 
-static bool is_missing(struct dsm_region *region, uint64_t page, bool write) {
-  return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);
-}
-
 /* A position in ranges of addresses. */
 struct cursor {
   const uint64_t *starts, *last_start;
@@ -33,7 +29,7 @@ static uint32_t list_missing(struct dsm_region *region, struct cursor *at, bool 
     if (offset >= size || at->bytes > size - offset) continue;
     if (at->page < offset >> region->page_shift) at->page = offset >> region->page_shift;
     for (; at->page <= (offset + at->bytes - 1) >> region->page_shift; at->page++) {
-      if (!is_missing(region, at->page, write)) continue;
+      if (!dsm_is_missing(region, at->page, write)) continue;
       if (!count || runs[count - 1].end != at->page) {
         if (count == DSM_ANNOUNCED_RUNS) return count;
         runs[count++].page = at->page;
@@ -88,18 +84,6 @@ static void map_runs(struct dsm_region *region, uint32_t count, bool write) {
   }
 }
 
-static bool enter(struct dsm_region *region, sigset_t *mask) {
-  dsm_block_signals(mask);
-  if (dsm_region_enter(region, DSM_OPEN)) return true;
-  dsm_restore_signals(mask);
-  return false;
-}
-
-static void leave(struct dsm_region *region, const sigset_t *mask) {
-  dsm_region_leave(region);
-  dsm_restore_signals(mask);
-}
-
 /* A large index counts as several idle subscripts.  `idle` is the count before its announcement. */
 static void count_large(struct dsm_region *region, uint32_t idle) {
   if (load_relaxed(&region->idle_subscripts) > DSM_MOST_IDLE_SUBSCRIPTS) return; /* it was refused */
@@ -117,10 +101,10 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
   struct cursor at = {starts, starts + count, bytes, 0};
   uint64_t pages = 0;
   sigset_t mask;
-  for (uint32_t runs = 0; enter(region, &mask);) {
+  for (uint32_t runs = 0; dsm_block_and_enter(region, &mask);) {
     map_runs(region, runs, write);
     runs = list_missing(region, &at, write, &pages);
-    leave(region, &mask);
+    dsm_leave_and_unblock(region, &mask);
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
   if (!write && count > LARGE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_large(region, idle);

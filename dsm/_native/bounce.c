@@ -174,12 +174,9 @@ SIGNAL_SAFE static bool pages_are(struct dsm_region *region, struct iovec buffer
   uint64_t offset = (uint64_t)buffer.iov_base - region->address;
   uint64_t page = offset >> region->page_shift, last = (offset + buffer.iov_len - 1) >> region->page_shift;
   sigset_t old;
-  dsm_block_signals(&old);
-  if (last < region->pages && dsm_region_enter(region, DSM_OPEN)) {
-    while (page <= last && (load_relaxed(&region->applied[page]) & mask) == value) page++;
-    dsm_region_leave(region);
-  }
-  dsm_restore_signals(&old);
+  if (last >= region->pages || !dsm_block_and_enter(region, &old)) return false;
+  while (page <= last && (load_relaxed(&region->applied[page]) & mask) == value) page++;
+  dsm_leave_and_unblock(region, &old);
   return page > last;
 }
 

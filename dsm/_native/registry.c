@@ -52,6 +52,18 @@ SIGNAL_SAFE bool dsm_region_enter(struct dsm_region *region, uint32_t state) {
 
 SIGNAL_SAFE void dsm_region_leave(struct dsm_region *region) { atomic_fetch_sub(&region->busy, 1); }
 
+SIGNAL_SAFE bool dsm_block_and_enter(struct dsm_region *region, sigset_t *mask) {
+  dsm_block_signals(mask);
+  if (dsm_region_enter(region, DSM_OPEN)) return true;
+  dsm_restore_signals(mask);
+  return false;
+}
+
+SIGNAL_SAFE void dsm_leave_and_unblock(struct dsm_region *region, const sigset_t *mask) {
+  dsm_region_leave(region);
+  dsm_restore_signals(mask);
+}
+
 /* ---- by address ---- */
 
 /* Return the index of the first record that ends after `address`. */

@@ -102,26 +102,21 @@ static struct dsm_region *examine(const void *array, const void *index) {
 
 /* Always false for a region of more than MOST_CHECKED pages. */
 static bool may_write_all_pages(struct dsm_region *region) {
-  uint64_t page = 0, pages = 0;
   sigset_t mask;
-  dsm_block_signals(&mask);
-  if (dsm_region_enter(region, DSM_OPEN)) {
-    pages = region->pages <= MOST_CHECKED ? region->pages : 0;
-    while (page < pages && (load_relaxed(&region->wanted[page]) & DSM_LEVEL) == DSM_WRITE) page++;
-    dsm_region_leave(region);
-  }
-  dsm_restore_signals(&mask);
-  return pages && page == pages;
+  if (region->pages > MOST_CHECKED || !dsm_block_and_enter(region, &mask)) return false;
+  uint64_t page = 0;
+  while (page < region->pages && !dsm_is_missing(region, page, true)) page++;
+  dsm_leave_and_unblock(region, &mask);
+  return page == region->pages;
 }
 
 /* Returns false if Python has raised an exception, such as KeyboardInterrupt. */
 static bool announce_index(struct dsm_region *region, void *function, void *array, void *index) {
   if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return true;
   add_relaxed(&region->idle_subscripts, 1);
-  static bool follows_load; /* Python must see the store after a load, to learn that the two form an update */
-  bool is_store = function == abi.before_store;
-  if (!(is_store && follows_load) && may_write_all_pages(region)) return true;
-  follows_load = !is_store;
+  bool is_store = function == abi.before_store; /* Python learns from it whether its load was part of an update */
+  if (!(is_store && region->has_announced_load) && may_write_all_pages(region)) return true;
+  region->has_announced_load = !is_store;
   void *result = abi.call(function, array, index, NULL);
   abi.release(result);
   return result != NULL;

@@ -108,6 +108,7 @@ struct dsm_region {
   _Atomic int32_t downgrades;       /* since the latest write fault or prefetch, less any penalties (hints.c) */
   _Atomic bool has_widened;         /* true once a downgrade was widened */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
+  bool has_announced_load;          /* the latest index that ran Python was a load; under the interpreter's lock */
   _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
   _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 
@@ -203,6 +204,9 @@ SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address); /* the first
  * state. */
 SIGNAL_SAFE bool dsm_region_enter(struct dsm_region *region, uint32_t state);
 SIGNAL_SAFE void dsm_region_leave(struct dsm_region *region);
+/* The same for an open region and a thread that has not blocked its signals.  They stay blocked while it is inside. */
+SIGNAL_SAFE bool dsm_block_and_enter(struct dsm_region *region, sigset_t *mask);
+SIGNAL_SAFE void dsm_leave_and_unblock(struct dsm_region *region, const sigset_t *mask);
 
 /* Under dsm_lock: */
 struct dsm_region *dsm_registry_before(uint64_t address); /* the last that ends at or before `address` */
@@ -265,6 +269,11 @@ SIGNAL_SAFE static inline uint8_t dsm_map_level(struct dsm_region *region, uint6
 /* ---- pages.c: call these only in a region that was entered ---- */
 
 #define MAPPED_BITS UINT64_C(0x8383838383838383) /* DSM_LOCKED | DSM_LEVEL of eight pages */
+
+/* Return whether the node lacks this access to a page. */
+static inline bool dsm_is_missing(struct dsm_region *region, uint64_t page, bool write) {
+  return (load_relaxed(&region->wanted[page]) & DSM_LEVEL) < (write ? DSM_WRITE : DSM_READ);
+}
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page); /* returns its byte without DSM_LOCKED */
 SIGNAL_SAFE void dsm_page_unlock(struct dsm_region *region, uint64_t page, uint8_t applied);
