@@ -433,17 +433,13 @@ void dsm_link_begin(struct dsm_link *link, uint32_t length) {
   link->sink = NULL;
 }
 
-void dsm_link_set_sink(struct dsm_link *link, struct dsm_extent sink) {
-  link->sink = sink.memory;
-  link->sink_fd = sink.fd;
-  link->sink_offset = sink.offset;
+void dsm_link_sink(struct dsm_link *link, char *payload, int fd, uint64_t offset) {
+  link->sink = payload;
+  link->sink_fd = fd;
+  link->sink_offset = offset;
   if (!link->missing) return; /* the buffer already holds later messages */
   uint32_t held = link->end - link->start;
   store(link, link->buffer + link->start, held);
   link->missing -= held;
   link->start = link->end;
-}
-
-void dsm_link_sink(struct dsm_link *link, char *payload, int fd, uint64_t offset) {
-  dsm_link_set_sink(link, (struct dsm_extent){payload, fd, offset});
 }

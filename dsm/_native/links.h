@@ -35,8 +35,6 @@ void dsm_links_flush(struct dsm_links *links, bool all);
 uint32_t dsm_link_transfer(struct dsm_link *link, uint32_t events);
 /* Queue a message whose payload stays valid as long as the link is blocked.  NULL if the link has failed. */
 struct dsm_part *dsm_link_refer(struct dsm_link *link, const void *header, struct dsm_extent payload, uint64_t bytes);
-/* Like dsm_link_sink, for a short path. */
-void dsm_link_set_sink(struct dsm_link *link, struct dsm_extent sink);
 /* Copy the next header and return true if it is valid, and its payload is long and incomplete. */
 bool dsm_link_peek_long(const struct dsm_link *link, struct dsm_header *header);
 /* Copy the next header and return true if the buffer holds its whole, valid message. */

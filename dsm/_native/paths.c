@@ -108,7 +108,7 @@ static void offer_header(struct dsm_paths *paths, struct dsm_link *link, const s
     link->receiver = path;
     memcpy(link->arriving, header, sizeof *header);
     dsm_link_begin(link, header->length);
-    dsm_link_set_sink(link, sink);
+    dsm_link_sink(link, sink.memory, sink.fd, sink.offset);
     return;
   }
 }
