@@ -21,11 +21,11 @@ class _Payload:
 
     __slots__ = ("direct", "in_frames", "message", "scratch")
 
-    def __init__(self, message: Message, in_frames: bool, scratch: bytearray | None) -> None:
+    def __init__(self, message: Message) -> None:
         self.message = message
         #: True if the payload goes into the frames, not into `scratch`.
-        self.in_frames = in_frames
-        self.scratch = scratch
+        self.in_frames = False
+        self.scratch: bytearray | None = None
         #: Number of bytes at the beginning that went directly into the frames, if the rest is in `scratch`.
         self.direct = 0
 
@@ -53,22 +53,24 @@ class Payloads:
     def begin(self, link: Link, message: Message, length: int) -> None:
         """Tell the link where the payload of `message` belongs."""
         frames = self._frames.get(message.region)
-        target: memoryview | None = None
-        scratch: bytearray | None = None
-        if frames is not None and message.kind in DIFF_KINDS:
-            scratch, self._spare = self._spare, bytearray()
-            if len(scratch) < length:
-                scratch = bytearray(length)
-        elif frames is not None and not frames.live and self._engine.accepts(message):
+        payload = self.arriving[link] = _Payload(message)
+        if frames is None:
+            link.sink(None)
+        elif message.kind in DIFF_KINDS:
+            payload.scratch = self._spare if len(self._spare) >= length else bytearray(length)
+            self._spare = bytearray()
+            link.sink(memoryview(payload.scratch)[:length])
+        elif not frames.live and self._engine.accepts(message):
+            payload.in_frames = True
             target = frames.view(message.page, message.count)
-        elif frames is not None and self._engine.wanted_runs(message):
-            scratch = bytearray(length)
-        self.arriving[link] = _Payload(message, target is not None, scratch)
-        last = message.page + message.count - 1  # a short path may have stored the first pages
-        if frames is not None and target is not None and frames.is_unallocated(last):
-            link.sink(target, frames.direct_fd, message.page * frames.page_size)
+            last = message.page + message.count - 1  # a short path may have stored the first pages
+            fd = frames.direct_fd if frames.is_unallocated(last) else -1
+            link.sink(target, fd, message.page * frames.page_size)
+        elif self._engine.wanted_runs(message):
+            payload.scratch = bytearray(length)
+            link.sink(memoryview(payload.scratch))
         else:
-            link.sink(target if scratch is None else memoryview(scratch)[:length])
+            link.sink(None)
 
     def finish(self, link: Link, length: int) -> tuple[Message, memoryview | None]:
         """Complete a payload, and copy the pages that are still wanted from scratch memory to their frames.
