@@ -80,6 +80,8 @@ def shortage(error: OSError | MemoryError) -> str:
             f"{_descriptors()}; each region needs three and each worker four. Use fewer, or start the "
             "manager under a higher `ulimit -n`."
         )
+    if isinstance(error, OSError) and error.errno == errno.EFBIG:
+        return "the manager of this node cannot create a memory file. Start it under a higher `ulimit -f`."
     if isinstance(error, OSError) and error.errno != errno.ENOMEM:
         return f"the manager of this node failed: {error}"
     return (

@@ -51,8 +51,8 @@ def explain_memory(needed: int) -> str:
     maps, most = sum(1 for _ in proc.mappings()), proc.max_map_count()
     if maps > most - _SPARE_MAPS:
         return (
-            f"this process has {maps} of the {most} memory maps that vm.max_map_count allows. Destroy some "
-            f"arrays, use a larger page_size=, or run `sysctl vm.max_map_count={4 * most}`"
+            f"this process has {min(maps, most)} of the {most} memory maps that vm.max_map_count allows. "
+            f"Destroy some arrays, use a larger page_size=, or run `sysctl vm.max_map_count={4 * most}`"
         )
     addresses, _ = resource.getrlimit(resource.RLIMIT_AS)
     used = _used(_TOTAL)

@@ -264,6 +264,11 @@ def test_a_region_beyond_the_file_size_limit_names_that_limit():
         assert cluster.workers[0].call(_create_with_a_file_limit) == 0
 
 
+def test_a_manager_that_cannot_start_under_the_file_size_limit_names_it():
+    script = "resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))"
+    assert "higher `ulimit -f`" in run(script + ATTACH)
+
+
 def _fill_maps():
     """Use up this process's memory maps; return a function that frees them."""
     libc = ctypes.CDLL(None, use_errno=True)
