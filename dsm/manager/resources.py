@@ -57,13 +57,13 @@ def region_shortage(
             f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "
             f"{_descriptors()}. Destroy regions, or start the manager under a higher `ulimit -n`."
         )
+    if reason := _file_limit(error):
+        return f"{what}: its file {reason}"
     if spill and isinstance(error, OSError) and error.errno != errno.ENOMEM:
         return (
             f"{what}: cannot create its file in {spill!r}: {error.strerror}. Check that the directory of "
             "--spill exists, has free space and allows files of this size."
         )
-    if isinstance(error, OSError) and error.errno == errno.EFBIG:
-        return f"{what}: its memory file would be too large. Start the manager under a higher `ulimit -f`."
     tables = _table_bytes(region)
     return (
         f"{what}: {_reason(error)}. Its manager needs {region.size + tables} bytes of address space for the "
@@ -80,8 +80,8 @@ def shortage(error: OSError | MemoryError) -> str:
             f"{_descriptors()}; each region needs three and each worker four. Use fewer, or start the "
             "manager under a higher `ulimit -n`."
         )
-    if isinstance(error, OSError) and error.errno == errno.EFBIG:
-        return "the manager of this node cannot create a memory file. Start it under a higher `ulimit -f`."
+    if reason := _file_limit(error):
+        return f"a memory file of this node's manager {reason}"
     if isinstance(error, OSError) and error.errno != errno.ENOMEM:
         return f"the manager of this node failed: {error}"
     return (
@@ -92,6 +92,14 @@ def shortage(error: OSError | MemoryError) -> str:
 
 def _reason(error: OSError | MemoryError) -> str:
     return str(os.strerror(errno.ENOMEM) if isinstance(error, MemoryError) else error.strerror)
+
+
+def _file_limit(error: OSError | MemoryError) -> str | None:
+    """Return the rest of a sentence about a file, if RLIMIT_FSIZE has caused `error`."""
+    most, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
+    if not isinstance(error, OSError) or error.errno != errno.EFBIG or most == resource.RLIM_INFINITY:
+        return None
+    return f"would exceed RLIMIT_FSIZE ({most} bytes). Start the manager under a higher `ulimit -f`."
 
 
 def _descriptors() -> int:

@@ -50,9 +50,10 @@ def explain_memory(needed: int) -> str:
     """Return a message that says why `needed` more bytes cannot be mapped, and what to do about it."""
     maps, most = sum(1 for _ in proc.mappings()), proc.max_map_count()
     if maps > most - _SPARE_MAPS:
+        maps = min(maps, most)  # /proc also lists [vsyscall], which the kernel does not count
         return (
-            f"this process has {min(maps, most)} of the {most} memory maps that vm.max_map_count allows. "
-            f"Destroy some arrays, use a larger page_size=, or run `sysctl vm.max_map_count={4 * most}`"
+            f"this process has {maps} of the {most} memory maps that vm.max_map_count allows. Destroy some "
+            f"arrays, use a larger page_size=, or run `sysctl vm.max_map_count={4 * most}`"
         )
     addresses, _ = resource.getrlimit(resource.RLIMIT_AS)
     used = _used(_TOTAL)

@@ -258,15 +258,17 @@ def _create_with_a_file_limit(node):
     return int(node.array("small", 4096, "u1").sum())
 
 
-def test_a_region_beyond_the_file_size_limit_names_that_limit():
-    with Cluster(workers=1) as cluster:
+@pytest.mark.parametrize("spills", [False, True])
+def test_a_region_beyond_the_file_size_limit_names_that_limit(tmp_path, spills):
+    with Cluster(workers=1, spill=str(tmp_path) if spills else None) as cluster:
         resource.prlimit(cluster.managers[0].pid, resource.RLIMIT_FSIZE, (32 << 20, 32 << 20))
         assert cluster.workers[0].call(_create_with_a_file_limit) == 0
 
 
 def test_a_manager_that_cannot_start_under_the_file_size_limit_names_it():
     script = "resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))"
-    assert "higher `ulimit -f`" in run(script + ATTACH)
+    found = run(script + ATTACH, DSM_PRIVATE="1")
+    assert "cannot start the manager" in found and "RLIMIT_FSIZE (1048576 bytes)" in found
 
 
 def _fill_maps():
@@ -294,7 +296,7 @@ def _with_no_maps(node):
     old[:] = 1
     give_back = _fill_maps()
     try:
-        with pytest.raises(dsm.LimitError, match=r"\d+ of the \d+ memory maps that vm.max_map_count allows"):
+        with pytest.raises(dsm.LimitError, match=r"(\d+) of the \1 memory maps that vm.max_map_count allows"):
             node.array("new", 100, "u1")
         assert old.sum() == 100 * 4096, "what is mapped stays"
     finally:
