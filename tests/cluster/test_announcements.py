@@ -271,15 +271,16 @@ def test_an_index_runs_no_python_if_the_node_may_write_every_page(pair, rows):
 
 def _update_the_last_rows(node):
     """Return how many subscripts ran Python."""
-    table = _table(node)
+    table, other, rows = _table(node), node.array("other", SHAPE), np.arange(SHAPE[0] - 50, SHAPE[0])
     with mock.patch.object(indices, "_fingerprint", wraps=indices._fingerprint) as fingerprint:
-        table[np.arange(SHAPE[0] - 50, SHAPE[0])] += 1
+        other[rows] = table[rows]
+        table[rows] = 1
     return fingerprint.call_count
 
 
 def test_python_sees_the_store_after_a_load_that_fetched_the_last_missing_pages(pair):
     pair[0].call(_prefetch, SHAPE[0] - 50)
-    assert pair[0].call(_update_the_last_rows) == 2
+    assert pair[0].call(_update_the_last_rows) == 3
 
 
 def _gather_densely(node):

@@ -111,6 +111,25 @@ def test_a_feature_can_be_used_while_it_is_loading(run, how):
     assert run(INTERRUPTED + how) == "used used"
 
 
+BY_A_FAILING_HANDLER = """
+def interrupt():
+    signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+    started.wait(20)
+def fail(*_):
+    started.set()
+    raise RuntimeError("from the handler")
+signal.signal(signal.SIGUSR1, fail)
+try:
+    use()
+except RuntimeError as error:
+    print(error)
+"""
+
+
+def test_the_error_of_a_signal_handler_ends_the_wait_for_a_feature(run):
+    assert run(INTERRUPTED + BY_A_FAILING_HANDLER) == "from the handler"
+
+
 LATE_MULTIPROCESSING = """
 import atexit, dsm
 node = dsm.attach()
