@@ -71,6 +71,7 @@ class BulkRequests:
         self.active: list[BulkRequest] = []
         #: The calls that may have to request more pages, oldest first.
         self._due: list[BulkRequest] = []
+        #: True during `_request_due`, which also serves the calls that become due meanwhile.
         self._is_requesting = False
 
     def begin(self, page: int, count: int, write: bool, waiter: int, pin: bool) -> None:
@@ -181,7 +182,7 @@ class BulkRequests:
             self._request_due()
 
     def _request_due(self) -> None:
-        """Request pages in a loop.  Local pages arrive immediately, so each run would nest a call."""
+        """Request pages in a loop.  Local pages arrive immediately, so recursion would nest once per run."""
         self._is_requesting = True
         try:
             while self._due:
