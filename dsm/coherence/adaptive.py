@@ -89,7 +89,7 @@ class AdaptiveRequester(Requester):
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
         """Request pages, unless the region is frozen (ordering rule 71).  Their threads keep waiting."""
-        if not self.region.is_frozen:
+        if not self.region.withholds_requests:
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
@@ -194,6 +194,11 @@ class AdaptiveRegion(SequentialRegion):
             self.effects.append(SwitchWanted(self.number))
 
     # -- during the switch ---------------------------------------------------------------------------------
+
+    @property
+    def withholds_requests(self) -> bool:
+        """True once the region is frozen."""
+        return self.is_frozen
 
     def freeze(self, on_progress: Callable[[], None]) -> None:
         """Stop sending requests, but keep answering those of other nodes."""

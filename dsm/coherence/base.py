@@ -170,6 +170,11 @@ class RegionBase(abc.ABC):
         self.invalidations = 0
         self.handlers: Handlers = {}
 
+    @property
+    def withholds_requests(self) -> bool:
+        """True while this node requests no pages.  Afterwards, it must serve all waiting calls again."""
+        return False
+
     def make_table(self, pages: int) -> PageTable:
         """Return a new page table."""
         return PageTable(pages)

@@ -192,6 +192,8 @@ class BulkRequests:
             self._is_requesting = False
 
     def _request(self, bulk: BulkRequest) -> None:
+        if self.region.withholds_requests:  # each event would otherwise search the whole window in vain
+            return
         self._request_window(bulk)
         if bulk not in self.active:  # it has finished, or the pages that it requested are lost
             return

@@ -40,6 +40,11 @@ class SavepointedBase(SequentialRegion):
     is_paused = False
     is_dropped = False
 
+    @property
+    def withholds_requests(self) -> bool:
+        """True while the region is paused."""
+        return self.is_paused
+
     def postpones_writes(self) -> bool:
         """Return whether a savepoint is being copied.  If so, `retry_waits` follows."""
         return self.savepointer.postpones(self, self.retry_waits)
@@ -100,7 +105,7 @@ class SavepointedRequester(Requester):
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
         """Send requests, unless the region is paused."""
-        if not self.region.is_paused:
+        if not self.region.withholds_requests:
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:

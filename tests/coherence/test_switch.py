@@ -1,6 +1,7 @@
 """When a `release` region asks for the multiple-writer protocol, and what survives the switch."""
 
 from collections import defaultdict, deque
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from dsm.coherence.messages import (
     Wake,
 )
 from dsm.coherence.states import State
+from dsm.coherence.table import PageTable
 from dsm.errors import Status, WireError
 from dsm.limits import CONFLICT_WEIGHT, CONTENTION_LIMIT
 from dsm.manager import validation
@@ -237,6 +239,19 @@ class TestAWaitDuringTheSwitch:
         end(nodes.engines[2])
         nodes.run()
         assert [wake.status for wake in nodes.woken(2)] == [status]
+
+
+@pytest.mark.parametrize("last", [SwitchStep.FREEZE, SwitchStep.CONVERT])
+def test_a_prefetch_does_not_search_its_window_while_it_waits_for_the_switch(nodes, last):
+    nodes.fetch(0, 0, True, PAGES)
+    nodes.take(SwitchStep.FREEZE)
+    nodes.engines[1].prefetch(1, 0, PAGES, True, WAITER, 0)
+    nodes.take(*(step for step in SwitchStep if SwitchStep.FREEZE < step <= last))
+    with mock.patch.object(PageTable, "missing_runs", return_value=[]) as search:
+        nodes.region(1).requester.serve_waiters(5, 1)
+    assert not search.called
+    nodes.take(*(step for step in SwitchStep if step > last))
+    assert nodes.woken(1) == [Wake(WAITER, 0)]
 
 
 def test_an_eviction_waits_for_the_switch(nodes):

@@ -28,6 +28,11 @@ class ReleaseBase(RegionBase):
     #: For each copy, 1 + the only home that may update it, or 0 (ordering rule 82).
     sources: npt.NDArray[np.uint16]
 
+    @property
+    def withholds_requests(self) -> bool:
+        """True during a census or a switch."""
+        return bool(self.placement.phase)
+
     def orphaned(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether the home of each of `pages` is dead, so that this node could not fetch it again."""
         if not self.engine.dead:
