@@ -114,7 +114,8 @@ static bool may_write_all_pages(struct dsm_region *region) {
 static bool announce_index(struct dsm_region *region, void *function, void *array, void *index) {
   if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return true;
   add_relaxed(&region->idle_subscripts, 1);
-  bool is_store = function == abi.before_store; /* Python learns from it whether its load was part of an update */
+  bool is_store = function == abi.before_store;
+  /* Python must see the store after an announced load, to learn that the load begins an update. */
   if (!(is_store && region->has_announced_load) && may_write_all_pages(region)) return true;
   region->has_announced_load = !is_store;
   void *result = abi.call(function, array, index, NULL);

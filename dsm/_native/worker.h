@@ -204,7 +204,7 @@ SIGNAL_SAFE struct dsm_region *dsm_registry_next(uint64_t address); /* the first
  * state. */
 SIGNAL_SAFE bool dsm_region_enter(struct dsm_region *region, uint32_t state);
 SIGNAL_SAFE void dsm_region_leave(struct dsm_region *region);
-/* The same for an open region and a thread that has not blocked its signals.  They stay blocked while it is inside. */
+/* Block all signals and enter an open region.  If that fails, restore the signals and return false. */
 SIGNAL_SAFE bool dsm_block_and_enter(struct dsm_region *region, sigset_t *mask);
 SIGNAL_SAFE void dsm_leave_and_unblock(struct dsm_region *region, const sigset_t *mask);
 

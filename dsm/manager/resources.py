@@ -51,7 +51,7 @@ def region_shortage(
     region: RegionInfo, node: int, kept: int, error: OSError | MemoryError, spill: str | None
 ) -> str:
     """Explain why this node, which has `kept` regions, cannot add another one."""
-    what = f"node {node} cannot add a region of {region.size} bytes to the {kept} it already has"
+    what = f"node {node} cannot add a region of {region.size} bytes to its {kept} regions"
     if isinstance(error, OSError) and error.errno in _NO_DESCRIPTORS:
         return (
             f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "

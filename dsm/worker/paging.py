@@ -84,7 +84,7 @@ def pages_of(array: Any, table: RegionTable) -> PageRange | None:
         array = np.asarray(array)
     if not isinstance(array, np.ndarray):
         raise UsageError(
-            f"a {type(array).__name__} is not in an open dsm region. Pass an array, a view, or a Region"
+            f"this {type(array).__name__} is not in an open dsm region. Pass an array, a view, or a Region"
         )
     found = region_of(array, table)
     if found is None:
