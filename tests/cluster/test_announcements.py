@@ -269,18 +269,22 @@ def test_an_index_runs_no_python_if_the_node_may_write_every_page(pair, rows):
     assert (pair[0].call(_count_python_calls, _rows(50)) == 0) == (rows == SHAPE[0])
 
 
-def _update_the_last_rows(node):
+def _update_the_last_rows(node, is_augmented):
     """Return how many subscripts ran Python."""
     table, other, rows = _table(node), node.array("other", SHAPE), np.arange(SHAPE[0] - 50, SHAPE[0])
     with mock.patch.object(indices, "_fingerprint", wraps=indices._fingerprint) as fingerprint:
-        other[rows] = table[rows]
-        table[rows] = 1
+        if is_augmented:
+            table[rows] += 1
+        else:
+            other[rows] = table[rows]
+            table[rows] = 1
     return fingerprint.call_count
 
 
-def test_python_sees_the_store_after_a_load_that_fetched_the_last_missing_pages(pair):
+@pytest.mark.parametrize(("is_augmented", "calls"), [(True, 2), (False, 3)])
+def test_python_sees_the_store_after_a_load_that_fetched_the_last_missing_pages(pair, is_augmented, calls):
     pair[0].call(_prefetch, SHAPE[0] - 50)
-    assert pair[0].call(_update_the_last_rows) == 3
+    assert pair[0].call(_update_the_last_rows, is_augmented) == calls
 
 
 def _gather_densely(node):
