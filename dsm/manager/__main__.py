@@ -211,7 +211,7 @@ def main(argv: list[str]) -> int:
         manager.start(options.listen, options.join)
     except (DSMError, OSError, MemoryError) as error:
         if not isinstance(error, DSMError):
-            error = LimitError(f"cannot start the manager: {shortage(error)}")
+            error = LimitError(shortage(error))
         return _refuse(options.ready_fd, error, 1)
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)

@@ -51,14 +51,14 @@ def region_shortage(
     region: RegionInfo, node: int, kept: int, error: OSError | MemoryError, spill: str | None
 ) -> str:
     """Explain why this node, which has `kept` regions, cannot add another one."""
-    what = f"node {node} cannot add a region of {region.size} bytes to its {kept} regions"
+    what = f"node {node} cannot add a region of {region.size} bytes (regions so far: {kept})"
     if isinstance(error, OSError) and error.errno in _NO_DESCRIPTORS:
         return (
             f"{what}: {error.strerror}. Each region needs three descriptors in the manager, whose limit is "
             f"{_descriptors()}. Destroy regions, or start the manager under a higher `ulimit -n`."
         )
-    if reason := _file_limit(error):
-        return f"{what}: its file {reason}"
+    if _exceeds_file_limit(error):
+        return f"{what}: {_explain_file_limit('its file')}"
     if spill and isinstance(error, OSError) and error.errno != errno.ENOMEM:
         return (
             f"{what}: cannot create its file in {spill!r}: {error.strerror}. Check that the directory of "
@@ -80,8 +80,8 @@ def shortage(error: OSError | MemoryError) -> str:
             f"{_descriptors()}; each region needs three and each worker four. Use fewer, or start the "
             "manager under a higher `ulimit -n`."
         )
-    if reason := _file_limit(error):
-        return f"a memory file of this node's manager {reason}"
+    if _exceeds_file_limit(error):
+        return _explain_file_limit("a memory file of this node's manager")
     if isinstance(error, OSError) and error.errno != errno.ENOMEM:
         return f"the manager of this node failed: {error}"
     return (
@@ -94,12 +94,20 @@ def _reason(error: OSError | MemoryError) -> str:
     return str(os.strerror(errno.ENOMEM) if isinstance(error, MemoryError) else error.strerror)
 
 
-def _file_limit(error: OSError | MemoryError) -> str | None:
-    """Return the rest of a sentence about a file, if RLIMIT_FSIZE has caused `error`."""
-    most, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
-    if not isinstance(error, OSError) or error.errno != errno.EFBIG or most == resource.RLIM_INFINITY:
-        return None
-    return f"would exceed RLIMIT_FSIZE ({most} bytes). Start the manager under a higher `ulimit -f`."
+def _exceeds_file_limit(error: OSError | MemoryError) -> bool:
+    is_too_large = isinstance(error, OSError) and error.errno == errno.EFBIG
+    return is_too_large and _file_bytes() != resource.RLIM_INFINITY
+
+
+def _explain_file_limit(file: str) -> str:
+    return (
+        f"{file} would exceed RLIMIT_FSIZE ({_file_bytes()} bytes). "
+        "Start the manager under a higher `ulimit -f`."
+    )
+
+
+def _file_bytes() -> int:
+    return resource.getrlimit(resource.RLIMIT_FSIZE)[0]
 
 
 def _descriptors() -> int:

@@ -268,7 +268,7 @@ def test_a_region_beyond_the_file_size_limit_names_that_limit(tmp_path, spills):
 def test_a_manager_that_cannot_start_under_the_file_size_limit_names_it():
     script = "resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))"
     found = run(script + ATTACH, DSM_PRIVATE="1")
-    assert "cannot start the manager" in found and "RLIMIT_FSIZE (1048576 bytes)" in found
+    assert found.count("cannot start the manager") == 1 and "RLIMIT_FSIZE (1048576 bytes)" in found
 
 
 def _fill_maps():
