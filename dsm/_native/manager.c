@@ -393,6 +393,11 @@ static void flush(struct dsm_board *board, bool all) {
   }
 }
 
+/* A manager that shares its only processor with a peer has no time to spare. */
+static bool works_ahead(struct dsm_board *board, bool is_quiet) {
+  return board->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&board->paths, is_quiet);
+}
+
 static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
   struct dsm_paths *paths = &board->paths;
   for (bool is_first = true;; is_first = false) {
@@ -405,10 +410,11 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
       wait->wants_advice = true;
       return 0;
     }
-    if (!board->idle_since) board->idle_since = now;
+    bool is_quiet = board->idle_since != 0;
+    if (!is_quiet) board->idle_since = now;
     bool sleeps = false;
     bool is_polling =
-        !is_first && (all_are_waiting(board, now) ||
+        !is_first && (works_ahead(board, is_quiet) || all_are_waiting(board, now) ||
                       (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
     if (!is_first && !is_polling) {
       flush(board, true);

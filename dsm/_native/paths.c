@@ -159,3 +159,10 @@ uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   }
   return earliest;
 }
+
+bool dsm_offer_idle(struct dsm_paths *paths, bool is_quiet) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    if (paths->added[i]->idle && paths->added[i]->idle(paths->added[i], is_quiet)) return true;
+  }
+  return false;
+}

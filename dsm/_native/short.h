@@ -96,6 +96,7 @@ struct dsm_request {
   uint64_t mark;      /* UINT64_MAX: none */
   uint64_t window;    /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
   uint64_t announcer; /* 1 + the waiter that announced the pages; otherwise 0 */
+  uint64_t allocated; /* the driver has allocated and mapped the frames before this page */
 };
 
 struct dsm_fault_wait {

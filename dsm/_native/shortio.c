@@ -15,7 +15,8 @@
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
 #define ZERO_BLOCK_BYTES 128
-#define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
+#define SENDFILE_BYTES 131072  /* shorter payloads leave with other messages in one system call */
+#define ALLOCATED_BYTES 131072 /* at a time, because messages wait in the meantime */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -27,9 +28,10 @@ struct dsm_short_io {
   struct dsm_short *path;
   struct dsm_plans *plans;
   struct dsm_discards *discards;
-  uint32_t payloads;    /* long ones that are arriving */
-  uint32_t quiet_steps; /* in a row without a plan, a fault or a message */
-  uint32_t granted_in;  /* the board's interval at the latest grant */
+  uint32_t payloads;      /* long ones that are arriving */
+  uint32_t quiet_steps;   /* in a row without a plan, a fault or a message */
+  uint32_t granted_in;    /* the board's interval at the latest grant */
+  uint32_t filled_region; /* the latest one whose untouched frames got a long payload, or 0 */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -308,6 +310,32 @@ static uint64_t on_pass(struct dsm_path *hooks) {
   return dsm_earlier(dsm_earlier(deadline, corked_until), path->deadline);
 }
 
+/* A request for a long run of this region, if some of its frames are probably still holes; otherwise NULL. */
+static struct dsm_request *unallocated_request(struct dsm_short *path, const region_t *region) {
+  for (struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
+    const message_t *asked = &request->asked;
+    if (asked->region != region->number || asked->flags & FRESH) continue;
+    uint64_t page = MAX(asked->page, request->allocated);
+    bool is_long = asked->count * region->page_size > DSM_INLINE_BYTES;
+    if (is_long && page < asked->page + asked->count && !region->counters[DSM_COUNT_VERSIONS][page]) return request;
+  }
+  return NULL;
+}
+
+/* Allocating a frame can take longer than receiving its page.  So while a thread waits for a long transfer, allocate
+ * the frames of the pages that have yet to arrive.  With fallocate, unused ones would look like holes, which
+ * Frames.reclaim does not free. */
+static bool on_idle(struct dsm_path *hooks, bool is_quiet) {
+  const struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  const region_t *region = io->filled_region && io->path->wait_count ? find_region(io->path, io->filled_region) : NULL;
+  struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
+  if (!request || !is_quiet) return request != NULL;
+  uint64_t page = MAX(request->asked.page, request->allocated), size = region->page_size;
+  request->allocated = MIN(page + MAX(ALLOCATED_BYTES / size, 1), request->asked.page + request->asked.count);
+  dsm_populate(frame_of(region, page), (request->allocated - page) * size, true);
+  return true;
+}
+
 /* ---- messages ---- */
 
 static message_t message_of(const struct dsm_header *header) {
@@ -332,8 +360,11 @@ static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, cons
   io->payloads++;
   struct dsm_extent sink = {frame_of(region, header->page), -1, header->page * region->page_size};
   if (region->notes[header->page] & DSM_NOTE_PLANNED) return sink; /* usually still mapped from the plan's last step */
+  const message_t message = message_of(header);
+  if (dsm_answered_request(io->path, region, sender, &message)->allocated >= message.page + message.count) return sink;
   bool is_untouched = !region->counters[DSM_COUNT_VERSIONS][header->page];
   if (is_untouched) sink.fd = region->frames_fd; /* -1 on a disk */
+  if (sink.fd >= 0) io->filled_region = header->region;
   if (sink.fd < 0) dsm_populate(sink.memory, header->length, is_untouched);
   return sink;
 }
@@ -396,7 +427,8 @@ struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discar
                                 .call = on_call,
                                 .grant = on_grant,
                                 .arrival = on_arrival,
-                                .pass = on_pass};
+                                .pass = on_pass,
+                                .idle = on_idle};
   io->quiet_steps = QUIET_STEPS; /* start dormant */
   io->plans = plans;
   io->discards = discards;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import signal
@@ -104,6 +105,47 @@ def _pages_out(node):
 
 def _is_stopped(pid):
     return all("\nState:\tT" in each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/status"))
+
+
+def _scan(node, pages, value=None):
+    """Fill the first pages of an array with `value`, unless it is None; return the sum of their bytes."""
+    front = node.array("ones", (8192, 4096), "u1", consistency="sequential", home=1)[:pages]
+    if value is not None:
+        front[:] = value
+    return sum(int(page.sum()) for page in front)
+
+
+def _empty_frames(manager):
+    """Return the number of bytes in a manager's frames that have memory, but no data."""
+    files = [fd for fd in Path(f"/proc/{manager.pid}/fd").iterdir() if "dsm-frames" in str(fd.resolve())]
+    return sum(fd.stat().st_blocks * 512 - fd.read_bytes().count(1) for fd in files)
+
+
+def _allocates_ahead():
+    """Stop the sender in the middle of a scan; return whether the receiver allocates further frames."""
+    with Cluster(nodes=2) as cluster:
+        (reader, writer), (receiver, sender) = cluster.workers, cluster.managers
+        writer.call(_scan, 8192, 1)
+        reader.call(_scan, 1024)
+        wait_until(lambda: _empty_frames(receiver) <= 0)
+        os.kill(sender.pid, signal.SIGSTOP)
+        try:
+            total = reader.start(_scan, 8192)
+            with contextlib.suppress(AssertionError):
+                wait_until(lambda: _empty_frames(receiver) >= 1 << 20, 3)
+            is_ahead = _empty_frames(receiver) >= 1 << 20
+        finally:
+            os.kill(sender.pid, signal.SIGCONT)
+        assert total.result() == 8192 * 4096
+        assert _empty_frames(receiver) == 0
+        return is_ahead
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
+def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
+    monkeypatch.setenv("DSM_DIRECT_COPY", "off")
+    # If a timer wakes the engine just before the fault, it adopts the requests and allocates nothing.
+    assert any(_allocates_ahead() for _ in range(3))
 
 
 def _peterson(node, rounds):
