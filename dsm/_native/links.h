@@ -53,7 +53,7 @@ struct dsm_paths {
 
 /* Call the hooks of these names.  The first returns the earliest deadline, or 0. */
 uint64_t dsm_offer_pass(struct dsm_paths *paths);
-bool dsm_offer_idle(struct dsm_paths *paths, bool is_quiet);
+bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle);
 bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot);
 
 /* Offer events to the hooks.  Moves those that are left for Python to the front and returns their number. */

@@ -393,9 +393,9 @@ static void flush(struct dsm_board *board, bool all) {
   }
 }
 
-/* A manager that shares its only processor with a peer has no time to spare. */
-static bool works_ahead(struct dsm_board *board, bool is_quiet) {
-  return board->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&board->paths, is_quiet);
+/* Returns false if there is nothing to do.  A manager that shares its only processor with a peer has no spare time. */
+static bool work_ahead(struct dsm_board *board, bool was_idle) {
+  return board->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&board->paths, was_idle);
 }
 
 static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
@@ -410,13 +410,13 @@ static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
       wait->wants_advice = true;
       return 0;
     }
-    bool is_quiet = board->idle_since != 0;
-    if (!is_quiet) board->idle_since = now;
-    bool sleeps = false;
+    bool was_idle = board->idle_since != 0;
+    if (!was_idle) board->idle_since = now;
+    bool may_rest = !is_first && !work_ahead(board, was_idle), sleeps = false;
     bool is_polling =
-        !is_first && (works_ahead(board, is_quiet) || all_are_waiting(board, now) ||
-                      (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
-    if (!is_first && !is_polling) {
+        may_rest && (all_are_waiting(board, now) ||
+                     (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
+    if (may_rest && !is_polling) {
       flush(board, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
       sleeps = until > now;

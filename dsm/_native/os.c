@@ -155,8 +155,8 @@ SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes) {
 }
 
 /* MADV_POPULATE_READ maps many existing pages per fault.  MADV_POPULATE_WRITE maps one, but also sets its dirty bit. */
-SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes, bool is_untouched) {
-  madvise(start, bytes, is_untouched ? MADV_POPULATE_WRITE : MADV_POPULATE_READ);
+SIGNAL_SAFE bool dsm_populate(void *start, uint64_t bytes, bool is_untouched) {
+  return madvise(start, bytes, is_untouched ? MADV_POPULATE_WRITE : MADV_POPULATE_READ) == 0;
 }
 
 void *dsm_map_file(int fd, uint64_t bytes, bool writable) {

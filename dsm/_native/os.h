@@ -79,9 +79,9 @@ SIGNAL_SAFE int dsm_reserve(uint64_t address, uint64_t bytes, bool replace);
 /* Exclude a map from forked children and from core dumps.  A dump would allocate every page of a memory file. */
 SIGNAL_SAFE void dsm_exclude(void *map, uint64_t bytes);
 /* Enter shared memory into the page tables, for writing too if it is writable.  This costs less than a page fault of
- * the kernel for each page, but allocates the untouched ones.  A wrong `is_untouched` costs only time.  This does
- * nothing before Linux 5.14. */
-SIGNAL_SAFE void dsm_populate(void *start, uint64_t bytes, bool is_untouched);
+ * the kernel for each page, but allocates the untouched ones.  A wrong `is_untouched` costs only time.  Returns
+ * false on failure, as always before Linux 5.14. */
+SIGNAL_SAFE bool dsm_populate(void *start, uint64_t bytes, bool is_untouched);
 /* Map the first `bytes` of a shared file, with dsm_exclude.  NULL with errno on failure. */
 void *dsm_map_file(int fd, uint64_t bytes, bool writable);
 

@@ -160,9 +160,9 @@ uint64_t dsm_offer_pass(struct dsm_paths *paths) {
   return earliest;
 }
 
-bool dsm_offer_idle(struct dsm_paths *paths, bool is_quiet) {
+bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle) {
   for (uint32_t i = 0; i < paths->count; i++) {
-    if (paths->added[i]->idle && paths->added[i]->idle(paths->added[i], is_quiet)) return true;
+    if (paths->added[i]->idle && paths->added[i]->idle(paths->added[i], was_idle)) return true;
   }
   return false;
 }

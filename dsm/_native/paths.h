@@ -63,8 +63,8 @@ struct dsm_path {
   /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
   uint64_t (*pass)(struct dsm_path *path);
   /* The wait is about to poll or sleep.  Return true to keep it awake for work that the path can do in advance.  Do a
-   * little of this work if `is_quiet`, which means that the latest pass found no event and no socket ready. */
-  bool (*idle)(struct dsm_path *path, bool is_quiet);
+   * little of this work if `was_idle`, which means that the latest pass found no event and no socket ready. */
+  bool (*idle)(struct dsm_path *path, bool was_idle);
   bool is_busy;   /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
   bool is_corked; /* more messages are about to follow, so the wait should send none yet */
   /* Set when the path is added: */

@@ -93,10 +93,10 @@ struct dsm_short_effect {
 /* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
 struct dsm_request {
   struct dsm_short_message asked;
-  uint64_t mark;      /* UINT64_MAX: none */
-  uint64_t window;    /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
-  uint64_t announcer; /* 1 + the waiter that announced the pages; otherwise 0 */
-  uint64_t allocated; /* the driver has allocated and mapped the frames before this page */
+  uint64_t mark;       /* UINT64_MAX: none */
+  uint64_t window;     /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
+  uint64_t announcer;  /* 1 + the waiter that announced the pages; otherwise 0 */
+  uint64_t first_hole; /* the driver has allocated and mapped the frames before this page */
 };
 
 struct dsm_fault_wait {

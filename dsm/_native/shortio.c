@@ -15,8 +15,8 @@
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
 #define ZERO_BLOCK_BYTES 128
-#define SENDFILE_BYTES 131072  /* shorter payloads leave with other messages in one system call */
-#define ALLOCATED_BYTES 131072 /* at a time, because messages wait in the meantime */
+#define SENDFILE_BYTES 131072        /* shorter payloads leave with other messages in one system call */
+#define ALLOCATION_STEP_BYTES 131072 /* small, because messages wait during a step */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -315,24 +315,27 @@ static struct dsm_request *unallocated_request(struct dsm_short *path, const reg
   for (struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     const message_t *asked = &request->asked;
     if (asked->region != region->number || asked->flags & FRESH) continue;
-    uint64_t page = MAX(asked->page, request->allocated);
+    uint64_t page = MAX(asked->page, request->first_hole);
     bool is_long = asked->count * region->page_size > DSM_INLINE_BYTES;
     if (is_long && page < asked->page + asked->count && !region->counters[DSM_COUNT_VERSIONS][page]) return request;
   }
   return NULL;
 }
 
-/* Allocating a frame can take longer than receiving its page.  So while a thread waits for a long transfer, allocate
- * the frames of the pages that have yet to arrive.  With fallocate, unused ones would look like holes, which
- * Frames.reclaim does not free. */
-static bool on_idle(struct dsm_path *hooks, bool is_quiet) {
-  const struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+/* Allocating a frame can take longer than receiving its page.  So while a thread waits, allocate the frames of the long
+ * runs that have yet to arrive.  Do not use fallocate: its unused frames look like holes to Frames.reclaim. */
+static bool on_idle(struct dsm_path *hooks, bool was_idle) {
+  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
   const region_t *region = io->filled_region && io->path->wait_count ? find_region(io->path, io->filled_region) : NULL;
   struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
-  if (!request || !is_quiet) return request != NULL;
-  uint64_t page = MAX(request->asked.page, request->allocated), size = region->page_size;
-  request->allocated = MIN(page + MAX(ALLOCATED_BYTES / size, 1), request->asked.page + request->asked.count);
-  dsm_populate(frame_of(region, page), (request->allocated - page) * size, true);
+  if (!request || !was_idle) return request != NULL;
+  uint64_t page = MAX(request->asked.page, request->first_hole), size = region->page_size;
+  uint64_t end = MIN(page + MAX(ALLOCATION_STEP_BYTES / size, 1), request->asked.page + request->asked.count);
+  if (dsm_populate(frame_of(region, page), (end - page) * size, true)) {
+    request->first_hole = end;
+  } else {
+    io->filled_region = 0;
+  }
   return true;
 }
 
@@ -361,7 +364,7 @@ static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, cons
   struct dsm_extent sink = {frame_of(region, header->page), -1, header->page * region->page_size};
   if (region->notes[header->page] & DSM_NOTE_PLANNED) return sink; /* usually still mapped from the plan's last step */
   const message_t message = message_of(header);
-  if (dsm_answered_request(io->path, region, sender, &message)->allocated >= message.page + message.count) return sink;
+  if (dsm_answered_request(io->path, region, sender, &message)->first_hole >= message.page + message.count) return sink;
   bool is_untouched = !region->counters[DSM_COUNT_VERSIONS][header->page];
   if (is_untouched) sink.fd = region->frames_fd; /* -1 on a disk */
   if (sink.fd >= 0) io->filled_region = header->region;

@@ -172,7 +172,7 @@ class RegionBase(abc.ABC):
 
     @property
     def withholds_requests(self) -> bool:
-        """True while this node requests no pages.  Afterwards, it must serve all waiting calls again."""
+        """True while this node requests no pages.  Afterwards, a subclass must retry all waiting calls."""
         return False
 
     def make_table(self, pages: int) -> PageTable:

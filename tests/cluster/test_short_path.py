@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
 from dsm.errors import PageTimeoutError
+from dsm.manager.frames import has_huge_pages
 from dsm.testing import Cluster
 from helpers import release_programs, sequential_programs
 from helpers.sequential_programs import ITEMS
@@ -18,6 +20,7 @@ from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("multiple_writers")
 
+_LINUX = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 #: Pages that are too far apart and too irregular for read-ahead.
 PAGES = [16 * block for block in random.Random(1).sample(range(512), 40)]
 
@@ -115,7 +118,7 @@ def _scan(node, pages, value=None):
     return sum(int(page.sum()) for page in front)
 
 
-def _empty_frames(manager):
+def _unfilled_bytes(manager):
     """Return the number of bytes in a manager's frames that have memory, but no data."""
     files = [fd for fd in Path(f"/proc/{manager.pid}/fd").iterdir() if "dsm-frames" in str(fd.resolve())]
     return sum(fd.stat().st_blocks * 512 - fd.read_bytes().count(1) for fd in files)
@@ -127,21 +130,23 @@ def _allocates_ahead():
         (reader, writer), (receiver, sender) = cluster.workers, cluster.managers
         writer.call(_scan, 8192, 1)
         reader.call(_scan, 1024)
-        wait_until(lambda: _empty_frames(receiver) <= 0)
+        wait_until(lambda: _unfilled_bytes(receiver) <= 0)
         os.kill(sender.pid, signal.SIGSTOP)
         try:
             total = reader.start(_scan, 8192)
             with contextlib.suppress(AssertionError):
-                wait_until(lambda: _empty_frames(receiver) >= 1 << 20, 3)
-            is_ahead = _empty_frames(receiver) >= 1 << 20
+                wait_until(lambda: _unfilled_bytes(receiver) >= 1 << 20, 3)
+            is_ahead = _unfilled_bytes(receiver) >= 1 << 20
         finally:
             os.kill(sender.pid, signal.SIGCONT)
         assert total.result() == 8192 * 4096
-        assert _empty_frames(receiver) == 0
+        assert _unfilled_bytes(receiver) == 0
         return is_ahead
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
+@pytest.mark.skipif(_LINUX < (5, 14), reason="needs MADV_POPULATE_WRITE")
+@pytest.mark.skipif(has_huge_pages(), reason="needs frames that are allocated one by one")
 def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
     monkeypatch.setenv("DSM_DIRECT_COPY", "off")
     # If a timer wakes the engine just before the fault, it adopts the requests and allocates nothing.

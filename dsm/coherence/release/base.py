@@ -30,7 +30,7 @@ class ReleaseBase(RegionBase):
 
     @property
     def withholds_requests(self) -> bool:
-        """True during a census or a switch."""
+        """True during home recovery or a switch."""
         return bool(self.placement.phase)
 
     def orphaned(self, pages: Pages) -> npt.NDArray[np.bool_]:
