@@ -207,9 +207,10 @@ def test_a_fault_reports_a_limit_error_when_no_map_is_left(run):
     run("""
         node = Node(); r = node.region(pages=4000)
         with running(node, worker={"map_limit": 1 << 40, "error_pause_ns": 1000}) as manager:
+            memory = r.bytes  # imports a module, which may need a map
             used = helper.use_up_maps(0)
             if used < 69_000:
-                r.bytes[1000 * PAGE]
+                memory[1000 * PAGE]
                 error = _native.error_take()
                 assert error.status == LIMIT, error
     """)
