@@ -393,7 +393,7 @@ static void flush(struct dsm_board *board, bool all) {
   }
 }
 
-/* Returns false if there is nothing to do.  A manager that shares its only processor with a peer has no spare time. */
+/* Call the `idle` hooks, unless a peer needs this manager's only processor. */
 static bool work_ahead(struct dsm_board *board, bool was_idle) {
   return board->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&board->paths, was_idle);
 }

@@ -15,8 +15,8 @@
 #define SLOT_OF(waiter) ((uint32_t)((waiter) % (1u << SLOT_BITS)))
 #define QUIET_STEPS 32
 #define ZERO_BLOCK_BYTES 128
-#define SENDFILE_BYTES 131072        /* shorter payloads leave with other messages in one system call */
-#define ALLOCATION_STEP_BYTES 131072 /* small, because messages wait during a step */
+#define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
+#define IDLE_BYTES 131072     /* an idle pass allocates only this much, because messages wait in the meantime */
 
 /* A command that a worker has yet to acknowledge. */
 struct command {
@@ -31,7 +31,7 @@ struct dsm_short_io {
   uint32_t payloads;      /* long ones that are arriving */
   uint32_t quiet_steps;   /* in a row without a plan, a fault or a message */
   uint32_t granted_in;    /* the board's interval at the latest grant */
-  uint32_t filled_region; /* the latest one whose untouched frames got a long payload, or 0 */
+  uint32_t filled_region; /* the region that last received a long payload into new frames, or 0 */
   uint32_t command_count;
   struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
@@ -330,7 +330,7 @@ static bool on_idle(struct dsm_path *hooks, bool was_idle) {
   struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
   if (!request || !was_idle) return request != NULL;
   uint64_t page = MAX(request->asked.page, request->first_hole), size = region->page_size;
-  uint64_t end = MIN(page + MAX(ALLOCATION_STEP_BYTES / size, 1), request->asked.page + request->asked.count);
+  uint64_t end = MIN(page + MAX(IDLE_BYTES / size, 1), request->asked.page + request->asked.count);
   if (dsm_populate(frame_of(region, page), (end - page) * size, true)) {
     request->first_hole = end;
   } else {
