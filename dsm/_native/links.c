@@ -251,7 +251,8 @@ void dsm_link_send_ref(struct dsm_link *link, const char *header, const char *pa
 
 void dsm_link_copy_queued(struct dsm_link *link, const char *memory, uint64_t bytes) {
   for (struct dsm_part **at = &link->queue; *at; at = &(*at)->next) {
-    if ((uintptr_t)(*at)->data - (uintptr_t)memory >= bytes) continue;
+    uintptr_t start = (uintptr_t)(*at)->data;
+    if (start >= (uintptr_t)memory + bytes || start + (*at)->bytes <= (uintptr_t)memory) continue;
     struct dsm_part *part = realloc(*at, sizeof *part + (*at)->bytes);
     if (!part) {
       fail(link, ENOMEM);

@@ -93,7 +93,8 @@ def test_messages_that_a_peer_sent_before_it_closed_are_handled(unread, queued):
     assert heard == [MetaKind.LEAVE] and len(lost) == 1
 
 
-def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread):
+@pytest.mark.parametrize("start", [0, (1 << 20) - 1], ids=["whole payloads", "their ends"])
+def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread, start):
     rig, link, _, peer = unread
     frames = bytearray(1 << 20)
     left = 0
@@ -101,7 +102,7 @@ def test_the_peer_sees_no_write_that_follows_the_copying_of_the_queue(unread):
         link.send(bytes(48), memoryview(frames))
         link.flush()
         left += 48 + len(frames)
-    link.copy_queued(frames)
+    link.copy_queued(memoryview(frames)[start:])
     frames[-1] = 1
     peer.settimeout(60)
     while left:
