@@ -16,6 +16,7 @@
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
 ``DSM_ANNOUNCE``                     on or off: whether a fancy index fetches its pages together
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
+``DSM_HUGE_PAGES``                   on or off: whether scans that fill large arrays get huge pages
 ``DSM_SINGLE_WRITER``                on or off: whether `release` arrays start with a single writer
 ``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
 ``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
@@ -276,6 +277,17 @@ def direct_copy(environ: Mapping[str, str]) -> bool:
         DSM_DIRECT_COPY is neither on nor off.
     """
     return _switch(environ, "DSM_DIRECT_COPY")
+
+
+def huge_pages(environ: Mapping[str, str]) -> bool:
+    """Return whether scans that fill a large region may ask for huge pages.
+
+    Raises
+    ------
+    UsageError
+        DSM_HUGE_PAGES is neither on nor off.
+    """
+    return _switch(environ, "DSM_HUGE_PAGES")
 
 
 def single_writer(environ: Mapping[str, str]) -> bool:

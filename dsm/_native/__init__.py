@@ -351,6 +351,10 @@ class Tables:
         """Restrict workers to the open sections, whose size is a power of two; 0 lifts the restriction."""
         lib.dsm_set_gate(self._tables, section_pages.bit_length())
 
+    def allow_huge_pages(self) -> None:
+        """Let scans ask for huge pages while the gate is off."""
+        lib.dsm_allow_huge(self._tables)
+
     def set_section(self, section: int, is_open: bool) -> None:
         """Open or close a section.  Its pages stay mapped until `unmap`."""
         lib.dsm_set_section(self._tables, section, is_open)

@@ -18,6 +18,7 @@
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.
  */
+#include "huge.h"
 #include "worker.h"
 
 #include <setjmp.h>
@@ -132,6 +133,18 @@ SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t p
   return is_resident[RESIDENT_PAGES] & 1 ? SCAN_OF_FRAMES : SCAN_OF_HOLES;
 }
 
+SIGNAL_SAFE static bool try_huge(const struct dsm_region *region, uint64_t page) {
+  if (!dsm_gate_wants_huge(region->gate)) return false;
+  return dsm_try_huge(region->shadow, region->end - region->address, page << region->page_shift);
+}
+
+/* A scan stops at the end of each slab that may get a huge page, so that the next slab is still empty. */
+SIGNAL_SAFE static uint64_t most_bytes_for(const struct dsm_region *region, uint64_t page, enum scan scan) {
+  uint64_t most = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
+  uint64_t rest = DSM_HUGE_BYTES - (page << region->page_shift) % DSM_HUGE_BYTES;
+  return scan != NO_SCAN && rest < most && dsm_gate_wants_huge(region->gate) ? rest : most;
+}
+
 /* The kernel maps the neighbours of a page that is read, but faults on each page that is written.  Spare a scan these
  * faults, except on the last pages: only real accesses to them show that the scan continues. */
 SIGNAL_SAFE static void prepare_writes(const struct dsm_region *region, uint64_t page, uint64_t end, enum scan scan) {
@@ -155,9 +168,9 @@ SIGNAL_SAFE static enum outcome map_entered(struct dsm_region *region, uint64_t 
   if (need == DSM_WRITE) dsm_stop_widening(region, (applied & DSM_LEVEL) == DSM_READ && !notes);
   bool may_scan = level == DSM_WRITE && !(applied & DSM_LEVEL) && !(notes & DSM_RELEASE_HINTS);
   enum scan scan = may_scan ? scan_at(region, page) : NO_SCAN;
-  uint64_t most_bytes = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
+  if (scan == SCAN_OF_HOLES && try_huge(region, page)) scan = SCAN_OF_FRAMES;
   bool is_single = level == DSM_NONE || (notes & DSM_PROBE && dsm_is_sampled(region, page, need));
-  if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes, now);
+  if (!is_single) dsm_lock_neighbours(region, &first, &end, level | notes, most_bytes_for(region, page, scan), now);
   if (level != DSM_NONE && notes & DSM_PROBE) level = dsm_use_piece(region, first, end, level, need);
   /* Call mprotect even if the applied level is right: after a change that failed halfway, the kernel may allow less. */
   if (dsm_change_access(region, first, end, level, -1) < 0) return NO_MAPS;

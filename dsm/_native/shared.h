@@ -80,7 +80,8 @@
 
 /* The gate comes last.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
 struct dsm_gate {
-  _Atomic uint8_t order; /* a section has 1 << (order - 1) pages; 0: all sections are open */
+  _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
+  _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
@@ -89,6 +90,11 @@ struct dsm_gate {
 SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
   uint8_t order = load_ordered(&gate->order);
   return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
+}
+
+/* A node that is short of memory counts its frames in advance, so it gets no further huge pages. */
+SIGNAL_SAFE static inline bool dsm_gate_wants_huge(struct dsm_gate *gate) {
+  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order);
 }
 
 /* ---- slots: questions of threads ---- */

@@ -179,6 +179,13 @@ _Bool dsm_end_probe(struct dsm_tables *tables, uint64_t page);
 void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
+void dsm_allow_huge(struct dsm_tables *tables);
+_Bool dsm_tables_want_huge(struct dsm_tables *tables);
+
+/* ---- huge pages (huge.c) ---------------------------------------------------------------------------- */
+
+/* True if the kernel knows MADV_COLLAPSE. */
+_Bool dsm_can_collapse(void);
 
 /* ---- copies (copy.c) -------------------------------------------------------------------------------- */
 

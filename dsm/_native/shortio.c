@@ -2,6 +2,7 @@
  * short.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages.py does the
  * same for the engine.
  */
+#include "huge.h"
 #include "member.h"
 #include "paths.h"
 #include "plans.h"
@@ -16,6 +17,7 @@
 #define QUIET_STEPS 32
 #define ZERO_BLOCK_BYTES 128
 #define SENDFILE_BYTES 131072 /* shorter payloads leave with other messages in one system call */
+#define SCAN_BYTES 262144     /* a run as long as this is probably part of a scan */
 #define IDLE_BYTES 131072     /* an idle pass allocates only this much, because messages wait in the meantime */
 
 /* A command that a worker has yet to acknowledge. */
@@ -45,6 +47,17 @@ static uint8_t *frame_of(const region_t *region, uint64_t page) {
 static bool prefers_map(const region_t *region, uint64_t page) {
   if (region->frames_fd < 0 || !(region->notes[page] & (DSM_NOTE_PLANNED | DSM_NOTE_CONTESTED_WRITE))) return false;
   return region->counters[DSM_COUNT_VERSIONS][page] || region->notes[page] & DSM_NOTE_MIGRATORY;
+}
+
+/* Try to give the new frames of a long run huge pages.  True if they are all in memory now. */
+static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
+  uint64_t size = region->page_size, end = (page + count) * size;
+  if (count * size < SCAN_BYTES || !dsm_tables_want_huge(region->tables)) return false;
+  bool has_all = true;
+  for (uint64_t at = page * size; at < end; at += DSM_HUGE_BYTES - at % DSM_HUGE_BYTES) {
+    has_all &= dsm_try_huge(region->frames, region->pages * size, at);
+  }
+  return has_all;
 }
 
 static bool has_work(const struct dsm_short *path) {
@@ -330,8 +343,10 @@ static bool on_idle(struct dsm_path *hooks, bool was_idle) {
   struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
   if (!request || !was_idle) return request != NULL;
   uint64_t page = MAX(request->asked.page, request->first_hole), size = region->page_size;
-  uint64_t end = MIN(page + MAX(IDLE_BYTES / size, 1), request->asked.page + request->asked.count);
-  if (dsm_populate(frame_of(region, page), (end - page) * size, true)) {
+  uint64_t end = request->asked.page + request->asked.count;
+  bool is_huge = page == request->asked.page && try_huge(region, page, end - page);
+  if (!is_huge) end = MIN(page + MAX(IDLE_BYTES / size, 1), end);
+  if (dsm_populate(frame_of(region, page), (end - page) * size, !is_huge)) {
     request->first_hole = end;
   } else {
     io->filled_region = 0;
@@ -366,9 +381,10 @@ static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, cons
   const message_t message = message_of(header);
   if (dsm_answered_request(io->path, region, sender, &message)->first_hole >= message.page + message.count) return sink;
   bool is_untouched = !region->counters[DSM_COUNT_VERSIONS][header->page];
-  if (is_untouched) sink.fd = region->frames_fd; /* -1 on a disk */
-  if (sink.fd >= 0) io->filled_region = header->region;
-  if (sink.fd < 0) dsm_populate(sink.memory, header->length, is_untouched);
+  if (is_untouched && region->frames_fd >= 0) io->filled_region = header->region;
+  bool has_holes = is_untouched && !try_huge(region, header->page, header->count);
+  if (has_holes) sink.fd = region->frames_fd; /* -1 on a disk */
+  if (sink.fd < 0) dsm_populate(sink.memory, header->length, has_holes);
   return sink;
 }
 

@@ -136,6 +136,10 @@ void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
 
 bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_open(tables->gate, page); }
 
+void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }
+
+bool dsm_tables_want_huge(struct dsm_tables *tables) { return dsm_gate_wants_huge(tables->gate); }
+
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
   if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
   for (uint64_t p = page; p < page + count; p++) store_ordered(&tables->expiries[p], time);

@@ -3,6 +3,7 @@
  * Each file calls only files above it in this list (tests/native/test_layers.py checks this):
  *
  *   os.c         the operating system
+ *   huge.c       huge pages for frames
  *   registry.c   the regions of this process, by address and by number
  *   expiry.c     when the service thread must look for expired pages
  *   guards.c     making pages inaccessible without splitting memory maps

@@ -1,7 +1,7 @@
 """The manager of a node: one process that fetches pages, with one event loop for all its work.
 
 * The process: `__main__`, `manager` (creates and connects all other parts), `session` (the workers' socket).
-* Pages: `pages`, `access`, `frames`, `payloads`, `pins`, `release`, `twins`, `regions`, `loans`.
+* Pages: `pages`, `access`, `frames`, `hugepages`, `payloads`, `pins`, `release`, `twins`, `regions`, `loans`.
 * The short path for pages: `shortpages`, `handover`.
 * Other nodes: `link`, `acceptor`, `joining`, `membership`, `heartbeats`, `rpc`, `validation`.
 * Decisions of the coordinator: `coordinator`, `ranks`, `roster`, `leases`, `leaseservers`, `metadata`.

@@ -188,7 +188,8 @@ def main(argv: list[str]) -> int:
     options = _arguments(argv)
     try:
         log.configure(os.environ)
-        config.direct_copy(os.environ)  # refuse an invalid value before joining a cluster
+        config.direct_copy(os.environ)  # refuse invalid values before joining a cluster
+        config.huge_pages(os.environ)
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"

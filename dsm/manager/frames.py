@@ -9,8 +9,6 @@ With ``--spill``, the file is on a disk, and every access by the manager goes th
 from __future__ import annotations
 
 import contextlib
-import functools
-import glob
 import mmap
 import os
 import re
@@ -27,6 +25,7 @@ from dsm.coherence.release.runs import runs_of
 from dsm.errors import LimitError
 from dsm.libc import libc
 from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
+from dsm.manager.hugepages import HUGE_BYTES, has_huge_pages
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
@@ -37,22 +36,6 @@ RECLAIM_BYTES = 64 * 1024 * 1024
 SHORTEST_RECLAIMED_BYTES = 32 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024
-
-_SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
-
-
-@functools.cache
-def has_huge_pages(settings: str = "/sys/kernel/mm/transparent_hugepage") -> bool:
-    """Return whether the kernel may give memory files huge pages of any size.  True if that is unknown."""
-    paths = glob.glob(f"{settings}/hugepages-*/shmem_enabled")
-    try:
-        for path in (f"{settings}/shmem_enabled", *paths):
-            with open(path) as modes:
-                if not _SMALL_PAGES.search(modes.read()):
-                    return True
-    except OSError:
-        return True
-    return False
 
 
 class Frames:
@@ -84,6 +67,8 @@ class Frames:
         self.direct_fd = -1 if disk else self.frames_fd
         #: The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11).
         self.send_fd = -1 if has_huge_pages() else self.direct_fd
+        #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
+        self.allows_huge = False
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -128,6 +113,11 @@ class Frames:
             return high - low
         return int(np.count_nonzero(flags & 1)) * mmap.PAGESIZE
 
+    def may_be_huge(self, page: int) -> bool:
+        """Return whether the slab of a page may have a huge page.  Such a slab is entirely in memory."""
+        pages = HUGE_BYTES // self.page_size
+        return self.allows_huge and self.resident(page - page % pages, pages) == HUGE_BYTES
+
     def reserve(self, page: int, count: int) -> None:
         """Reserve disk space for frames, before workers may map them.
 
@@ -151,8 +141,21 @@ class Frames:
             self._disk_map.page_out(*self._bytes(page, count))
 
     def free(self, page: int, count: int) -> None:
-        """Free obsolete frames.  On a disk, this frees only whole slabs that were paged out."""
+        """Free obsolete frames, except parts of huge pages.
+
+        On a disk, this frees only whole slabs that were paged out.
+        """
         (self._disk_map.free if self._disk_map else self._punch)(*self._bytes(page, count))
+
+    def split(self, page: int, kept: Runs) -> None:
+        """Free the slab that starts at `page`, and write the runs in `kept` back into small pages.
+
+        No worker or other node may access the slab meanwhile.
+        """
+        contents = [(first, bytes(self.view(first, count))) for first, count in kept.tolist()]
+        self.free(page, HUGE_BYTES // self.page_size)
+        for first, data in contents:
+            self.write(first, memoryview(data))
 
     def shed(self, page: int, count: int) -> None:
         """Free those frames of a closed section that equal the source.  They must be valid and not in use."""
@@ -347,6 +350,8 @@ class Frames:
                 low = os.lseek(self.frames_fd, low, os.SEEK_DATA)
             except OSError:  # no data follows
                 low = end
+        if self.allows_huge:
+            low -= low % HUGE_BYTES
         self.freeing = end - low > FREE_BYTES
         self._freed = low + FREE_BYTES if self.freeing else end
         if self.freeing:
@@ -362,6 +367,13 @@ class Frames:
         self._map.madvise(mmap.MADV_DONTNEED, low, high - low)
 
     def _punch(self, low: int, high: int) -> None:
+        # The kernel would zero a part of a huge page, which a socket may still refer to (ordering rule 11).
+        if low % HUGE_BYTES and self.may_be_huge(low // self.page_size):
+            low += -low % HUGE_BYTES
+        if high % HUGE_BYTES and self.may_be_huge(high // self.page_size):
+            high -= high % HUGE_BYTES
+        if low >= high:
+            return
         punch(self.frames_fd, low, high)
         self.is_shed[low // self.page_size : high // self.page_size] = False
         if self._target is not None:

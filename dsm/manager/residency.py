@@ -6,6 +6,7 @@ regions are *gated*: a fault, prefetch or pin reaches the engine only after its 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from dsm.coherence.messages import Apply, Discard, Fill, Raise, ReadFrames, SendDiff, SendPages, Twin
+from dsm.config import huge_pages
 from dsm.limits import READ_AHEAD_MIN_BYTES
 from dsm.manager.allowance import Allowance
 from dsm.manager.evictor import Evictor
@@ -65,6 +67,7 @@ class ResidencyDriver:
         self._regions: dict[int, RegionSections] = {}
         #: Sums over all regions: `RegionSections.potential`, locked bytes, and the number with replicas.
         self._potential = self._locked = self._replicated = 0
+        self._wants_huge = huge_pages(os.environ)
         self._cycles = FaultCycles()
         #: Sections that were not open when the manager used their frames.
         self._stale: set[SectionKey] = set()
@@ -107,6 +110,8 @@ class ResidencyDriver:
                 budget = self._budget
                 fits = budget.used + info.size + budget.batch_bytes <= budget.target
                 self._gate(sections, is_open=fits and not self._pages.spill)
+            elif self._wants_huge:
+                sections.allow_huge_pages()
 
     def _review(self) -> None:
         """Gate all regions or none.  The margin avoids repeated changes near the limit."""

@@ -12,11 +12,14 @@ from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import runs_of
 from dsm.coherence.states import PENDING, State
 from dsm.manager.diskmap import SLAB_BYTES
+from dsm.manager.hugepages import HUGE_BYTES, can_collapse
 from dsm.manager.pages import PageDriver
 from dsm.memory.budget import EvictionCost, SectionKey
 
-#: The size of a section, unless a page or a slab of a spill file is larger.
+#: The size of a section, unless a page, a slab of a spill file or a huge page is larger.
 SECTION_BYTES = 1 << 20
+#: Smaller regions have too few slabs to gain from huge pages.
+_MIN_HUGE_REGION_BYTES = 16 << 20
 
 _INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
 _PENDING = bytes(PENDING)
@@ -46,6 +49,15 @@ class RegionSections:
     def region(self) -> AnyRegion:
         """The engine's region, which a switch to multiple writers replaces."""
         return self._driver.engine.regions[self.number]
+
+    def allow_huge_pages(self) -> None:
+        """Let scans ask for huge pages if the region is suitable.  It must not have been gated yet."""
+        frames = self.frames
+        is_plain = not (frames.on_disk or frames.source or frames.live)
+        if is_plain and frames.region.size >= _MIN_HUGE_REGION_BYTES and can_collapse():
+            self.pages = HUGE_BYTES // frames.page_size  # only a closed slab can be split
+            frames.allows_huge = True
+            self.tables.allow_huge_pages()
 
     def keys(self, page: int, count: int) -> list[SectionKey]:
         """Return the sections that contain these pages."""
@@ -149,9 +161,16 @@ class RegionSections:
                 link.copy_queued(memoryview(frames.view(0, 0).obj)[page * size : (page + count) * size])
         for low, high in runs:
             frames.free(page + low, high - low)
-        if self._can_shed:
-            for _, index in self.keys(page, count):
+        for _, index in self.keys(page, count):
+            if self._can_shed:
                 self._shed(*self.run(index))
+            elif frames.may_be_huge(index * self.pages):
+                self._split(*self.run(index))
+
+    def _split(self, page: int, count: int) -> None:
+        kept = np.flatnonzero(self.region.table.unreachable(page, count))
+        if len(kept) < count:
+            self.frames.split(page, runs_of(page + kept))
 
     def _shed(self, page: int, count: int) -> None:
         twins = self._driver.twins.get(self.number)

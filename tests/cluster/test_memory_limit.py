@@ -11,6 +11,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
+from helpers.frames import frame_bytes
 
 MIB = 1 << 20
 LIMIT = 16 * MIB
@@ -47,24 +48,13 @@ def _destroy(node):
         node.destroy("a")
 
 
-def _frame_bytes(manager):
-    """Return the memory of a manager's frames according to the kernel."""
-    files = {}
-    for entry in os.scandir(f"/proc/{manager}/fd"):
-        with contextlib.suppress(OSError):
-            is_own = os.lstat(entry).st_mode & 0o200  # borrowed frames are read-only
-            if is_own and "dsm-frames" in (name := os.readlink(entry)):
-                files[name] = os.stat(entry).st_blocks * 512
-    return sum(files.values())
-
-
 def _add(node, manager):
     """Add its number to each row, and return the peak memory."""
     peak = 0
     with node.lock("order"):
         for number, row in enumerate(node.a):
             row += number
-            peak = max(peak, _frame_bytes(manager))
+            peak = max(peak, frame_bytes(manager))
     return peak
 
 
@@ -73,7 +63,7 @@ def _check(node, manager, factor=1):
     with node.lock("order"):
         for number, row in enumerate(node.a):
             assert (row == factor * number).all(), number
-            peak = max(peak, _frame_bytes(manager))
+            peak = max(peak, frame_bytes(manager))
     return peak
 
 
@@ -171,7 +161,7 @@ def _overflow(node):
 def test_a_full_cluster_raises_an_error_and_keeps_its_data(nodes):
     with Cluster(nodes=nodes, workers=1, memory=LIMIT) as cluster:
         cluster.workers[0].call(_overflow)
-        assert all(_frame_bytes(manager.process.pid) <= LIMIT for manager in cluster.managers)
+        assert all(frame_bytes(manager.process.pid) <= LIMIT for manager in cluster.managers)
 
 
 def _sort_the_other_half(node):
@@ -212,7 +202,7 @@ def _use_heap_and_lease(node, kind, manager):
         for number, array in enumerate(arrays):
             array.fill(number)
         assert all((array == number).all() for number, array in enumerate(arrays))
-        assert _frame_bytes(manager) <= LIMIT
+        assert frame_bytes(manager) <= LIMIT
     heap.destroy()
 
 

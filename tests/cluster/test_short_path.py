@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from dsm.errors import PageTimeoutError
-from dsm.manager.frames import has_huge_pages
+from dsm.manager.hugepages import has_huge_pages
 from dsm.testing import Cluster
 from helpers import release_programs, sequential_programs
+from helpers.frames import frame_files
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
@@ -120,8 +121,7 @@ def _scan(node, pages, value=None):
 
 def _unfilled_bytes(manager):
     """Return the number of bytes in a manager's frames that have memory, but no data."""
-    files = [fd for fd in Path(f"/proc/{manager.pid}/fd").iterdir() if "dsm-frames" in str(fd.resolve())]
-    return sum(fd.stat().st_blocks * 512 - fd.read_bytes().count(1) for fd in files)
+    return sum(file.stat().st_blocks * 512 - file.read_bytes().count(1) for file in frame_files(manager.pid))
 
 
 def _allocates_ahead():
@@ -149,6 +149,7 @@ def _allocates_ahead():
 @pytest.mark.skipif(has_huge_pages(), reason="needs frames that are allocated one by one")
 def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
     monkeypatch.setenv("DSM_DIRECT_COPY", "off")
+    monkeypatch.setenv("DSM_HUGE_PAGES", "off")
     monkeypatch.setenv("DSM_FAST_PATH", "1")  # `three` may have turned it off for the module
     # If a timer wakes the engine just before the fault, it adopts the requests and allocates nothing.
     assert any(_allocates_ahead() for _ in range(3))

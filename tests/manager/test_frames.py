@@ -9,9 +9,12 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from dsm.libc import libc
 from dsm.manager import frames
 from dsm.manager.frames import Frames
+from dsm.manager.hugepages import HUGE_BYTES, can_collapse, has_huge_pages
 from dsm.types import RegionInfo, RegionOptions
+from helpers.frames import MADV_COLLAPSE, aligned_map
 
 MIB = 1 << 20
 
@@ -45,7 +48,7 @@ def test_memory_of_a_region_is_freed_in_parts(monkeypatch, ahead):
     os.close(file)
 
 
-@pytest.mark.skipif(frames.has_huge_pages(), reason="this kernel gives memory files huge pages")
+@pytest.mark.skipif(has_huge_pages(), reason="this kernel gives memory files huge pages")
 @pytest.mark.parametrize("closes", [False, True])
 def test_freeing_frames_leaves_their_contents_in_a_socket(closes):
     memory, data = Frames(_region(4 * 4096)), os.urandom(4 * 4096)
@@ -59,6 +62,78 @@ def test_freeing_frames_leaves_their_contents_in_a_socket(closes):
             memory.reclaim(np.zeros(4, np.uint8))
         assert receiver.recv(len(data), socket.MSG_WAITALL) == data
     assert closes or memory.close()
+
+
+@pytest.fixture
+def huge():
+    """Frames with 20 huge pages and a small last slab, and their contents."""
+    if not can_collapse():
+        pytest.skip("memory files get no huge pages on request")
+    memory, data = Frames(_region(21 * HUGE_BYTES)), os.urandom(21 * HUGE_BYTES)
+    memory.allows_huge = True
+    memory.write(0, memoryview(data))
+    with aligned_map(memory.frames_fd) as start:
+        if libc.madvise(start, 20 * HUGE_BYTES, MADV_COLLAPSE):
+            pytest.skip("the kernel has no free huge pages")
+    return memory, data
+
+
+def _close(memory):
+    while not memory.close():
+        pass
+
+
+def _reclaim(memory):
+    states = np.ones(memory.region.pages, np.uint8)
+    states[500:1030] = 0
+    memory.reclaim(states)
+    assert _allocated(memory.frames_fd) == 20 * HUGE_BYTES
+    _close(memory)
+
+
+def _split(memory):
+    memory.split(0, np.array([[3, 2]]))
+    _close(memory)
+
+
+@pytest.mark.parametrize("free", [_reclaim, _split, _close])
+def test_freeing_huge_pages_leaves_their_contents_in_a_socket(huge, free):
+    memory, data = huge
+    starts = [page * 4096 for page in (500, 511, 512, 1029, 8 * 512, memory.region.pages - 1)]
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        for start in starts:
+            assert os.sendfile(sender.fileno(), memory.send_fd, start, 4096) == 4096
+        free(memory)
+        for start in starts:
+            assert receiver.recv(4096, socket.MSG_WAITALL) == data[start : start + 4096]
+
+
+def test_splitting_a_huge_page_frees_all_but_the_kept_frames(huge):
+    memory, data = huge
+    memory.split(512, np.array([[512, 1], [600, 3]]))
+    assert memory.resident(512, 512) == 4 * 4096
+    assert memory.view(512, 1) == data[512 * 4096 : 513 * 4096]
+    assert memory.view(600, 3) == data[600 * 4096 : 603 * 4096]
+    memory.free(601, 1)
+    assert memory.resident(512, 512) == 3 * 4096
+    _close(memory)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("enabled", "always madvise [never]"),
+        ("shmem_enabled", "always never [deny]"),
+        ("shmem_enabled", "[always] never deny"),
+        ("hpage_pmd_size", "536870912"),
+    ],
+)
+def test_huge_pages_are_requested_only_if_the_settings_suit(tmp_path, name, text):
+    usual = {"enabled": "always [madvise] never", "shmem_enabled": "[never]", "hpage_pmd_size": "2097152\n"}
+    for each, content in (usual | {name: text}).items():
+        (tmp_path / each).write_text(content)
+    assert not can_collapse(str(tmp_path))
 
 
 @pytest.mark.parametrize(
@@ -75,7 +150,7 @@ def test_huge_pages_are_assumed_unless_every_setting_forbids_them(tmp_path, gene
     (tmp_path / "hugepages-64kB/shmem_enabled").write_text(specific)
     if general:
         (tmp_path / "shmem_enabled").write_text(general)
-    assert frames.has_huge_pages(str(tmp_path)) == expected
+    assert has_huge_pages(str(tmp_path)) == expected
 
 
 def test_memory_that_is_being_sent_is_not_freed(monkeypatch):

@@ -1,0 +1,74 @@
+/* Huge pages for frames, in workers and in the manager.
+ *
+ * Allocating and mapping 512 small pages of shared memory takes three times as long as one huge page.  Most systems
+ * give memory files no huge pages by themselves, so a scan that fills new frames asks for them with MADV_COLLAPSE. That
+ * changes no contents, so it needs no access to the pages, and a failure does no harm.
+ *
+ * A *slab* is an aligned range of DSM_HUGE_BYTES in the file of frames.  The manager never frees only a part of a
+ * huge page (ordering rule 11).
+ */
+#include "huge.h"
+#include "shim.h"
+
+#include <sys/mman.h>
+
+#ifndef MADV_COLLAPSE
+#define MADV_COLLAPSE 25
+#endif
+
+#define SMALL_BYTES 4096 /* the OS page of every system whose huge pages have DSM_HUGE_BYTES */
+#define SMALL_PAGES (DSM_HUGE_BYTES / SMALL_BYTES)
+#define SLOW_NS                                                                                         \
+  2500000 /* small pages would have been faster: the kernel has compacted memory, or a hypervisor paged \
+           */
+#define PAUSE_NS 250000000
+
+/* Threads may overwrite each other's values, which only shifts a pause. */
+static struct {
+  _Atomic bool has_failed; /* the latest attempt has failed or was slow */
+  _Atomic uint64_t paused_until;
+} attempts;
+
+bool dsm_can_collapse(void) { return madvise(NULL, 0, MADV_COLLAPSE) == 0; }
+
+/* The number of small pages of a slab that are in memory. */
+SIGNAL_SAFE static uint64_t resident_pages(uint64_t slab) {
+  unsigned char flags[SMALL_PAGES];
+  if (mincore((void *)slab, DSM_HUGE_BYTES, flags)) return 0;
+  uint64_t count = 0;
+  for (size_t i = 0; i < SMALL_PAGES; i++) count += flags[i] & 1;
+  return count;
+}
+
+/* The kernel needs one aligned map of the whole slab, and at least one page in it. */
+SIGNAL_SAFE static bool collapse(uint64_t slab) {
+  uint8_t *room = mmap(NULL, 2 * DSM_HUGE_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (room == MAP_FAILED) return false;
+  void *map = room + -(uintptr_t)room % DSM_HUGE_BYTES;
+  bool is_huge = mremap((void *)slab, 0, DSM_HUGE_BYTES, MREMAP_MAYMOVE | MREMAP_FIXED, map) == map &&
+                 mprotect(map, DSM_HUGE_BYTES, PROT_READ) == 0 && dsm_populate(map, SMALL_BYTES, false) &&
+                 madvise(map, DSM_HUGE_BYTES, MADV_COLLAPSE) == 0;
+  munmap(room, 2 * DSM_HUGE_BYTES);
+  return is_huge;
+}
+
+SIGNAL_SAFE bool dsm_try_huge(uint64_t frames, uint64_t bytes, uint64_t offset) {
+  uint64_t at = offset - offset % DSM_HUGE_BYTES, slab = frames + at;
+  /* The last slab stays small, because the manager cuts off its last page when it destroys the region. */
+  if (at + DSM_HUGE_BYTES >= bytes) return false;
+  uint64_t start = dsm_now();
+  if (start < load_relaxed(&attempts.paused_until)) return false;
+  uint64_t resident = resident_pages(slab);
+  if (resident > SMALL_PAGES / 2) return resident == SMALL_PAGES;
+  bool follows_scan = (at && resident_pages(slab - DSM_HUGE_BYTES) == SMALL_PAGES) ||
+                      (at + 2 * DSM_HUGE_BYTES <= bytes && resident_pages(slab + DSM_HUGE_BYTES) == SMALL_PAGES);
+  if (!follows_scan) return false;
+  bool is_huge = collapse(slab);
+  uint64_t end = dsm_now();
+  /* A single slow attempt may just have been preempted. */
+  bool has_failed = !is_huge || end - start > SLOW_NS;
+  if (atomic_exchange(&attempts.has_failed, has_failed) && has_failed) {
+    store_relaxed(&attempts.paused_until, end + PAUSE_NS);
+  }
+  return is_huge;
+}

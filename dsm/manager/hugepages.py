@@ -1,0 +1,47 @@
+"""Finds out whether memory files get huge pages, by themselves or on request (``huge.c``)."""
+
+from __future__ import annotations
+
+import functools
+import glob
+import re
+from pathlib import Path
+
+from dsm._native import lib
+
+#: The size of a huge page (`DSM_HUGE_BYTES`).  A *slab* is an aligned range of frames with this size.
+HUGE_BYTES = 2 << 20
+
+_SETTINGS = "/sys/kernel/mm/transparent_hugepage"
+_SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
+
+
+@functools.cache
+def has_huge_pages(settings: str = _SETTINGS) -> bool:
+    """Return whether the kernel may give memory files huge pages unasked.  True if that is unknown."""
+    paths = glob.glob(f"{settings}/hugepages-*/shmem_enabled")
+    try:
+        for path in (f"{settings}/shmem_enabled", *paths):
+            with open(path) as modes:
+                if not _SMALL_PAGES.search(modes.read()):
+                    return True
+    except OSError:
+        return True
+    return False
+
+
+@functools.cache
+def can_collapse(settings: str = _SETTINGS) -> bool:
+    """Return whether memory files get huge pages on request, and only then.
+
+    The kernel ignores ``enabled`` for such requests, but dsm respects an administrator's ``never``.
+    """
+    try:
+        size, private, shared = (
+            Path(settings, name).read_text() for name in ("hpage_pmd_size", "enabled", "shmem_enabled")
+        )
+    except OSError:
+        return False
+    if size.strip() != str(HUGE_BYTES) or "[never]" in private or "[deny]" in shared:
+        return False
+    return not has_huge_pages(settings) and bool(lib.dsm_can_collapse())
