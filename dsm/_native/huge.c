@@ -18,9 +18,10 @@
 
 #define SMALL_BYTES 4096 /* the OS page of every system whose huge pages have DSM_HUGE_BYTES */
 #define SMALL_PAGES (DSM_HUGE_BYTES / SMALL_BYTES)
-#define SLOW_NS                                                                                         \
-  2500000 /* small pages would have been faster: the kernel has compacted memory, or a hypervisor paged \
-           */
+/* A huge page looks full whether or not the scan has used it.  So one slab in this many must prove that it goes on. */
+#define PROOF_EVERY 16
+/* Small pages are faster than this.  The kernel has probably compacted memory, or a hypervisor has had to supply it. */
+#define SLOW_NS 2500000
 #define PAUSE_NS 250000000
 
 /* Threads may overwrite each other's values, which only shifts a pause. */
@@ -31,39 +32,41 @@ static struct {
 
 bool dsm_can_collapse(void) { return madvise(NULL, 0, MADV_COLLAPSE) == 0; }
 
-/* The number of small pages of a slab that are in memory. */
-SIGNAL_SAFE static uint64_t resident_pages(uint64_t slab) {
+/* The number of small pages of the slab at `address` that are in memory. */
+SIGNAL_SAFE static uint64_t resident_pages(uint64_t address) {
   unsigned char flags[SMALL_PAGES];
-  if (mincore((void *)slab, DSM_HUGE_BYTES, flags)) return 0;
+  if (mincore((void *)address, DSM_HUGE_BYTES, flags)) return 0;
   uint64_t count = 0;
   for (size_t i = 0; i < SMALL_PAGES; i++) count += flags[i] & 1;
   return count;
 }
 
-/* The kernel needs one aligned map of the whole slab, and at least one page in it. */
-SIGNAL_SAFE static bool collapse(uint64_t slab) {
+/* The kernel needs one aligned map of the whole slab, and at least one page in it.  The temporary maps come
+ * out of the reserve of maps.c. */
+SIGNAL_SAFE static bool collapse(uint64_t address) {
   uint8_t *room = mmap(NULL, 2 * DSM_HUGE_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (room == MAP_FAILED) return false;
   void *map = room + -(uintptr_t)room % DSM_HUGE_BYTES;
-  bool is_huge = mremap((void *)slab, 0, DSM_HUGE_BYTES, MREMAP_MAYMOVE | MREMAP_FIXED, map) == map &&
+  bool is_huge = mremap((void *)address, 0, DSM_HUGE_BYTES, MREMAP_MAYMOVE | MREMAP_FIXED, map) == map &&
                  mprotect(map, DSM_HUGE_BYTES, PROT_READ) == 0 && dsm_populate(map, SMALL_BYTES, false) &&
                  madvise(map, DSM_HUGE_BYTES, MADV_COLLAPSE) == 0;
   munmap(room, 2 * DSM_HUGE_BYTES);
   return is_huge;
 }
 
-SIGNAL_SAFE bool dsm_try_huge(uint64_t frames, uint64_t bytes, uint64_t offset) {
-  uint64_t at = offset - offset % DSM_HUGE_BYTES, slab = frames + at;
+SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t bytes, uint64_t slab) {
+  uint64_t low = slab * DSM_HUGE_BYTES, high = low + DSM_HUGE_BYTES;
   /* The last slab stays small, because the manager cuts off its last page when it destroys the region. */
-  if (at + DSM_HUGE_BYTES >= bytes) return false;
+  if (slab % PROOF_EVERY == 0 || high >= bytes) return false;
   uint64_t start = dsm_now();
   if (start < load_relaxed(&attempts.paused_until)) return false;
-  uint64_t resident = resident_pages(slab);
+  uint64_t resident = resident_pages(frames + low);
   if (resident > SMALL_PAGES / 2) return resident == SMALL_PAGES;
-  bool follows_scan = (at && resident_pages(slab - DSM_HUGE_BYTES) == SMALL_PAGES) ||
-                      (at + 2 * DSM_HUGE_BYTES <= bytes && resident_pages(slab + DSM_HUGE_BYTES) == SMALL_PAGES);
+  bool follows_scan = resident_pages(frames + low - DSM_HUGE_BYTES) == SMALL_PAGES ||
+                      (high + DSM_HUGE_BYTES <= bytes && resident_pages(frames + high) == SMALL_PAGES);
   if (!follows_scan) return false;
-  bool is_huge = collapse(slab);
+  store_ordered(&flags[slab], true);
+  bool is_huge = collapse(frames + low);
   uint64_t end = dsm_now();
   /* A single slow attempt may just have been preempted. */
   bool has_failed = !is_huge || end - start > SLOW_NS;

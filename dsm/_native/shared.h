@@ -78,23 +78,24 @@
  * ns.  The manager stores an expiry before it raises the page. */
 #define DSM_EXPIRIES_AT(pages) (((pages) + 7) / 8 * 8)
 
-/* The gate comes last.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
+/* The gate comes next.  Pages of a closed section count as DSM_NONE, whatever their wanted level (ordering rule 68). */
 struct dsm_gate {
   _Atomic uint8_t order;       /* a section has 1 << (order - 1) pages; 0: all sections are open */
   _Atomic uint8_t allows_huge; /* scans may ask for huge pages (huge.c) */
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
-#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + (pages))
+/* The file ends with a flag for each slab: it may have a huge page (huge.c).  There are at most `pages` slabs. */
+#define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 2 * (pages))
 
 SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
   uint8_t order = load_ordered(&gate->order);
   return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
 }
 
-/* A node that is short of memory counts its frames in advance, so it gets no further huge pages. */
-SIGNAL_SAFE static inline bool dsm_gate_wants_huge(struct dsm_gate *gate) {
-  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order);
+/* The flags of the slabs, or NULL if scans may not ask for huge pages.  A gated node counts its frames in advance. */
+SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate, uint64_t pages) {
+  return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order) ? &gate->open[pages] : NULL;
 }
 
 /* ---- slots: questions of threads ---- */

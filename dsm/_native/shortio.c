@@ -2,7 +2,6 @@
  * short.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages.py does the
  * same for the engine.
  */
-#include "huge.h"
 #include "member.h"
 #include "paths.h"
 #include "plans.h"
@@ -51,13 +50,8 @@ static bool prefers_map(const region_t *region, uint64_t page) {
 
 /* Try to give the new frames of a long run huge pages.  True if they are all in memory now. */
 static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
-  uint64_t size = region->page_size, end = (page + count) * size;
-  if (count * size < SCAN_BYTES || !dsm_tables_want_huge(region->tables)) return false;
-  bool has_all = true;
-  for (uint64_t at = page * size; at < end; at += DSM_HUGE_BYTES - at % DSM_HUGE_BYTES) {
-    has_all &= dsm_try_huge(region->frames, region->pages * size, at);
-  }
-  return has_all;
+  uint64_t low = page * region->page_size, bytes = count * region->page_size;
+  return bytes >= SCAN_BYTES && dsm_fill_slabs(region->tables, region->frames, region->page_size, low, low + bytes);
 }
 
 static bool has_work(const struct dsm_short *path) {

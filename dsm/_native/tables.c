@@ -3,6 +3,7 @@
  * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
  * shared.h explains.
  */
+#include "huge.h"
 #include "member.h"
 
 #include <stdlib.h>
@@ -138,7 +139,15 @@ bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_
 
 void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }
 
-bool dsm_tables_want_huge(struct dsm_tables *tables) { return dsm_gate_wants_huge(tables->gate); }
+bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high) {
+  _Atomic uint8_t *flags = dsm_slab_flags(tables->gate, tables->pages);
+  if (!flags) return false;
+  bool has_all = true;
+  for (uint64_t slab = low / DSM_HUGE_BYTES; slab * DSM_HUGE_BYTES < high; slab++) {
+    has_all &= dsm_fill_slab(flags, frames, tables->pages * page_size, slab);
+  }
+  return has_all;
+}
 
 void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
   if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;

@@ -159,13 +159,13 @@ class FileRequests:
             stripes[np.logical_and.reduceat(untouched, starts)] = Stripe.ZEROS
         reply(FileAnswer(True, stripes.tobytes()))
 
-    def _versions(self, frames: Frames, question: files.WriteStripes) -> tuple[bytes, int] | None:
-        """Return a value that changes if a page leaves and returns; None unless all pages are current."""
+    def _versions(self, frames: Frames, question: files.WriteStripes) -> tuple[bytes, int, int] | None:
+        """Return a value that changes if a frame is freed and refilled; None unless all pages are current."""
         page, end = question.start // frames.page_size, -(-question.stop // frames.page_size)
         if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
             return None
         versions = self._pages.engine.regions[question.region].table.versions
-        return versions.read(page, end - page).tobytes(), frames.sheddings
+        return versions.read(page, end - page).tobytes(), frames.sheddings, frames.splits
 
     def _write(self, question: files.WriteStripes, reply: Reply) -> None:
         frames = self._pages.frames.get(question.region)

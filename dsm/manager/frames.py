@@ -25,7 +25,7 @@ from dsm.coherence.release.runs import runs_of
 from dsm.errors import LimitError
 from dsm.libc import libc
 from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
-from dsm.manager.hugepages import HUGE_BYTES, has_huge_pages
+from dsm.manager.hugepages import HUGE_BYTES, gets_huge_pages_unasked
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
@@ -66,9 +66,11 @@ class Frames:
         #: The descriptor with which C code may bypass the map; -1 on a disk, where slabs can overflow.
         self.direct_fd = -1 if disk else self.frames_fd
         #: The descriptor for `sendfile`; -1 if freeing could zero frames in a socket (ordering rule 11).
-        self.send_fd = -1 if has_huge_pages() else self.direct_fd
+        self.send_fd = -1 if gets_huge_pages_unasked() else self.direct_fd
         #: True if scans may ask for huge pages (`RegionSections.allow_huge_pages`).
         self.allows_huge = False
+        #: Number of calls of `split`.
+        self.splits = 0
         self._target: diffs.PatchTarget | None = None
         #: True if memory may have been allocated before its first use.  The system still reports such memory
         #: as a hole.
@@ -114,9 +116,12 @@ class Frames:
         return int(np.count_nonzero(flags & 1)) * mmap.PAGESIZE
 
     def may_be_huge(self, page: int) -> bool:
-        """Return whether the slab of a page may have a huge page.  Such a slab is entirely in memory."""
-        pages = HUGE_BYTES // self.page_size
-        return self.allows_huge and self.resident(page - page % pages, pages) == HUGE_BYTES
+        """Return whether a scan has asked for a huge page for the slab of a page, since it was last split."""
+        return self.allows_huge and os.pread(self.wanted_fd, 1, self._flag_offset(page)) == b"\1"
+
+    def _flag_offset(self, page: int) -> int:
+        pages = self.region.pages
+        return _native.wanted_bytes(pages, self.live) - pages + page * self.page_size // HUGE_BYTES
 
     def reserve(self, page: int, count: int) -> None:
         """Reserve disk space for frames, before workers may map them.
@@ -141,20 +146,25 @@ class Frames:
             self._disk_map.page_out(*self._bytes(page, count))
 
     def free(self, page: int, count: int) -> None:
-        """Free obsolete frames, except parts of huge pages.
+        """Free obsolete frames, except parts of slabs that may have a huge page.
 
         On a disk, this frees only whole slabs that were paged out.
         """
         (self._disk_map.free if self._disk_map else self._punch)(*self._bytes(page, count))
 
-    def split(self, page: int, kept: Runs) -> None:
-        """Free the slab that starts at `page`, and write the runs in `kept` back into small pages.
+    def split(self, page: int, is_kept: npt.NDArray[np.bool_]) -> None:
+        """Free the slab that starts at `page`, and write the kept frames back, into small pages.
 
-        No worker or other node may access the slab meanwhile.
+        No worker or other node may access the slab meanwhile.  A thread that reads it must check `splits`.
         """
-        contents = [(first, bytes(self.view(first, count))) for first, count in kept.tolist()]
-        self.free(page, HUGE_BYTES // self.page_size)
-        for first, data in contents:
+        contents = np.frombuffer(self.view(page, len(is_kept)), np.uint64).reshape(len(is_kept), -1)
+        kept = np.flatnonzero(is_kept)
+        runs = runs_of(page + kept[contents[kept].any(axis=1)]).tolist()  # holes read as zeros
+        copies = [(first, bytes(self.view(first, count))) for first, count in runs]
+        self.splits += 1
+        self.free(page, len(is_kept))
+        os.pwrite(self.wanted_fd, b"\0", self._flag_offset(page))
+        for first, data in copies:
             self.write(first, memoryview(data))
 
     def shed(self, page: int, count: int) -> None:

@@ -17,7 +17,7 @@ _SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
 
 
 @functools.cache
-def has_huge_pages(settings: str = _SETTINGS) -> bool:
+def gets_huge_pages_unasked(settings: str = _SETTINGS) -> bool:
     """Return whether the kernel may give memory files huge pages unasked.  True if that is unknown."""
     paths = glob.glob(f"{settings}/hugepages-*/shmem_enabled")
     try:
@@ -44,4 +44,4 @@ def can_collapse(settings: str = _SETTINGS) -> bool:
         return False
     if size.strip() != str(HUGE_BYTES) or "[never]" in private or "[deny]" in shared:
         return False
-    return not has_huge_pages(settings) and bool(lib.dsm_can_collapse())
+    return not gets_huge_pages_unasked(settings) and bool(lib.dsm_can_collapse())

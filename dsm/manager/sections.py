@@ -168,9 +168,9 @@ class RegionSections:
                 self._split(*self.run(index))
 
     def _split(self, page: int, count: int) -> None:
-        kept = np.flatnonzero(self.region.table.unreachable(page, count))
-        if len(kept) < count:
-            self.frames.split(page, runs_of(page + kept))
+        is_kept = self.region.table.unreachable(page, count) != _INVALID
+        if not is_kept.all():
+            self.frames.split(page, is_kept)
 
     def _shed(self, page: int, count: int) -> None:
         twins = self._driver.twins.get(self.number)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dsm.errors import UsageError
 from dsm.manager.hugepages import HUGE_BYTES, can_collapse
 from dsm.testing import Cluster
 from helpers.frames import frame_bytes, frame_files, huge_bytes
@@ -70,10 +69,12 @@ def test_a_scan_allocates_no_slab_beyond_the_one_in_which_it_ends():
         assert frame_bytes(cluster.managers[0].pid) <= 5 * HUGE_BYTES
 
 
-def test_an_invalid_switch_is_refused(monkeypatch):
-    monkeypatch.setenv("DSM_HUGE_PAGES", "maybe")
-    with pytest.raises(UsageError, match="DSM_HUGE_PAGES is 'maybe'; it must be on or off"):
-        Cluster(1)
+def test_a_stride_that_follows_a_scan_allocates_a_bounded_number_of_slabs():
+    with Cluster(nodes=1) as cluster:
+        cluster.workers[0].call(_create, 1024)
+        cluster.workers[0].call(_fill, slice(8))
+        cluster.workers[0].call(_fill, slice(None), 0)
+        assert frame_bytes(cluster.managers[0].pid) <= 16 * HUGE_BYTES + 5 * MIB
 
 
 def _fill_another(node, nbytes):

@@ -6,6 +6,7 @@ import pytest
 
 from dsm.capacity import find_capacity
 from dsm.cli import doctor, status
+from dsm.errors import UsageError
 from dsm.inspection import ask_status
 from dsm.launch import node as node_command
 from dsm.launch import run
@@ -81,3 +82,9 @@ def test_a_relative_spill_directory_is_resolved_for_the_manager(tmp_path, monkey
 def test_the_doctor_checks_the_limit(size, verdict, monkeypatch):
     monkeypatch.setenv("DSM_MEMORY", size)
     assert next(doctor.memory_limit()).verdict == verdict
+
+
+def test_an_invalid_switch_for_huge_pages_is_refused(monkeypatch):
+    monkeypatch.setenv("DSM_HUGE_PAGES", "maybe")
+    with pytest.raises(UsageError, match="DSM_HUGE_PAGES is 'maybe'; it must be on or off"):
+        Cluster(1)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from dsm.errors import PageTimeoutError
-from dsm.manager.hugepages import has_huge_pages
+from dsm.manager.hugepages import gets_huge_pages_unasked
 from dsm.testing import Cluster
 from helpers import release_programs, sequential_programs
 from helpers.frames import frame_files
@@ -146,7 +146,7 @@ def _allocates_ahead():
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two processors")
 @pytest.mark.skipif(_LINUX < (5, 14), reason="needs MADV_POPULATE_WRITE")
-@pytest.mark.skipif(has_huge_pages(), reason="needs frames that are allocated one by one")
+@pytest.mark.skipif(gets_huge_pages_unasked(), reason="needs frames that are allocated one by one")
 def test_a_manager_allocates_frames_while_it_waits_for_a_long_transfer(monkeypatch):
     monkeypatch.setenv("DSM_DIRECT_COPY", "off")
     monkeypatch.setenv("DSM_HUGE_PAGES", "off")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import os
+import select
 import socket
 from unittest import mock
 
 import numpy as np
 import pytest
 
+from dsm.coherence.engine import Engine
+from dsm.coherence.states import State
 from dsm.libc import libc
-from dsm.manager import frames
+from dsm.manager import files, frames
 from dsm.manager.frames import Frames
-from dsm.manager.hugepages import HUGE_BYTES, can_collapse, has_huge_pages
+from dsm.manager.hugepages import HUGE_BYTES, can_collapse, gets_huge_pages_unasked
 from dsm.types import RegionInfo, RegionOptions
+from dsm.wire.files import FileAnswer
 from helpers.frames import MADV_COLLAPSE, aligned_map
 
 MIB = 1 << 20
@@ -48,7 +52,7 @@ def test_memory_of_a_region_is_freed_in_parts(monkeypatch, ahead):
     os.close(file)
 
 
-@pytest.mark.skipif(has_huge_pages(), reason="this kernel gives memory files huge pages")
+@pytest.mark.skipif(gets_huge_pages_unasked(), reason="this kernel gives memory files huge pages")
 @pytest.mark.parametrize("closes", [False, True])
 def test_freeing_frames_leaves_their_contents_in_a_socket(closes):
     memory, data = Frames(_region(4 * 4096)), os.urandom(4 * 4096)
@@ -70,12 +74,17 @@ def huge():
     if not can_collapse():
         pytest.skip("memory files get no huge pages on request")
     memory, data = Frames(_region(21 * HUGE_BYTES)), os.urandom(21 * HUGE_BYTES)
-    memory.allows_huge = True
-    memory.write(0, memoryview(data))
-    with aligned_map(memory.frames_fd) as start:
-        if libc.madvise(start, 20 * HUGE_BYTES, MADV_COLLAPSE):
-            pytest.skip("the kernel has no free huge pages")
-    return memory, data
+    try:
+        memory.allows_huge = True
+        memory.write(0, memoryview(data))
+        os.pwrite(memory.wanted_fd, b"\1" * 20, memory._flag_offset(0))
+        with aligned_map(memory.frames_fd) as start:
+            if libc.madvise(start, 20 * HUGE_BYTES, MADV_COLLAPSE):
+                pytest.skip("the kernel has no free huge pages")
+        yield memory, data
+    finally:
+        if not memory._map.closed:
+            _close(memory)
 
 
 def _close(memory):
@@ -88,12 +97,10 @@ def _reclaim(memory):
     states[500:1030] = 0
     memory.reclaim(states)
     assert _allocated(memory.frames_fd) == 20 * HUGE_BYTES
-    _close(memory)
 
 
 def _split(memory):
-    memory.split(0, np.array([[3, 2]]))
-    _close(memory)
+    memory.split(0, np.arange(512) < 5)
 
 
 @pytest.mark.parametrize("free", [_reclaim, _split, _close])
@@ -111,13 +118,31 @@ def test_freeing_huge_pages_leaves_their_contents_in_a_socket(huge, free):
 
 def test_splitting_a_huge_page_frees_all_but_the_kept_frames(huge):
     memory, data = huge
-    memory.split(512, np.array([[512, 1], [600, 3]]))
+    memory.split(512, np.isin(np.arange(512, 1024), [512, 600, 601, 602]))
     assert memory.resident(512, 512) == 4 * 4096
     assert memory.view(512, 1) == data[512 * 4096 : 513 * 4096]
     assert memory.view(600, 3) == data[600 * 4096 : 603 * 4096]
     memory.free(601, 1)
     assert memory.resident(512, 512) == 3 * 4096
-    _close(memory)
+
+
+@pytest.mark.parametrize("splits", [False, True])
+def test_saving_fails_if_a_huge_page_is_split_during_the_copy(monkeypatch, huge, splits):
+    """The copying thread may have read holes.  The worker then writes the range itself."""
+    memory, _ = huge
+    engine, loop, answers = Engine(0, 1), mock.Mock(), []
+    engine.add_region(memory.region)
+    engine.regions[7].table.states[:] = State.EXCLUSIVE
+    pages = mock.Mock(frames={7: memory}, engine=engine)
+    requests = files.FileRequests(mock.MagicMock(), mock.Mock(), loop, mock.Mock(), pages, 0)
+    monkeypatch.setattr(files, "_write_draft", lambda question, fd: None)
+    requests._write(mock.Mock(region=7, start=0, stop=MIB), answers.append)
+    if splits:
+        memory.split(0, np.arange(512) < 256)
+    done_fd, finish = loop.watch.call_args.args
+    assert select.select([done_fd], [], [], 60)[0]
+    finish(0)
+    assert answers == [FileAnswer(not splits)]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +175,7 @@ def test_huge_pages_are_assumed_unless_every_setting_forbids_them(tmp_path, gene
     (tmp_path / "hugepages-64kB/shmem_enabled").write_text(specific)
     if general:
         (tmp_path / "shmem_enabled").write_text(general)
-    assert has_huge_pages(str(tmp_path)) == expected
+    assert gets_huge_pages_unasked(str(tmp_path)) == expected
 
 
 def test_memory_that_is_being_sent_is_not_freed(monkeypatch):
