@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import glob
 import re
-from pathlib import Path
 
 from dsm._native import lib
 
@@ -16,18 +15,19 @@ _SETTINGS = "/sys/kernel/mm/transparent_hugepage"
 _SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
 
 
+def _read(path: str) -> str:
+    with open(path) as file:  # importing pathlib would slow down the manager's start
+        return file.read()
+
+
 @functools.cache
 def gets_huge_pages_unasked(settings: str = _SETTINGS) -> bool:
     """Return whether the kernel may give memory files huge pages unasked.  True if that is unknown."""
     paths = glob.glob(f"{settings}/hugepages-*/shmem_enabled")
     try:
-        for path in (f"{settings}/shmem_enabled", *paths):
-            with open(path) as modes:
-                if not _SMALL_PAGES.search(modes.read()):
-                    return True
+        return not all(_SMALL_PAGES.search(_read(path)) for path in (f"{settings}/shmem_enabled", *paths))
     except OSError:
         return True
-    return False
 
 
 @functools.cache
@@ -37,9 +37,8 @@ def can_collapse(settings: str = _SETTINGS) -> bool:
     The kernel ignores ``enabled`` for such requests, but dsm respects an administrator's ``never``.
     """
     try:
-        size, private, shared = (
-            Path(settings, name).read_text() for name in ("hpage_pmd_size", "enabled", "shmem_enabled")
-        )
+        size = _read(f"{settings}/hpage_pmd_size")
+        private, shared = _read(f"{settings}/enabled"), _read(f"{settings}/shmem_enabled")
     except OSError:
         return False
     if size.strip() != str(HUGE_BYTES) or "[never]" in private or "[deny]" in shared:
