@@ -18,9 +18,10 @@
 
 #define SMALL_BYTES 4096 /* the OS page of every system whose huge pages have DSM_HUGE_BYTES */
 #define SMALL_PAGES (DSM_HUGE_BYTES / SMALL_BYTES)
-/* A huge page looks full whether or not the scan has used it.  So one slab in this many must prove that it goes on. */
+/* A huge page looks full even if it is hardly used.  So one slab in this many keeps small pages, which only a dense
+ * scan fills. */
 #define PROOF_EVERY 16
-/* Small pages are faster than this.  The kernel has probably compacted memory, or a hypervisor has had to supply it. */
+/* Small pages are faster than a request that takes this long, as after compaction or a hypervisor's page faults. */
 #define SLOW_NS 2500000
 #define PAUSE_NS 250000000
 

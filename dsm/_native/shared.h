@@ -85,7 +85,7 @@ struct dsm_gate {
   _Atomic uint8_t open[];
 };
 #define DSM_GATE_AT(pages, expires) ((expires) ? DSM_EXPIRIES_AT(pages) + 8 * (pages) : (pages))
-/* The file ends with a flag for each slab: it may have a huge page (huge.c).  There are at most `pages` slabs. */
+/* The last `pages` bytes of the file hold a flag for each slab, which is set if it may have a huge page (huge.c). */
 #define DSM_WANTED_BYTES(pages, expires) (DSM_GATE_AT(pages, expires) + sizeof(struct dsm_gate) + 2 * (pages))
 
 SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t page) {
