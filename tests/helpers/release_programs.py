@@ -144,6 +144,7 @@ def rehomed(node, pages):
         data[:] = np.arange(len(data))
     node.barrier()
     before = node.home_of(data).tolist()
+    node.barrier()  # or the last rank could move the homes before the others have read them
     part = data[: len(data) // 2]
     moved = 0
     if node.rank == node.size - 1:
