@@ -36,6 +36,10 @@ _unpack: Any = ffi.unpack
 NONE, READ, WRITE = 0, 1, 3
 LEVEL, LEAVES, MARK, PINNED, LOCKED = 0x03, 0x08, 0x10, 0x40, 0x80
 
+#: A *slab* is an aligned range of frames with the size of a huge page.  The kernel also caches files in such
+#: pieces, and a store needs disk space for its whole piece.
+SLAB_BYTES = 2 << 20
+
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
 #: `OP_CALL`.
 OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16

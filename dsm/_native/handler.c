@@ -136,14 +136,14 @@ SIGNAL_SAFE static enum scan scan_at(const struct dsm_region *region, uint64_t p
 /* The caller holds the page's lock.  That can delay a revocation, but keeps the manager from splitting the slab. */
 SIGNAL_SAFE static bool try_huge(const struct dsm_region *region, uint64_t page) {
   _Atomic uint8_t *flags = dsm_slab_flags(region->gate, region->pages);
-  uint64_t slab = (page << region->page_shift) / DSM_HUGE_BYTES;
+  uint64_t slab = (page << region->page_shift) / DSM_SLAB_BYTES;
   return flags && dsm_fill_slab(flags, region->shadow, region->end - region->address, slab);
 }
 
 /* A scan stops at the end of each slab that may get a huge page, so that the next slab is still empty. */
 SIGNAL_SAFE static uint64_t most_bytes_for(const struct dsm_region *region, uint64_t page, enum scan scan) {
   uint64_t most = scan == SCAN_OF_HOLES ? CACHED_BYTES : NEIGHBOUR_BYTES;
-  uint64_t rest = DSM_HUGE_BYTES - (page << region->page_shift) % DSM_HUGE_BYTES;
+  uint64_t rest = DSM_SLAB_BYTES - (page << region->page_shift) % DSM_SLAB_BYTES;
   return scan != NO_SCAN && rest < most && dsm_slab_flags(region->gate, region->pages) ? rest : most;
 }
 

@@ -4,10 +4,10 @@
  * give memory files no huge pages by themselves, so a scan that fills new frames asks for them with MADV_COLLAPSE. That
  * changes no contents, so it needs no access to the pages, and a failure does no harm.
  *
- * A *slab* is an aligned range of DSM_HUGE_BYTES in the file of frames.  The manager never frees only a part of a
- * huge page (ordering rule 11).
+ * The manager never frees only a part of a huge page (ordering rule 11).
  */
 #include "huge.h"
+#include "shared.h"
 #include "shim.h"
 
 #include <sys/mman.h>
@@ -16,8 +16,8 @@
 #define MADV_COLLAPSE 25
 #endif
 
-#define SMALL_BYTES 4096 /* the OS page of every system whose huge pages have DSM_HUGE_BYTES */
-#define SMALL_PAGES (DSM_HUGE_BYTES / SMALL_BYTES)
+#define SMALL_BYTES 4096 /* the OS page of every system whose huge pages have DSM_SLAB_BYTES */
+#define SMALL_PAGES (DSM_SLAB_BYTES / SMALL_BYTES)
 /* A huge page looks full even if it is hardly used.  So one slab in this many keeps small pages, which only a dense
  * scan fills. */
 #define PROOF_EVERY 16
@@ -36,7 +36,7 @@ bool dsm_can_collapse(void) { return madvise(NULL, 0, MADV_COLLAPSE) == 0; }
 /* The number of small pages of the slab at `address` that are in memory. */
 SIGNAL_SAFE static uint64_t resident_pages(uint64_t address) {
   unsigned char flags[SMALL_PAGES];
-  if (mincore((void *)address, DSM_HUGE_BYTES, flags)) return 0;
+  if (mincore((void *)address, DSM_SLAB_BYTES, flags)) return 0;
   uint64_t count = 0;
   for (size_t i = 0; i < SMALL_PAGES; i++) count += flags[i] & 1;
   return count;
@@ -45,26 +45,26 @@ SIGNAL_SAFE static uint64_t resident_pages(uint64_t address) {
 /* The kernel needs one aligned map of the whole slab, and at least one page in it.  The temporary maps come
  * out of the reserve of maps.c. */
 SIGNAL_SAFE static bool collapse(uint64_t address) {
-  uint8_t *room = mmap(NULL, 2 * DSM_HUGE_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  uint8_t *room = mmap(NULL, 2 * DSM_SLAB_BYTES, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (room == MAP_FAILED) return false;
-  void *map = room + -(uintptr_t)room % DSM_HUGE_BYTES;
-  bool is_huge = mremap((void *)address, 0, DSM_HUGE_BYTES, MREMAP_MAYMOVE | MREMAP_FIXED, map) == map &&
-                 mprotect(map, DSM_HUGE_BYTES, PROT_READ) == 0 && dsm_populate(map, SMALL_BYTES, false) &&
-                 madvise(map, DSM_HUGE_BYTES, MADV_COLLAPSE) == 0;
-  munmap(room, 2 * DSM_HUGE_BYTES);
+  void *map = room + -(uintptr_t)room % DSM_SLAB_BYTES;
+  bool is_huge = mremap((void *)address, 0, DSM_SLAB_BYTES, MREMAP_MAYMOVE | MREMAP_FIXED, map) == map &&
+                 mprotect(map, DSM_SLAB_BYTES, PROT_READ) == 0 && dsm_populate(map, SMALL_BYTES, false) &&
+                 madvise(map, DSM_SLAB_BYTES, MADV_COLLAPSE) == 0;
+  munmap(room, 2 * DSM_SLAB_BYTES);
   return is_huge;
 }
 
 SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t bytes, uint64_t slab) {
-  uint64_t low = slab * DSM_HUGE_BYTES, high = low + DSM_HUGE_BYTES;
+  uint64_t low = slab * DSM_SLAB_BYTES, high = low + DSM_SLAB_BYTES;
   /* The last slab stays small, because the manager cuts off its last page when it destroys the region. */
   if (slab % PROOF_EVERY == 0 || high >= bytes) return false;
   uint64_t start = dsm_now();
   if (start < load_relaxed(&attempts.paused_until)) return false;
   uint64_t resident = resident_pages(frames + low);
   if (resident > SMALL_PAGES / 2) return resident == SMALL_PAGES;
-  bool follows_scan = resident_pages(frames + low - DSM_HUGE_BYTES) == SMALL_PAGES ||
-                      (high + DSM_HUGE_BYTES <= bytes && resident_pages(frames + high) == SMALL_PAGES);
+  bool follows_scan = resident_pages(frames + low - DSM_SLAB_BYTES) == SMALL_PAGES ||
+                      (high + DSM_SLAB_BYTES <= bytes && resident_pages(frames + high) == SMALL_PAGES);
   if (!follows_scan) return false;
   store_ordered(&flags[slab], true);
   bool is_huge = collapse(frames + low);

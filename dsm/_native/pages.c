@@ -10,9 +10,8 @@
 
 #include <sys/mman.h>
 
-#define NEIGHBOUR_PAGES 1024           /* a fault maps at most this many pages of the same level */
-#define SLAB_BYTES (UINT64_C(2) << 20) /* as in diskmap.py */
-#define RUN_PAGES 4096                 /* pages that dsm_lock_run locks in one call */
+#define NEIGHBOUR_PAGES 1024 /* a fault maps at most this many pages of the same level */
+#define RUN_PAGES 4096       /* pages that dsm_lock_run locks in one call */
 
 SIGNAL_SAFE uint8_t dsm_page_lock(struct dsm_region *region, uint64_t page) {
   uint8_t old;
@@ -90,7 +89,7 @@ SIGNAL_SAFE static uint64_t reach_back(struct dsm_region *region, uint64_t page,
   uint8_t next = page + 1 < region->pages ? load_relaxed(&region->applied[page + 1]) & DSM_LEVEL : DSM_NONE;
   bool is_scan = next && next >= (wanted & DSM_LEVEL);
   if (!is_scan && !(wanted & DSM_RELEASE_HINTS)) return 0;
-  if (region->on_disk) return (page << region->page_shift) % SLAB_BYTES >> region->page_shift;
+  if (region->on_disk) return (page << region->page_shift) % DSM_SLAB_BYTES >> region->page_shift;
   return page < most ? page : most - 1;
 }
 
@@ -153,7 +152,7 @@ SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, ui
     madvise(start, bytes, MADV_SEQUENTIAL);
     madvise(start, bytes, MADV_HUGEPAGE);                  /* the kernel then reads and maps 2 MiB at a time */
   } else if (is_next_mapped && offset % SCAN_BYTES == 0) { /* a backward scan, which the kernel does not detect */
-    if (bytes == SLAB_BYTES && madvise(start, bytes, MADV_HUGEPAGE) == 0) return;
+    if (bytes == DSM_SLAB_BYTES && madvise(start, bytes, MADV_HUGEPAGE) == 0) return;
     madvise(start, bytes, MADV_WILLNEED);
   }
 }

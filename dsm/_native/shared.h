@@ -93,6 +93,9 @@ SIGNAL_SAFE static inline bool dsm_gate_is_open(struct dsm_gate *gate, uint64_t 
   return !order || load_ordered(&gate->open[page >> (order - 1) % 64]);
 }
 
+/* A *slab* is an aligned range of frames with the size of a huge page. */
+#define DSM_SLAB_BYTES (UINT64_C(2) << 20)
+
 /* The flags of the slabs, or NULL if scans may not ask for huge pages.  A gated node counts its frames in advance. */
 SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate, uint64_t pages) {
   return load_relaxed(&gate->allows_huge) && !load_relaxed(&gate->order) ? &gate->open[pages] : NULL;

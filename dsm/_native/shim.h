@@ -180,9 +180,6 @@ void dsm_set_gate(struct dsm_tables *tables, uint8_t order);
 void dsm_set_section(struct dsm_tables *tables, uint64_t section, _Bool open);
 _Bool dsm_is_open(struct dsm_tables *tables, uint64_t page);
 void dsm_allow_huge(struct dsm_tables *tables);
-/* Call dsm_fill_slab for the bytes [low, high) of the frames, if scans may ask for huge pages.  True if these bytes are
- * all in memory now. */
-_Bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high);
 
 /* ---- huge pages (huge.c) ---------------------------------------------------------------------------- */
 

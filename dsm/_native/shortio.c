@@ -2,6 +2,7 @@
  * short.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages.py does the
  * same for the engine.
  */
+#include "huge.h"
 #include "member.h"
 #include "paths.h"
 #include "plans.h"

@@ -143,7 +143,7 @@ bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_si
   _Atomic uint8_t *flags = dsm_slab_flags(tables->gate, tables->pages);
   if (!flags) return false;
   bool has_all = true;
-  for (uint64_t slab = low / DSM_HUGE_BYTES; slab * DSM_HUGE_BYTES < high; slab++) {
+  for (uint64_t slab = low / DSM_SLAB_BYTES; slab * DSM_SLAB_BYTES < high; slab++) {
     has_all &= dsm_fill_slab(flags, frames, tables->pages * page_size, slab);
   }
   return has_all;

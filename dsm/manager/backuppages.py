@@ -19,11 +19,11 @@ from functools import partial
 
 import numpy as np
 
-from dsm._native import diffs
+from dsm._native import SLAB_BYTES, diffs
 from dsm._native.diffs import Buffer
 from dsm.errors import LimitError
 from dsm.libc import libc
-from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
+from dsm.manager.diskmap import DiskMap, SpillDisk
 from dsm.manager.frames import FREE_BYTES, Frames
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all

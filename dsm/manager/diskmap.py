@@ -15,11 +15,10 @@ import ctypes
 import mmap
 
 from dsm import spill
+from dsm._native import SLAB_BYTES
 from dsm.libc import libc
 from dsm.log import logger
 
-#: The kernel caches files in aligned pieces of up to this size, and a store needs space for its whole piece.
-SLAB_BYTES = 2 * 1024 * 1024
 #: The manager unmaps the pages of spill files whenever it has accessed this many bytes.
 _MAPPED_BYTES = 4 * 1024 * 1024
 #: The kernel maps this much around a fault.  It may read ahead only for accesses that are longer.

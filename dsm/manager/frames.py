@@ -18,14 +18,14 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm import _native
-from dsm._native import diffs
+from dsm._native import SLAB_BYTES, diffs
 from dsm._native.diffs import Buffer
 from dsm.coherence.messages import Runs
 from dsm.coherence.release.runs import runs_of
 from dsm.errors import LimitError
 from dsm.libc import libc
-from dsm.manager.diskmap import SLAB_BYTES, DiskMap, SpillDisk
-from dsm.manager.hugepages import HUGE_BYTES, gets_huge_pages_unasked
+from dsm.manager.diskmap import DiskMap, SpillDisk
+from dsm.manager.hugepages import gets_huge_pages_unasked
 from dsm.manager.source import SourceReader
 from dsm.spill import create_file, punch, write_all
 from dsm.types import RegionInfo
@@ -121,7 +121,7 @@ class Frames:
 
     def _flag_offset(self, page: int) -> int:
         pages = self.region.pages
-        return _native.wanted_bytes(pages, self.live) - pages + page * self.page_size // HUGE_BYTES
+        return _native.wanted_bytes(pages, self.live) - pages + page * self.page_size // SLAB_BYTES
 
     def reserve(self, page: int, count: int) -> None:
         """Reserve disk space for frames, before workers may map them.
@@ -361,7 +361,7 @@ class Frames:
             except OSError:  # no data follows
                 low = end
         if self.allows_huge:
-            low -= low % HUGE_BYTES
+            low -= low % SLAB_BYTES
         self.freeing = end - low > FREE_BYTES
         self._freed = low + FREE_BYTES if self.freeing else end
         if self.freeing:
@@ -378,10 +378,10 @@ class Frames:
 
     def _punch(self, low: int, high: int) -> None:
         # The kernel would zero a part of a huge page, which a socket may still refer to (ordering rule 11).
-        if low % HUGE_BYTES and self.may_be_huge(low // self.page_size):
-            low += -low % HUGE_BYTES
-        if high % HUGE_BYTES and self.may_be_huge(high // self.page_size):
-            high -= high % HUGE_BYTES
+        if low % SLAB_BYTES and self.may_be_huge(low // self.page_size):
+            low += -low % SLAB_BYTES
+        if high % SLAB_BYTES and self.may_be_huge(high // self.page_size):
+            high -= high % SLAB_BYTES
         if low >= high:
             return
         punch(self.frames_fd, low, high)

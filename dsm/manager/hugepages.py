@@ -6,10 +6,7 @@ import functools
 import glob
 import re
 
-from dsm._native import lib
-
-#: The size of a huge page (`DSM_HUGE_BYTES`).  A *slab* is an aligned range of frames with this size.
-HUGE_BYTES = 2 << 20
+from dsm._native import SLAB_BYTES, lib
 
 _SETTINGS = "/sys/kernel/mm/transparent_hugepage"
 _SMALL_PAGES = re.compile(r"\[(never|deny|inherit)\]")
@@ -41,6 +38,6 @@ def can_collapse(settings: str = _SETTINGS) -> bool:
         private, shared = _read(f"{settings}/enabled"), _read(f"{settings}/shmem_enabled")
     except OSError:
         return False
-    if size.strip() != str(HUGE_BYTES) or "[never]" in private or "[deny]" in shared:
+    if size.strip() != str(SLAB_BYTES) or "[never]" in private or "[deny]" in shared:
         return False
     return not gets_huge_pages_unasked(settings) and bool(lib.dsm_can_collapse())

@@ -7,16 +7,16 @@ import time
 
 import numpy as np
 
+from dsm._native import SLAB_BYTES
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.release.region import ReleaseRegion
 from dsm.coherence.release.runs import runs_of
 from dsm.coherence.states import PENDING, State
-from dsm.manager.diskmap import SLAB_BYTES
-from dsm.manager.hugepages import HUGE_BYTES, can_collapse
+from dsm.manager.hugepages import can_collapse
 from dsm.manager.pages import PageDriver
 from dsm.memory.budget import EvictionCost, SectionKey
 
-#: The size of a section, unless a page, a slab of a spill file or a huge page is larger.
+#: The size of a section, unless a page is larger.  With a spill file or huge pages, it is a slab.
 SECTION_BYTES = 1 << 20
 #: Smaller regions have too few slabs to gain from huge pages.
 _MIN_HUGE_REGION_BYTES = 16 << 20
@@ -55,7 +55,7 @@ class RegionSections:
         frames = self.frames
         is_plain = not (frames.on_disk or frames.source or frames.live)
         if is_plain and frames.region.size >= _MIN_HUGE_REGION_BYTES and can_collapse():
-            self.pages = HUGE_BYTES // frames.page_size  # only a closed slab can be split
+            self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
             frames.allows_huge = True
             self.tables.allow_huge_pages()
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dsm.manager.hugepages import HUGE_BYTES, can_collapse
+from dsm._native import SLAB_BYTES
+from dsm.manager.hugepages import can_collapse
 from dsm.testing import Cluster
 from helpers.frames import frame_bytes, frame_files, huge_bytes
 
@@ -66,7 +67,7 @@ def test_a_scan_allocates_no_slab_beyond_the_one_in_which_it_ends():
     with Cluster(nodes=1) as cluster:
         cluster.workers[0].call(_create, 256)
         cluster.workers[0].call(_fill, slice(4 * 8 + 1))
-        assert frame_bytes(cluster.managers[0].pid) <= 5 * HUGE_BYTES
+        assert frame_bytes(cluster.managers[0].pid) <= 5 * SLAB_BYTES
 
 
 def test_a_stride_that_follows_a_scan_allocates_a_bounded_number_of_slabs():
@@ -74,7 +75,7 @@ def test_a_stride_that_follows_a_scan_allocates_a_bounded_number_of_slabs():
         cluster.workers[0].call(_create, 1024)
         cluster.workers[0].call(_fill, slice(8))
         cluster.workers[0].call(_fill, slice(None), 0)
-        assert frame_bytes(cluster.managers[0].pid) <= 16 * HUGE_BYTES + 5 * MIB
+        assert frame_bytes(cluster.managers[0].pid) <= 16 * SLAB_BYTES + 5 * MIB
 
 
 def _fill_another(node, nbytes):

@@ -9,8 +9,8 @@ import os
 import re
 from pathlib import Path
 
+from dsm._native import SLAB_BYTES
 from dsm.libc import libc
-from dsm.manager.hugepages import HUGE_BYTES
 
 MADV_COLLAPSE = 25
 _MAP_FIXED = 0x10
@@ -39,18 +39,18 @@ def frame_bytes(pid):
 def aligned_map(fd):
     """Map a whole file at a multiple of the size of a huge page, and yield the address."""
     size = os.fstat(fd).st_size
-    room = libc.mmap(None, size + HUGE_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
+    room = libc.mmap(None, size + SLAB_BYTES, 0, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, -1, 0)
     try:
-        yield libc.mmap(room + -room % HUGE_BYTES, size, mmap.PROT_READ, mmap.MAP_SHARED | _MAP_FIXED, fd, 0)
+        yield libc.mmap(room + -room % SLAB_BYTES, size, mmap.PROT_READ, mmap.MAP_SHARED | _MAP_FIXED, fd, 0)
     finally:
-        libc.munmap(room, size + HUGE_BYTES)
+        libc.munmap(room, size + SLAB_BYTES)
 
 
 def huge_bytes(path):
     """Return the size of the huge pages in a memory file."""
     with open(path, "rb") as file, aligned_map(file.fileno()) as start:
         is_resident = ctypes.c_ubyte()
-        for slab in range(start, start + path.stat().st_size, HUGE_BYTES):
+        for slab in range(start, start + path.stat().st_size, SLAB_BYTES):
             if libc.mincore(slab, 1, ctypes.byref(is_resident)) == 0 and is_resident.value & 1:
                 ctypes.string_at(slab, 1)
         maps = Path("/proc/self/smaps").read_text()

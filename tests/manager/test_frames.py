@@ -10,12 +10,13 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from dsm._native import SLAB_BYTES
 from dsm.coherence.engine import Engine
 from dsm.coherence.states import State
 from dsm.libc import libc
 from dsm.manager import files, frames
 from dsm.manager.frames import Frames
-from dsm.manager.hugepages import HUGE_BYTES, can_collapse, gets_huge_pages_unasked
+from dsm.manager.hugepages import can_collapse, gets_huge_pages_unasked
 from dsm.types import RegionInfo, RegionOptions
 from dsm.wire.files import FileAnswer
 from helpers.frames import MADV_COLLAPSE, aligned_map
@@ -73,13 +74,13 @@ def huge():
     """Frames with 20 huge pages and a small last slab, and their contents."""
     if not can_collapse():
         pytest.skip("memory files get no huge pages on request")
-    memory, data = Frames(_region(21 * HUGE_BYTES)), os.urandom(21 * HUGE_BYTES)
+    memory, data = Frames(_region(21 * SLAB_BYTES)), os.urandom(21 * SLAB_BYTES)
     try:
         memory.allows_huge = True
         memory.write(0, memoryview(data))
         os.pwrite(memory.wanted_fd, b"\1" * 20, memory._flag_offset(0))
         with aligned_map(memory.frames_fd) as start:
-            if libc.madvise(start, 20 * HUGE_BYTES, MADV_COLLAPSE):
+            if libc.madvise(start, 20 * SLAB_BYTES, MADV_COLLAPSE):
                 pytest.skip("the kernel has no free huge pages")
         yield memory, data
     finally:
@@ -96,7 +97,7 @@ def _reclaim(memory):
     states = np.ones(memory.region.pages, np.uint8)
     states[500:1030] = 0
     memory.reclaim(states)
-    assert _allocated(memory.frames_fd) == 20 * HUGE_BYTES
+    assert _allocated(memory.frames_fd) == 20 * SLAB_BYTES
 
 
 def _split(memory):

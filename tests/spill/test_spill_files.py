@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 from dsm import spill
+from dsm._native import SLAB_BYTES
 from dsm.errors import LimitError, UsageError
 from dsm.manager.backuppages import BackupPages
-from dsm.manager.diskmap import SLAB_BYTES, SpillDisk
+from dsm.manager.diskmap import SpillDisk
 from dsm.manager.frames import Frames
 from dsm.manager.twins import Twins
 from dsm.types import RegionInfo, RegionOptions
