@@ -31,6 +31,8 @@ _MAX_RESERVE_BYTES = 32 << 20
 _PAUSE_TICKS = 100
 #: An error names this many of the largest pins.
 _NAMED_PINS = 4
+#: Huge pages double the memory that each pin keeps, which a node with a lower limit cannot afford.
+_MIN_LIMIT_FOR_HUGE_PAGES = 1 << 30
 
 
 def _usable(limit: int) -> int:
@@ -110,7 +112,7 @@ class ResidencyDriver:
                 budget = self._budget
                 fits = budget.used + info.size + budget.batch_bytes <= budget.target
                 self._gate(sections, is_open=fits and not self._pages.spill)
-            elif self._wants_huge:
+            elif self._wants_huge and self._allowance.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
                 sections.allow_huge_pages()
 
     def _review(self) -> None:

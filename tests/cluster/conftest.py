@@ -34,7 +34,7 @@ def four():
 
 @pytest.fixture(scope="module")
 def slow_managers():
-    """Start managers that wait for slow peers and can be paused (see `helpers.manager_patches`)."""
+    """Start managers that wait for slow peers, and have the other changes in `helpers.manager_patches`."""
     with ForkServer(["pytest", "helpers.processes", "helpers.manager_patches"]):
         yield
 

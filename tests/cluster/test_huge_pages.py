@@ -14,7 +14,10 @@ MIB = 1 << 20
 #: Number of items in a row, which takes 256 KiB.
 ROW = MIB // 32
 
-pytestmark = pytest.mark.skipif(not can_collapse(), reason="memory files get no huge pages on request")
+pytestmark = [
+    pytest.mark.skipif(not can_collapse(), reason="memory files get no huge pages on request"),
+    pytest.mark.usefixtures("slow_managers"),
+]
 
 
 def _create(node, rows):

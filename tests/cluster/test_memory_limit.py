@@ -143,6 +143,21 @@ def test_pins_stay_and_the_error_names_them(uneven):
     _fill_remotely(uneven, consistency="sequential")[1].call(_pin_everything)
 
 
+def _pin_sparsely(node):
+    pinned = node.array("pinned", (24, 2 * ROW), "i8")
+    other = node.array("other", 64 * ROW, "i8")
+    with contextlib.ExitStack() as stack:
+        for row in pinned:
+            stack.enter_context(node.pin(row[:512]))
+        other[: 20 * ROW] = 1
+    return int(other[: 20 * ROW].sum())
+
+
+def test_a_pin_keeps_one_mib_of_a_large_array_on_a_small_node():
+    with Cluster(nodes=1, memory=64 * MIB) as cluster:
+        assert cluster.workers[0].call(_pin_sparsely) == 20 * ROW
+
+
 def _overflow(node):
     sparse = node.array("sparse", (500, ROW), "i8")
     sparse[:, 0] = 1

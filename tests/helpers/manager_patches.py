@@ -3,13 +3,14 @@
 * Managers wait an hour for each other's answers, so a slow machine does not look like a dead peer.
 * While the file named in the environment variable DSM_TEST_GATE exists, a manager stops halfway through the
   allocation of a large region's memory.  Tests use the pause to do something else in the meantime.
+* Small nodes get huge pages too, so a test can evict them without filling a gigabyte.
 """
 
 from __future__ import annotations
 
 import os
 
-from dsm.manager import rpc
+from dsm.manager import residency, rpc
 from dsm.manager.heapbacking import Backing
 
 #: Smaller regions get their memory immediately.
@@ -27,4 +28,5 @@ def _pause_at_gate(self, job):
 
 
 rpc.TIMEOUT_S = 3600.0
+residency._MIN_LIMIT_FOR_HUGE_PAGES = 0
 Backing._piece = _pause_at_gate
