@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from dsm.coherence.density import Density
+from dsm.coherence.moving import MovingRun
 from dsm.coherence.streams import Proposal, Scan, Stride
 from dsm.limits import (
     READ_AHEAD_MAX_BYTES,
@@ -75,6 +76,7 @@ class ReadAhead:
         "_smallest",
         "_trails",
         "is_limited",
+        "moving_run",
     )
 
     def __init__(self, page_size: int, has_one_writer: bool, has_replicas: bool = False) -> None:
@@ -89,6 +91,8 @@ class ReadAhead:
         )
         #: Returns whether the region may exceed this node's memory limit.
         self.is_limited: Callable[[], bool] = lambda: False
+        #: Sees the read faults first, if their workers' synchronizations are counted.
+        self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).
         self._largest = read, write if has_one_writer else read

@@ -308,6 +308,11 @@ class Handover:
         if not self._allows_bulk(number):
             region.requester.note_fault(page, worker, write)
             return
+        is_current = calls == self.native.trails[worker].calls
+        inside = None if write else region.read_ahead.moving_run.fault(page, calls, bool(was_requested))
+        if inside is not None:
+            self._propose(number, inside if is_current else (), write)
+            return
         group = None
         if not was_requested:
             region.read_ahead.forget_ended(page, worker, write, calls)
@@ -319,7 +324,7 @@ class Handover:
             return
         runs = region.read_ahead.fault(page, worker, write, bool(was_requested))
         # Once the worker has synchronized, other nodes may need the pages that it was going to write.
-        if not runs or (write and calls != self.native.trails[worker].calls):
+        if not runs or (write and not is_current):
             return
         needs_all = region.read_ahead.has_changed(worker, write, calls)
         if write:

@@ -10,7 +10,7 @@ import pytest
 
 from dsm.config import fast_path
 from dsm.testing import Cluster
-from helpers.access_patterns import PATTERNS, Program, draw_program, expect, run
+from helpers.access_patterns import PAGE, PATTERNS, Program, draw_program, expect, run
 
 #: For each node, the messages of barriers and heartbeats.
 BARRIER_BYTES = 4096
@@ -45,6 +45,53 @@ def check(cluster, program):
     if fast_path(os.environ):
         # A heartbeat can interrupt a relay in any one step, and the run then moves once more.
         assert np.median(sum(received) - 3 * needed) <= BARRIER_BYTES * len(sums), program
+
+
+ROWS, FIRST_ROWS = 120, 40
+
+
+def _eliminate(node, row_pages):
+    """Subtract each row from those below it.  Return the rank's sum, and the pages that its node got late."""
+    matrix = node.array("rows", (ROWS, row_pages * PAGE // 8), "i8")
+    matrix[node.rank :: node.size] = np.arange(ROWS)[node.rank :: node.size, None]
+    received = []
+    for k in range(ROWS):
+        node.barrier()
+        received.append(node.statistics().pages_in)
+        matrix[k + 1 + (node.rank - k - 1) % node.size :: node.size] -= matrix[k].copy()
+    received = node.statistics().pages_in - received[FIRST_ROWS]
+    total = matrix[node.rank :: node.size].sum()
+    node.barrier()
+    if node.rank == 0:
+        node.destroy("rows")
+    return total, received
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path tells steps apart")
+@pytest.mark.parametrize("row_pages", [1, 2, 8])
+def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
+    totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
+    assert sum(totals) == (ROWS - 1) * row_pages * PAGE // 8
+    assert sum(received) <= 1.25 * (ROWS - FIRST_ROWS) * row_pages * (len(totals) - 1)
+
+
+def _read_slowly(node, step_pages):
+    """Read a page of another node after each barrier, and return the number of faults."""
+    matrix = node.array("input", (ROWS, step_pages * PAGE // 8), "i8")
+    if node.rank == 0:
+        matrix[:] = 1
+    node.barrier()
+    before = node.statistics().faults
+    for row in matrix:
+        assert row[0] == 1
+        node.barrier()
+    return node.statistics().faults - before
+
+
+@pytest.mark.parametrize("step_pages", [1, 4, 20])
+def test_a_slow_walk_over_unchanged_pages_keeps_its_read_ahead(step_pages):
+    with Cluster(nodes=2, direct_copy=False) as cluster:
+        assert cluster.all(_read_slowly, step_pages)[1] < ROWS // 4
 
 
 def _exchange_columns(node, consistency):
