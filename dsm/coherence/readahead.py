@@ -91,7 +91,7 @@ class ReadAhead:
         )
         #: Returns whether the region may exceed this node's memory limit.
         self.is_limited: Callable[[], bool] = lambda: False
-        #: Sees the read faults first, if their workers' synchronizations are counted.
+        #: The short path passes read faults to this before the streams see them.
         self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).
@@ -178,6 +178,7 @@ class ReadAhead:
         """Drop the streams of a worker that has left."""
         for trails in self._trails:
             trails.pop(worker, None)
+        self.moving_run = MovingRun()  # the other workers may have made fewer calls
 
     def _read_scans(self, worker: int, calls: int) -> list[Scan]:
         """Return a worker's scans for reading, unless it has had no read fault in this step."""

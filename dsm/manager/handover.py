@@ -344,6 +344,8 @@ class Handover:
             runs = self._without_unused(region, runs)
         if runs:
             self._proposals.append((region, runs, write, window))
+            if not write:
+                self.engine.regions[region].read_ahead.moving_run.requested.append(runs)
 
     def _without_unused(self, region: int, runs: Proposal) -> Proposal:
         """Remove the unused pages from nearby runs, except for narrow gaps."""

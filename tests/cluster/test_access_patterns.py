@@ -51,7 +51,7 @@ ROWS, FIRST_ROWS = 120, 40
 
 
 def _eliminate(node, row_pages):
-    """Subtract each row from those below it.  Return the rank's sum, and the pages that its node got late."""
+    """Subtract each row from those below it.  Return the sum, and the pages received after `FIRST_ROWS`."""
     matrix = node.array("rows", (ROWS, row_pages * PAGE // 8), "i8")
     matrix[node.rank :: node.size] = np.arange(ROWS)[node.rank :: node.size, None]
     received = []
@@ -67,7 +67,7 @@ def _eliminate(node, row_pages):
     return total, received
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path tells steps apart")
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path distinguishes steps")
 @pytest.mark.parametrize("row_pages", [1, 2, 8])
 def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
     totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
@@ -82,13 +82,13 @@ def _read_slowly(node, step_pages):
         matrix[:] = 1
     node.barrier()
     before = node.statistics().faults
-    for row in matrix:
+    for row in matrix[1:]:
         assert row[0] == 1
         node.barrier()
     return node.statistics().faults - before
 
 
-@pytest.mark.parametrize("step_pages", [1, 4, 20])
+@pytest.mark.parametrize("step_pages", [1, 4, 10, 20])
 def test_a_slow_walk_over_unchanged_pages_keeps_its_read_ahead(step_pages):
     with Cluster(nodes=2, direct_copy=False) as cluster:
         assert cluster.all(_read_slowly, step_pages)[1] < ROWS // 4

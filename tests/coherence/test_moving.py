@@ -7,9 +7,10 @@ import pytest
 from dsm.coherence.moving import MovingRun
 
 
-def follow(pages, wait=1):
+def follow(pages, wait=1, requested=((0, 10_000, -1),)):
     """Return a run whose steps have begun with faults on these pages, and the last step's `calls`."""
     run = MovingRun()
+    run.requested.append(requested)
     for step, page in enumerate(pages, 1):
         run.fault(page, step * wait, False)
     return run, len(pages) * wait
@@ -17,7 +18,7 @@ def follow(pages, wait=1):
 
 @pytest.mark.parametrize("move", [10, -10])
 def test_windows_grow_and_end_with_the_run(move):
-    run, calls = follow([1000 - move * step for step in reversed(range(7))])
+    run, calls = follow([1000 - move * step for step in reversed(range(4))])
     assert run.fault(1001, calls, False) == [(1002, 4, -1)]
     assert run.fault(1002, calls, True) == ()
     assert run.fault(1006, calls, False) == [(1007, 3, -1)]
@@ -26,20 +27,26 @@ def test_windows_grow_and_end_with_the_run(move):
     assert run.fault(999, calls, False) is None
 
 
-def test_the_shortest_move_is_the_length():
-    run, calls = follow([1000, 1004, 1012, 1016, 1024, 1028, 1036])
-    assert run.fault(1037, calls, False) == [(1038, 2, -1)]
+@pytest.mark.parametrize("pages", [[1000, 1004, 1012, 1016, 1024], [1008, 1015, 1016, 1020, 1024]])
+def test_a_skipped_or_partial_row_does_not_change_the_length(pages):
+    run, calls = follow(pages)
+    assert run.fault(1025, calls, False) == [(1026, 2, -1)]
+
+
+def test_a_jump_within_the_run_opens_no_window():
+    run, calls = follow(range(1000, 1256, 64))
+    assert run.fault(1192 + 12, calls, False) == ()
 
 
 @pytest.mark.parametrize(
     ("pages", "wait"),
     [
-        pytest.param(range(1000, 1060, 10), 1, id="five moves"),
+        pytest.param(range(1000, 1030, 10), 1, id="two moves"),
         pytest.param(range(1000, 2000, 65), 1, id="long moves"),
         pytest.param(range(1000, 1200, 10), 9, id="rare moves"),
         pytest.param([1000] * 20, 1, id="no moves"),
-        pytest.param([1000, 1010, 1020, 1030] * 5, 1, id="a ring"),
-        pytest.param(range(1000, 1000 + 258 * 10, 10), 1, id="another chance"),
+        pytest.param([1000, 1010, 1020] * 5, 1, id="a ring"),
+        pytest.param(range(1000, 1000 + 258 * 10, 10), 1, id="a restart"),
     ],
 )
 def test_other_faults_are_left_to_streams(pages, wait):
@@ -47,6 +54,11 @@ def test_other_faults_are_left_to_streams(pages, wait):
     assert run.fault(pages[-1] + 1, calls, False) is None
 
 
-def test_catching_up_with_read_ahead_is_no_move():
-    run = MovingRun()
+def test_moves_that_lose_no_page_are_left_to_streams():
+    run, calls = follow(range(1000, 1200, 10), requested=[(page, 9, -1) for page in range(1001, 1200, 10)])
+    assert run.fault(1191, calls, False) is None
+
+
+def test_a_fault_on_a_page_in_flight_does_not_count_as_a_move():
+    run, _ = follow([])
     assert [run.fault(10 * step, step, True) for step in range(1, 20)] == [None] * 19
