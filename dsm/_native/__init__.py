@@ -36,8 +36,8 @@ _unpack: Any = ffi.unpack
 NONE, READ, WRITE = 0, 1, 3
 LEVEL, LEAVES, MARK, PINNED, LOCKED = 0x03, 0x08, 0x10, 0x40, 0x80
 
-#: A *slab* is an aligned range of frames with the size of a huge page.  The kernel also caches files in such
-#: pieces, and a store needs disk space for its whole piece.
+#: A *slab* is an aligned range of frames with the size of a huge page.  The kernel also caches files in units
+#: of up to this size, and a write needs disk space for the whole unit.
 SLAB_BYTES = 2 << 20
 
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at

@@ -20,7 +20,7 @@
 #define SMALL_PAGES (DSM_SLAB_BYTES / SMALL_BYTES)
 /* A huge page looks full even if it is hardly used.  So one slab in this many keeps small pages, which only a dense
  * scan fills. */
-#define PROOF_EVERY 16
+#define SMALL_SLAB_EVERY 16
 /* Small pages are faster than a request that takes this long, as after compaction or a hypervisor's page faults. */
 #define SLOW_NS 2500000
 #define PAUSE_NS 250000000
@@ -58,7 +58,7 @@ SIGNAL_SAFE static bool collapse(uint64_t address) {
 SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t bytes, uint64_t slab) {
   uint64_t low = slab * DSM_SLAB_BYTES, high = low + DSM_SLAB_BYTES;
   /* The last slab stays small, because the manager cuts off its last page when it destroys the region. */
-  if (slab % PROOF_EVERY == 0 || high >= bytes) return false;
+  if (slab % SMALL_SLAB_EVERY == 0 || high >= bytes) return false;
   uint64_t start = dsm_now();
   if (start < load_relaxed(&attempts.paused_until)) return false;
   uint64_t resident = resident_pages(frames + low);

@@ -116,7 +116,7 @@ class Frames:
         return int(np.count_nonzero(flags & 1)) * mmap.PAGESIZE
 
     def may_be_huge(self, page: int) -> bool:
-        """Return whether a scan has asked for a huge page for the slab of a page, since it was last split."""
+        """Return whether a scan has requested a huge page for this page's slab since its last split."""
         return self.allows_huge and os.pread(self.wanted_fd, 1, self._flag_offset(page)) == b"\1"
 
     def _flag_offset(self, page: int) -> int:

@@ -16,7 +16,7 @@ from dsm.manager.hugepages import can_collapse
 from dsm.manager.pages import PageDriver
 from dsm.memory.budget import EvictionCost, SectionKey
 
-#: The size of a section, unless a page is larger.  With a spill file or huge pages, it is a slab.
+#: The size of a section, unless a page is larger.  With a spill file or huge pages, a section is a slab.
 SECTION_BYTES = 1 << 20
 #: Smaller regions have too few slabs to gain from huge pages.
 _MIN_HUGE_REGION_BYTES = 16 << 20

@@ -16,7 +16,7 @@ ROW = MIB // 32
 
 pytestmark = [
     pytest.mark.skipif(not can_collapse(), reason="memory files get no huge pages on request"),
-    pytest.mark.usefixtures("slow_managers"),
+    pytest.mark.usefixtures("slow_managers"),  # these allow huge pages under small memory limits
 ]
 
 

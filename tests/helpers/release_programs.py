@@ -144,7 +144,7 @@ def rehomed(node, pages):
         data[:] = np.arange(len(data))
     node.barrier()
     before = node.home_of(data).tolist()
-    node.barrier()  # or the last rank could move the homes before the others have read them
+    node.barrier()  # every rank must read the homes before the last rank moves them
     part = data[: len(data) // 2]
     moved = 0
     if node.rank == node.size - 1:
