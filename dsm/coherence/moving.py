@@ -36,8 +36,9 @@ class MovingRun:
         self.requested: deque[Proposal] = deque(maxlen=_PROPOSALS)
         #: The latest step's first fault, and how often its worker had synchronized before it.
         self._first = self._calls = 0
-        #: The number of consecutive moves in one direction, and the latest; negative if they descend.
+        #: The number of consecutive moves in one direction.
         self._moves = 0
+        #: The distances of the latest of these moves, in pages; negative if they descend.
         self._recent: deque[int] = deque(maxlen=_RECENT_MOVES)
         #: How many of these moves have ended on a page in `requested`.
         self._losses = 0
