@@ -167,7 +167,7 @@ class LocalLeaseServers:
             identity, nbytes, remaining_ms, write_digest, read_digest, ready=False
         )
         session, regions = self._session, self._regions
-        region = regions.create_for_lease(request)
+        region = regions.create_for_lease(request, show_id(identity))
         number = region.number
         try:
             with self._pins.pin(region, write=True):
@@ -180,7 +180,6 @@ class LocalLeaseServers:
         except BaseException as error:
             with contextlib.suppress(UsageError, ClosedError):  # the lease has expired in the meantime
                 session.call(control.DestroyRegion(number), control.Done)
-                raise
             if isinstance(error, (UnknownNameError, ClosedError)) and not self._attachment.closed:
                 raise LeaseExpiredError(
                     f"lease {show_id(identity)} expired while it was being mapped; take a new lease"

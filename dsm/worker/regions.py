@@ -15,6 +15,7 @@ import contextlib
 import errno
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pickle import PickleBuffer
 from typing import Any, TypeVar
 
@@ -395,11 +396,7 @@ class RegionTable:
         given_up = False
 
         def mapped(opened: mappedleases.LeaseOpened, received: Descriptors) -> None:
-            try:
-                self._arrived(opened, received)
-            except ClosedError:  # the lease ended before it was mapped
-                raise LeaseExpiredError(f"lease {lease} {LEASE_IS_OVER}") from None
-            regionlabels.note_lease(opened.region.region, lease)
+            self._lease_arrived(lease, opened, received)
             region = self._open.get(opened.region.region)
             if region is not None:
                 if opened.writable or isinstance(region._opening, control.OpenRegion):
@@ -440,13 +437,13 @@ class RegionTable:
 
         self._session.in_turn(drop_handle)
 
-    def create_for_lease(self, request: mappedleases.CreateLease) -> Region:
-        """Create the region for a lease that no process can open yet."""
+    def create_for_lease(self, request: mappedleases.CreateLease, lease: str) -> Region:
+        """Create the region for a lease that no process can open yet.  `lease` is its id, for messages."""
         return self._found(
             self._ask(
                 request,
                 mappedleases.LeaseOpened,
-                self._arrived,
+                partial(self._lease_arrived, lease),
                 lambda opened: control.DestroyRegion(opened.region.region),
             )
         )
@@ -497,6 +494,14 @@ class RegionTable:
         region = Region(self, info)
         self._restrict(region, isinstance(opened, control.Opened) and opened.created)
         self._open[info.region] = region
+
+    def _lease_arrived(self, lease: str, opened: mappedleases.LeaseOpened, received: Descriptors) -> None:
+        """Map a lease's region and label it, so that any use after its end raises `LeaseExpiredError`."""
+        try:
+            self._arrived(opened, received)
+        except ClosedError:  # the lease ended before it was mapped
+            raise LeaseExpiredError(f"lease {lease} {LEASE_IS_OVER}") from None
+        regionlabels.note_lease(opened.region.region, lease)
 
     def destroy(self, number: int) -> None:
         """Destroy a region for all workers."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
 import time
@@ -13,6 +14,7 @@ from dsm.memory.leasetable import LeaseTable
 from dsm.memory.leasetoken import token_of
 from dsm.testing import Cluster
 from dsm.wire import mappedleases as wire
+from dsm.worker import paging, regions
 from helpers import processes
 from helpers.waiting import wait_until
 
@@ -98,6 +100,26 @@ def hold(node):
     """Stop while the next lease is being filled."""
     servers[0].filling.clear()
     servers[0].go_on.clear()
+
+
+def hold_before(node, step):
+    """Stop before one step of the next move, and continue only when the lease's memory is gone."""
+    owner, is_gone = {
+        "map_region": (regions, lambda _, received: os.fstat(received._descriptors[0]).st_size == 0),
+        "_found": (node._regions, lambda opened: node._regions.get(opened.region.region) is None),
+        "region_of": (paging, lambda array, _: real(array, node._regions) is None),
+    }[step]
+    real = getattr(owner, step)
+
+    def late(*arguments):
+        setattr(owner, step, real)
+        servers[0].filling.set()
+        wait_until(lambda: is_gone(*arguments))
+        return real(*arguments)
+
+    node._features.leases.listen()
+    servers[0].filling.clear()
+    setattr(owner, step, late)
 
 
 def is_filling(node):
@@ -290,6 +312,18 @@ def test_a_lease_that_runs_out_while_it_is_filled_is_expired(cluster):
         opener.result()
     with pytest.raises(dsm.LeaseExpiredError):
         cluster.workers[1].call(open_and_read, identity)
+
+
+@pytest.mark.parametrize("step", ["map_region", "_found", "region_of"])
+def test_a_lease_that_runs_out_before_it_is_filled_is_expired(cluster, step):
+    identity = step.encode().ljust(16)
+    cluster.workers[2].call(add, identity)
+    cluster.workers[2].call(hold_before, step)
+    opener = cluster.workers[0].start(open_and_read, identity)
+    wait_until(lambda: cluster.workers[2].call(is_filling))
+    cluster.workers[1].call(let_run_out, identity)
+    with pytest.raises(dsm.LeaseExpiredError):
+        opener.result()
 
 
 def test_a_server_can_open_its_own_leases(cluster):
