@@ -42,7 +42,8 @@ def load_tiles(rows):
 def put(client, tile, seconds):
     """Put a tile into the cache; return the token for reading it."""
     lease = client.lease(tile.nbytes, seconds)
-    lease.set(tile)
+    with contextlib.suppress(dsm.LeaseExpiredError):  # readers then miss the tile
+        lease.set(tile)
     return lease.read_token
 
 
