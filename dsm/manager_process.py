@@ -10,6 +10,7 @@ Managers are started by launchers, by workers without a node (`start_private`) a
 * ``--guard-fd`` is the read end of a pipe.  The starting process writes a line ``group N`` to it for each
   worker's process group.  When the pipe closes for any reason, the manager kills these groups and exits.
   A line ``died RANK NODE`` reports the death of a rank, which may never have attached.
+* With ``--join-later``, the manager waits for the first line of that pipe, which is the value for ``--join``.
 * With replicas, the manager writes a `RosterReport` to ``--report-fd`` in every epoch, as a line of JSON.
 * ``--socket-fd`` is the local socket, if the starting process has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting (`dsm.parent`).  A manager that is
@@ -149,6 +150,14 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
         known = environment.get("PYTHONPATH")
         environment["PYTHONPATH"] = f"{known}{os.pathsep}{PACKAGE_ROOT}" if known else PACKAGE_ROOT
     return environment
+
+
+def wait_for_join_address(guard_fd: int) -> str:
+    """Return the first node's address for ``--join-later``; empty if the launcher has closed the pipe.
+
+    The launcher writes this line atomically, and nothing else until the manager is ready.
+    """
+    return os.read(guard_fd, select.PIPE_BUF).decode().strip()
 
 
 def ready_line(ready: Ready) -> bytes:

@@ -153,7 +153,7 @@ class _HostAgent:
             lambda report: self._tunnel.send("roster", *report),
             secret,
         )
-        self._managers.start_first(options, self._invitation.environment() if self._invitation else None)
+        self._managers.start_one(options, self._invitation.environment() if self._invitation else None)
 
     def _choose_network(self, secret: str | None, invitation: str) -> list[str]:
         """Return the options with which the manager accepts `invitation`, or founds the cluster."""

@@ -130,10 +130,17 @@ class LaunchedManager(ChildProcess):
             self.error = str(error)
         self._ready(self)
 
+    def _tell(self, line: str) -> None:
+        with contextlib.suppress(BrokenPipeError):  # the manager has exited
+            os.write(self._guard_fd, f"{line}\n".encode())
+
+    def join(self, address: str) -> None:
+        """Tell a manager that was started with ``--join-later`` where the first node listens."""
+        self._tell(address)
+
     def guard(self, group: int) -> None:
         """Have the manager kill a process group if this process dies."""
-        with contextlib.suppress(BrokenPipeError):  # the manager has exited
-            os.write(self._guard_fd, b"group %d\n" % group)
+        self._tell(f"group {group}")
 
     @property
     def is_stopped(self) -> bool:
@@ -149,8 +156,7 @@ class LaunchedManager(ChildProcess):
 
     def rank_died(self, rank: int, node: int) -> None:
         """Tell the manager that a rank of the job has died."""
-        with contextlib.suppress(BrokenPipeError):
-            os.write(self._guard_fd, b"died %d %d\n" % (rank, node))
+        self._tell(f"died {rank} {node}")
 
     def _close_ready(self) -> None:
         if self._ready_fd >= 0:
@@ -214,6 +220,7 @@ class ManagerGroup:
         #: The managers whose end has not been reported.
         self._unreported: list[LaunchedManager] = []
         self._relays: dict[Relay, LaunchedManager] = {}
+        self._may_join = False
         self._ending = False
         self._etcd: PrivateEtcd | None = None
 
@@ -228,13 +235,24 @@ class ManagerGroup:
 
     @property
     def late(self) -> list[str]:
-        """The nodes whose managers were started but are not ready."""
-        return [f"node {number}" for number, manager in enumerate(self._managers) if not manager.socket]
+        """The nodes that are not ready, except those that are waiting for `start_others`."""
+        expected = self._managers if self._may_join else self._managers[:1]
+        return [f"node {number}" for number, manager in enumerate(expected) if not manager.socket]
 
-    def start_first(
-        self, options: Sequence[str] = ("--listen", _LOCAL), environment: Mapping[str, str] | None = None
-    ) -> None:
-        """Start this host's first node, after a private etcd if it needs one.
+    def start_first(self) -> None:
+        """Start node 0.  The other managers import their modules meanwhile, which is most of their start."""
+        has_started = self.start_one(["--listen", _LOCAL])
+        while has_started and len(self._managers) < self._nodes:
+            has_started = self._start(["--listen", _LOCAL, "--join-later"])
+
+    def start_others(self) -> None:
+        """Let the other nodes join node 0, which must be ready."""
+        self._may_join = True
+        for manager in self._managers[1:]:
+            manager.join(self._managers[0].listen)
+
+    def start_one(self, options: Sequence[str], environment: Mapping[str, str] | None = None) -> bool:
+        """Start this host's first node, after a private etcd if it needs one; return False on failure.
 
         `options` and `environment` tell the manager how to meet the other nodes, if there are any.
         """
@@ -245,15 +263,10 @@ class ManagerGroup:
             self._etcd = provide_etcd(self._environment)
         except DSMError as error:
             self._failed(None, str(error))
-            return
-        self._start(list(options) if self._nodes > 1 else [])
+            return False
+        return self._start(options if self._nodes > 1 else [])
 
-    def start_others(self) -> None:
-        """Start the other nodes, which join node 0.  Node 0 must be ready."""
-        for _ in range(self._nodes - 1):
-            self._start(["--listen", _LOCAL, "--join", self._managers[0].listen])
-
-    def _start(self, options: list[str]) -> None:
+    def _start(self, options: Sequence[str]) -> bool:
         number = len(self._managers)
         try:
             manager = LaunchedManager(
@@ -265,13 +278,14 @@ class ManagerGroup:
             )
         except OSError as error:
             self._failed(None, f"cannot start the manager of node {number}: {error.strerror}")
-            return
+            return False
         self._managers.append(manager)
         self._relays |= {
             Relay(self._loop, fd, self._sink, _PREFIX % number): manager for fd in manager.outputs
         }
         self._loop.watch(manager.pidfd, lambda _: self.report_ends())
         self._unreported.append(manager)
+        return True
 
     def _ready(self, manager: LaunchedManager) -> None:
         if not manager.error:
@@ -279,7 +293,7 @@ class ManagerGroup:
             for relay, source in self._relays.items():
                 if source is manager:  # nodes may join in another order than they were started
                     relay.prefix = _PREFIX % manager.node
-            if not self.late:
+            if all(each.socket for each in self._managers):
                 self._managers.sort(key=lambda manager: manager.node)
             return
         for relay in self._relays:  # print the manager's traceback before the launcher's message

@@ -26,7 +26,15 @@ from dsm import config, log
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.resources import shortage
-from dsm.manager_process import DRAINED_STATUS, HostPlan, Ready, RosterReport, error_line, ready_line
+from dsm.manager_process import (
+    DRAINED_STATUS,
+    HostPlan,
+    Ready,
+    RosterReport,
+    error_line,
+    ready_line,
+    wait_for_join_address,
+)
 from dsm.parent import continue_on_parent_death
 from dsm.tls.settings import node_identity
 from dsm.wire.companies import NO_LEADER
@@ -43,6 +51,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
         "--listen", metavar="HOST:PORT", help="accept other nodes at this address (port 0: any free port)"
     )
     parser.add_argument("--join", metavar="HOST:PORT", help="join the cluster of the node at this address")
+    parser.add_argument("--join-later", action="store_true", help="read that address from --guard-fd")
     parser.add_argument("--ranks", type=int, default=0, help="number of ranks of the job")
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
     parser.add_argument("--guard-fd", type=int, help="end the job when the launcher closes this pipe")
@@ -186,6 +195,10 @@ def _allow_descriptors() -> None:
 def main(argv: list[str]) -> int:
     """Run one manager and return its exit status."""
     options = _arguments(argv)
+    if options.join_later:  # before all checks, so that only the first node reports an invalid setting
+        options.join = wait_for_join_address(options.guard_fd)
+        if not options.join:
+            return 1
     try:
         log.configure(os.environ)
         config.direct_copy(os.environ)  # refuse invalid values before joining a cluster

@@ -13,12 +13,16 @@ import signal
 import socket
 import sys
 
+from dsm.manager_process import wait_for_join_address
 from dsm.parent import continue_on_parent_death
 
 parser = argparse.ArgumentParser()
 for option in ("--name", "--listen", "--join", "--ranks", "--ready-fd", "--guard-fd", "--report-fd"):
     parser.add_argument(option)
+parser.add_argument("--join-later", action="store_true")
 options = parser.parse_args()
+if options.join_later:
+    options.join = wait_for_join_address(int(options.guard_fd))
 mode = os.environ.get("FAKE_MANAGER", "")
 ready = int(options.ready_fd)
 

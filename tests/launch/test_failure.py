@@ -224,6 +224,23 @@ def test_a_signal_while_managers_start(launch):
     assert run.status() == 128 + signal.SIGTERM
 
 
+def test_other_managers_start_with_the_first_but_only_it_is_late(launch):
+    run = launch(
+        "-n", 3, "--nodes", 3, program=WAITING, environment={"FAKE_MANAGER": "slow"}, settings={"READY_S": 1}
+    )
+    assert run.status() == 1
+    assert "the manager of node 0 was not ready after 1 s" in run.stderr
+    assert run.stderr.count("starting") == 1
+
+
+def test_managers_that_are_waiting_to_join_end_with_the_launcher(launch):
+    run = launch("-n", 3, "--nodes", 3, program=WAITING, environment={"FAKE_MANAGER": "slow"})
+    wait_until(lambda: len(processes.started_managers()) == 3, what="all managers run")
+    run.process.kill()
+    run.status()
+    wait_until(lambda: not processes.started_processes(), what="the managers are gone")
+
+
 @pytest.mark.parametrize("stopped", [False, True])
 def test_a_manager_that_is_starting_ends_with_the_launcher(launch, stopped):
     """It does not watch the guard pipe yet."""
