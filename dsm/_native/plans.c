@@ -8,8 +8,8 @@
  * *urgent* for a while: the threads then sleep until the pages have arrived, which spares them a fault for each
  * message.  They continue earlier if the pages stop arriving (ordering rule 77).
  *
- * Several nodes write to most pages of a *relayed* run in one step.  The node that owns its *lead page* fetches the
- * rest, and keeps the run until its next synchronization call.
+ * Several nodes write to the pages of *relayed* runs in one step.  Runs that are close together form a *span*.  The
+ * node that owns the *lead page* fetches its runs, and keeps the spans until its next synchronization call.
  *
  * During a step, C collects *findings*: the pages that the plan lacked and, if the step is probed, those that it
  * fetched in vain.  Python sees only the findings, and gets those of a few steps together if they are small.
@@ -71,10 +71,10 @@ static bool is_fetched(const struct dsm_plans *plans, const struct dsm_planned_r
 
 /* ---- relayed runs ---- */
 
-/* Bisect the region until a page lies in the middle half of the run.  So nodes whose runs differ slightly at the ends
+/* Bisect the region until a page lies in the middle half of the span.  So nodes whose spans differ slightly at the ends
  * almost always choose the same page. */
-static uint64_t lead_page_of(const region_t *region, const struct dsm_planned_run *run) {
-  uint64_t first = run->page + run->count / 4, end = run->page + run->count - run->count / 4;
+static uint64_t lead_page_of(const region_t *region, const message_t *span) {
+  uint64_t first = span->page + span->count / 4, end = span->page + span->count - span->count / 4;
   for (uint64_t low = 0, high = region->pages;;) {
     uint64_t page = (low + high) / 2;
     if (page < first) {
@@ -87,7 +87,25 @@ static uint64_t lead_page_of(const region_t *region, const struct dsm_planned_ru
   }
 }
 
-/* Defer other nodes' requests for the next step's relayed runs until this node's next call (serving.c).
+/* Join the next step's relayed runs into spans.  Returns whether these have gaps. */
+static bool find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
+  struct dsm_short *path = plans->path;
+  message_t *span = NULL;
+  bool has_gaps = false;
+  for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
+    if (run->kind != DSM_RUN_RELAYED || !run->count || !dsm_due_region(plans, run, plan->grant + 1)) continue;
+    if (span && span->region == run->region && run->page - span->page <= span->count + DSM_SPAN_GAP) {
+      has_gaps |= run->page - span->page > span->count;
+      span->count = (uint32_t)MAX(span->count, run->page + run->count - span->page);
+    } else if (path->relayed_count < LENGTH(path->relayed)) {
+      span = &path->relayed[path->relayed_count++];
+      *span = (message_t){.region = (uint32_t)run->region, .page = run->page, .count = (uint32_t)run->count};
+    }
+  }
+  return has_gaps;
+}
+
+/* Defer other nodes' requests for the next step's spans until this node's next call (serving.c).
  * These requests may arrive before the step begins, while Python reads a report. */
 static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
@@ -96,18 +114,17 @@ static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
   uint64_t bytes = 0, lead_count = 0;
   path->relayed_count = 0;
   if (plan->object != object) return;
-  for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
-    const region_t *region = run->kind == DSM_RUN_RELAYED ? dsm_due_region(plans, run, plan->grant + 1) : NULL;
-    if (!region || !run->count || path->relayed_count == LENGTH(path->relayed)) continue;
-    path->relayed[path->relayed_count++] =
-        (message_t){.region = region->number, .page = run->page, .count = (uint32_t)run->count};
-    bytes += run->count * region->page_size;
-    /* The runs' lengths differ between nodes, so a later run wins only if it is more than twice as long. */
-    if (run->count <= 2 * lead_count) continue;
-    lead_count = run->count;
-    path->lead = (message_t){.region = region->number, .page = lead_page_of(region, run), .flags = PLANNED | WRITE};
-    /* If the only other node has the lead page, all requests can wait there, which saves a round trip. */
-    plans->needs_lead = !region->has_two_nodes || permits(region->states[path->lead.page], false);
+  bool has_gaps = find_spans(plans, plan);
+  for (const message_t *span = path->relayed; span < path->relayed + path->relayed_count; span++) {
+    const region_t *region = find_region(path, span->region);
+    bytes += (uint64_t)span->count * region->page_size;
+    /* The spans' lengths differ between nodes, so a later span wins only if it is more than twice as long. */
+    if (span->count <= 2 * lead_count) continue;
+    lead_count = span->count;
+    path->lead = (message_t){.region = region->number, .page = lead_page_of(region, span), .flags = PLANNED | WRITE};
+    /* If the only other node has the lead page, all requests can wait there, which saves a round trip.  But they would
+     * miss a lead page in a gap. */
+    plans->needs_lead = has_gaps || !region->has_two_nodes || permits(region->states[path->lead.page], false);
   }
   path->relay_ns = plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
   path->relay_until = now + path->relay_ns;

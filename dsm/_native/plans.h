@@ -9,6 +9,8 @@
 /* dsm.coherence.planner.RunKind */
 enum { DSM_RUN_PLANNED, DSM_RUN_SHARED, DSM_RUN_IRREGULAR, DSM_RUN_RELAYED };
 
+enum { DSM_SPAN_GAP = 64 }; /* relayed runs that are at most this many pages apart form a span */
+
 /* Pages to request at every grant whose number modulo `period` is `phase`. */
 struct dsm_planned_run {
   uint64_t region, page, count, write, period, phase;

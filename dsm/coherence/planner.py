@@ -23,7 +23,7 @@ from dsm.coherence.hold import key_of
 from dsm.coherence.streams import close_narrow_gaps
 
 MAX_PERIOD = 8
-#: Maximum number of runs in a plan, apart from relayed ones.
+#: Maximum number of runs in a plan.  As many relayed runs may follow them.
 _MAX_RUNS = 32768
 #: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
 _MAX_REPORTS = 4 * MAX_PERIOD
@@ -42,14 +42,18 @@ _GAP_PAGES = 4
 _GAP_RATIO = 1.5
 #: A run of at least this many pages repeats as a whole even if an earlier step skipped gaps of `_GAP_PAGES`.
 _WHOLE_PAGES = 64
-#: A planned run is relayed once two steps have each lost `_RELAY_PAGES` and 1/`_RELAY_SHARE` of its pages.
+#: Writes are relayed once two steps have each lost `_RELAY_PAGES` and 1/`_RELAY_SHARE` of their pages.
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
-#: The share for scattered writes, which need no plan.  Two nodes then move at most thrice the needed pages.
+#: The share for scattered writes, which need no plan.
 _SCATTERED_RELAY_SHARE = 6
-#: A relayed run includes gaps of up to this many pages.
-_RELAY_GAP_PAGES = 16
-#: Maximum number of relayed runs with the same period and phase.
-_MAX_RELAYED = 8
+#: Both shares include gaps of up to this many pages.
+_DENSE_GAP_PAGES = 16
+#: Sparser writes are relayed only among this many nodes, because each node adds its transfers to the step.
+_MAX_SPARSE_NODES = 4
+#: A *span* is a series of writes with gaps of up to this many pages (`DSM_SPAN_GAP` in C).
+_SPAN_GAP_PAGES = 64
+#: Maximum number of relayed spans with the same period and phase.
+_MAX_SPANS = 8
 #: Added to the key of a page for a read.  Writes come first, because a writable page is also readable.
 _READ = 1 << 96
 #: The distance between the keys of two regions.
@@ -73,7 +77,7 @@ class RunKind(IntEnum):
     SHARED = 1
     #: No request can avoid the faults on the pages, so C does not report them.
     IRREGULAR = 2
-    #: Several nodes write to most pages of a long run in one step.  Each keeps it until it synchronizes.
+    #: Several nodes write to many pages of a span in one step.  Each keeps them until it synchronizes.
     RELAYED = 3
 
 
@@ -184,21 +188,32 @@ class AccessSet:
         writes, reads = self._edges[:first_read], self._edges[first_read:]
         return AccessSet(close_narrow_gaps(writes) + _bridge(reads, _GAP_PAGES, _GAP_RATIO))
 
-    def write_spans(self) -> AccessSet:
-        """Return the writes, with the gaps between them that a relayed run includes."""
-        return AccessSet(_bridge(self._edges[: bisect_left(self._edges, _READ)], _RELAY_GAP_PAGES))
+    def write_spans(self, longest_gap: int = _SPAN_GAP_PAGES) -> AccessSet:
+        """Return the writes, with the short gaps between them."""
+        return AccessSet(_bridge(self._edges[: bisect_left(self._edges, _READ)], longest_gap))
+
+    def spans_touching(self, other: AccessSet) -> AccessSet:
+        """Return the writes of the spans that have a page in `other`."""
+        return self & self.write_spans().runs_touching(other)
+
+    def spans_covered_by(self, other: AccessSet, share: int) -> AccessSet:
+        """Return the writes of each span in which `other` has `_RELAY_PAGES` of them, and 1/`share`."""
+        common = self & other
+        spans = self.write_spans().with_lengths(_RELAY_PAGES).runs_touching(common)
+        return self & AccessSet.of(
+            span for span in spans if common.count_in(span) >= max(_RELAY_PAGES, self.count_in(span) // share)
+        )
 
     def runs_touching(self, other: AccessSet) -> AccessSet:
         """Return the whole runs that have a page in `other`."""
         ends = {bisect_right(self._edges, start) for start in (self & other)._edges[::2]}
         return AccessSet(edge for end in sorted(ends) for edge in self._edges[end - 1 : end + 1])
 
-    def runs_covered_by(self, other: AccessSet, share: int) -> AccessSet:
-        """Return the runs of which `other` has at least `_RELAY_PAGES` pages, and 1/`share` of all."""
-        runs = self.runs_touching(other)
-        return AccessSet.of(
-            run for run in runs if len(other & AccessSet.of([run])) >= max(_RELAY_PAGES, run.pages // share)
-        )
+    def count_in(self, span: Access) -> int:
+        """Return how many pages the set has in a span.  No run may cross the span's ends."""
+        start = _key(span.region, span.page, span.write)
+        edges = self._edges[bisect_left(self._edges, start) : bisect_right(self._edges, start + span.pages)]
+        return sum(edges[1::2]) - sum(edges[::2])
 
     def of_kinds(self, reads: bool, writes: bool) -> AccessSet:
         """Return the reads, the writes, or both."""
@@ -272,6 +287,7 @@ class Planner:
         unused: AccessSet,
         is_overtaken: Sequence[bool] = (False, False),
         taken: AccessSet = _NOTHING,
+        nodes: int = 2,
     ) -> list[Access]:
         """Adjust the plan to what happened in one step.
 
@@ -288,6 +304,8 @@ class Planner:
             Planned pages in `used` then need not have been lost.
         taken
             Among scattered writes, the pages that another node has taken for writing during the step.
+        nodes
+            The number of nodes in the cluster.
 
         Returns
         -------
@@ -297,13 +315,14 @@ class Planner:
         """
         if any(is_overtaken):
             used -= _due(grant, self.plan).with_reads().of_kinds(*is_overtaken) - taken
-        new_relays = self._plan_relays(grant, used, taken)
+        new_relays = self._plan_relays(grant, used, taken, nodes)
         relayed = _NOTHING
         due = sorted((period, phase) for period, phase in self.plan if grant % period == phase)
         for timing in due:
             relayed |= self._relay(grant, timing, used, unused, new_relays)
         planned = _due(grant, self.plan).with_reads()
-        contested = used.with_lengths(1, _CONTESTED_PAGES) & planned
+        # C hides the faults on contested pages, so a second loss could not start their relay.
+        contested = (used.with_lengths(1, _CONTESTED_PAGES) & planned) - self._lost.get(grant, _NOTHING)
         planned |= relayed.with_reads()
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
@@ -350,23 +369,29 @@ class Planner:
             for row in accesses.rows()
         ]
         others = sorted((it for it in runs if it.kind is not RunKind.RELAYED), key=lambda it: not it.write)
-        # Every node must find the lead page in the same run.
-        return others[:_MAX_RUNS] + sorted(it for it in runs if it.kind is RunKind.RELAYED)
+        # Every node must find the lead page in the same span.
+        return others[:_MAX_RUNS] + sorted(it for it in runs if it.kind is RunKind.RELAYED)[:_MAX_RUNS]
 
-    def _plan_relays(self, grant: int, used: AccessSet, taken: AccessSet) -> AccessSet:
-        """Plan and return the long runs that other nodes have also written in this step and a recent one."""
+    def _plan_relays(self, grant: int, used: AccessSet, taken: AccessSet, nodes: int) -> AccessSet:
+        """Plan and return the writes of the spans that have lost pages in this step and a recent one."""
+        used |= _due(grant, self._shared)  # they were lost before, and C hides their faults
         if len(used) < _RELAY_PAGES:
             return _NOTHING
         planned = _due(grant, self.plan, self._shared, self._relayed)
-        written = (planned | used).write_spans().with_lengths(_RELAY_PAGES)
-        lost = written.runs_covered_by(planned & used, _RELAY_SHARE)
-        lost |= written.runs_covered_by(taken & used, _SCATTERED_RELAY_SHARE)
+        written = planned | used
+        dense = written.write_spans(_DENSE_GAP_PAGES).with_lengths(_RELAY_PAGES)
+        lost = dense.spans_covered_by(planned & used, _RELAY_SHARE)
+        lost |= dense.spans_covered_by(taken & used, _SCATTERED_RELAY_SHARE)
+        lost &= written
+        if nodes <= _MAX_SPARSE_NODES:
+            repeated = used.spans_covered_by(planned, 2)  # or the faults may be at random places
+            lost |= written.spans_covered_by(repeated.write_spans(), _RELAY_SHARE)
         self._lost = _recent(self._lost, grant)
         found = _NOTHING
         for earlier, runs in reversed(self._lost.items()):
-            again, period = lost.runs_touching(runs) - found, grant - earlier
+            again, period = lost.spans_touching(runs) - found, grant - earlier
             if period <= MAX_PERIOD:
-                unplanned = again - again.runs_covered_by(planned, _SCATTERED_RELAY_SHARE)
+                unplanned = again - again.spans_covered_by(planned, _SCATTERED_RELAY_SHARE)
                 _add(self.plan, (period, grant % period), unplanned)
             found |= again
         self._lost[grant] = lost
@@ -379,14 +404,14 @@ class Planner:
         relayed = self._relayed.get(timing, _NOTHING)
         if not relayed and not new:
             return relayed
-        kept = relayed & (relayed - unused).write_spans()
+        kept = relayed & (relayed - unused).write_spans(_GAP_PAGES)
         # After a large change, the nodes may write to separate parts, and need not wait for each other.
         relayed = kept if len(relayed - kept) <= len(relayed) // _RELAY_SHARE else _NOTHING
         planned = self.plan[timing] | self._shared.get(timing, _NOTHING) | relayed
-        relayed = (planned | used).write_spans().runs_touching(relayed)
-        relayed |= new.runs_covered_by(planned, _SCATTERED_RELAY_SHARE)
-        longest = sorted(relayed, key=lambda run: run.pages)[-_MAX_RELAYED:]
-        relayed = self._relayed[timing] = AccessSet.of(run for run in longest if run.pages >= _RELAY_PAGES)
+        relayed = (planned | used).spans_touching(relayed)
+        relayed |= new.spans_covered_by(planned, _SCATTERED_RELAY_SHARE)
+        spans = sorted(relayed.write_spans().with_lengths(_RELAY_PAGES), key=lambda span: span.pages)
+        relayed = self._relayed[timing] = relayed.write_spans(_GAP_PAGES) & AccessSet.of(spans[-_MAX_SPANS:])
         if not relayed:
             return relayed
         # A node that goes first lacks no pages, so the period may seem longer than it is.

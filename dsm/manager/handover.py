@@ -160,7 +160,7 @@ class Handover:
                 "loan_bytes": LOAN_MIN_BYTES,
             },
         )
-        self.plans = PlanTable(self.native, self._note, self._taken)
+        self.plans = PlanTable(self.native, self._note, self._taken, lambda: len(engine.nodes))
         self._records = memoryview(ffi.buffer(self.native.records))
         self.regions: dict[int, Reservations] = {}
         #: How often Python has given advice, plus the number of messages that the engine has adopted.

@@ -52,6 +52,8 @@ class PlanTable:
         Sets or clears a bit in the notes of pages: ``note(region, page, count, bit, on)``.
     taken
         Returns the runs that other nodes have taken for writing in this step: ``taken(region, page, count)``.
+    count_nodes
+        Returns the number of nodes in the cluster.
     """
 
     def __init__(
@@ -59,6 +61,7 @@ class PlanTable:
         path: Any,
         note: Callable[[int, int, int, int, bool], None],
         taken: Callable[[int, int, int], list[tuple[int, int]]],
+        count_nodes: Callable[[], int],
     ) -> None:
         #: The `struct dsm_plans`.
         self.native = ffi.new(
@@ -67,6 +70,7 @@ class PlanTable:
         )
         self._note = note
         self._taken = taken
+        self._count_nodes = count_nodes
         self._findings = memoryview(ffi.buffer(self.native.findings))
         self._postponed = memoryview(ffi.buffer(self.native.postponed))
         #: Position in C's table -> its object, the object's planner, and the memory of its runs.
@@ -95,13 +99,16 @@ class PlanTable:
         entry = self._entries.get(plan.object % len(native.plans))
         planner = entry[1] if entry and entry[0] == plan.object else Planner()
         before = planner.parts()
-        contested = []
+        contested, nodes = [], self._count_nodes()
         # These steps all ran with the old plan, so they cannot have lost the runs that are added now.
         for grant, earlier in self._take_postponed().items():
-            contested += planner.learn(grant, earlier - planner.added(before, grant), AccessSet())
+            contested += planner.learn(
+                grant, earlier - planner.added(before, grant), AccessSet(), nodes=nodes
+            )
         if used or unused:
             used -= planner.added(before, plan.grant)
-            contested += planner.learn(plan.grant, used, unused, native.is_overtaken, self._taken_among(used))
+            taken = self._taken_among(used)
+            contested += planner.learn(plan.grant, used, unused, native.is_overtaken, taken, nodes)
         for access in contested[-_MAX_CONTESTED:]:
             self._contest(access)
         groups = list(used.bridged().with_lengths(_LONG_RUN))

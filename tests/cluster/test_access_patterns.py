@@ -38,6 +38,11 @@ def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, first_s
     check(cluster, Program((292, 2048), writes, reads, consistency, 0, first_steps))
 
 
+@pytest.mark.parametrize("width", [5000, 6500])
+def test_a_relay_of_columns_leaves_the_pages_between_their_borders(cluster, width):
+    check(cluster, Program((120, width), "columns", "columns", "sequential", 0))
+
+
 def check(cluster, program):
     sums, received = zip(*cluster.all(run, program, timeout=120), strict=True)
     expected, needed = expect(program, len(sums))

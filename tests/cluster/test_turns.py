@@ -72,7 +72,7 @@ def smooth_columns(node, width):
     return old[::100, low:high].copy(), np.diff(faults)
 
 
-@pytest.mark.parametrize(("nodes", "width"), [(2, 3000), (2, 4000), (3, 3000)])
+@pytest.mark.parametrize(("nodes", "width"), [(2, 3000), (2, 4000), (3, 3000), (2, 12000), (3, 8000)])
 def test_a_stencil_that_is_divided_by_columns_is_relayed(nodes, width):
     with Cluster(nodes=nodes, direct_copy=False) as cluster:
         parts, faults = zip(*cluster.all(smooth_columns, width, timeout=90), strict=True)

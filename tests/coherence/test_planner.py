@@ -226,8 +226,8 @@ def test_a_relay_ends_when_the_node_uses_only_its_own_half():
 def test_a_relayed_run_grows_by_the_writes_next_to_it():
     planner = Planner()
     lose(planner, SCATTERED, 2)
-    planner.learn(5, writes(405, 2) | writes(900, 2), NOTHING)
-    assert list(planned(planner, 0, RunKind.RELAYED)) == list(writes(0, 407))
+    planner.learn(5, writes(404, 2) | writes(450, 2) | writes(900, 2), NOTHING)
+    assert planned(planner, 0, RunKind.RELAYED) == writes(0, 406) | writes(450, 2)
 
 
 def test_losses_of_single_pages_relay_their_run():
@@ -262,7 +262,42 @@ def test_scattered_writes_that_other_nodes_take_are_relayed_at_once(period, take
     )
     for grant in 1, 1 + period:
         planner.learn(grant, used, NOTHING, taken=taken)
-    assert list(planned(planner, 1 + 2 * period, RunKind.RELAYED)) == list(writes(0, 3995)) * is_relayed
+    assert list(planned(planner, 1 + 2 * period, RunKind.RELAYED)) == list(used) * is_relayed
+
+
+def columns(pages, rows=100, first=0):
+    """Return some pages of each row, for rows of 40 pages."""
+    return AccessSet.of(Access(1, 40 * row, pages, True) for row in range(first, first + rows))
+
+
+def plan_columns():
+    planner = Planner()
+    run(planner, lambda grant: columns(20), range(1, 3))
+    return planner
+
+
+@pytest.mark.parametrize(("nodes", "is_relayed"), [(2, True), (4, True), (5, False)])
+def test_few_nodes_relay_their_columns_of_long_rows_without_the_gaps(nodes, is_relayed):
+    planner = plan_columns()
+    for grant in 3, 4:
+        planner.learn(grant, columns(1), NOTHING, nodes=nodes)
+    assert list(planned(planner, 0, RunKind.RELAYED)) == list(columns(20)) * is_relayed
+
+
+def test_small_losses_add_up_although_c_hides_their_later_faults():
+    planner = plan_columns()
+    for grant, first_row in (3, 0), (4, 20), (5, 20):
+        planner.learn(grant, columns(1, 20, first_row), NOTHING)
+    assert planned(planner, 0, RunKind.RELAYED) == columns(20)
+    assert not planned(planner, 0, RunKind.SHARED)
+
+
+def test_losses_among_many_unplanned_writes_relay_nothing():
+    planner = plan_columns()
+    for grant in range(3, 9):
+        strays = AccessSet.of(Access(1, 40 * row + 21 + 3 * (grant - 3), 3, True) for row in range(100))
+        planner.learn(grant, columns(1) | strays, NOTHING)
+    assert not planned(planner, 0, RunKind.RELAYED)
 
 
 @pytest.mark.parametrize(("is_overtaken", "is_relayed"), [((True, False), True), ((False, True), False)])

@@ -496,6 +496,22 @@ def test_nodes_that_each_have_one_relayed_run_do_not_wait_for_each_other(pair):
     assert has_run(pair.root)
 
 
+def test_relayed_runs_move_together_and_leave_their_gaps(pair):
+    for page in range(8):
+        assert pair.child.access(page, True)
+    for node in pair.nodes:
+        node.plans.deferral_ns = 128 * RELAY_NS
+        node.plan(*[(page, True, 1, 0, RunKind.RELAYED) for page in (0, 7)])
+    pair.barrier()
+    for first, second in [(pair.child, pair.root), (pair.root, pair.child)] * 3:
+        assert all(first.states[page] == State.EXCLUSIVE for page in (0, LEAD_PAGE, 7))
+        first.arrive()
+        assert all(second.states[page] == State.EXCLUSIVE for page in (0, LEAD_PAGE, 7))
+        second.arrive()
+        pair.proceed()
+    assert all(pair.child.states[page] == State.EXCLUSIVE for page in (1, 2, 3, 5, 6))
+
+
 def test_a_node_keeps_a_relayed_run_while_python_reads_its_report(pair):
     start_relay(pair, *[pair.root] * 8)
     pair.root.arrive()
