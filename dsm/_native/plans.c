@@ -31,7 +31,7 @@
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
 #define POSTPONED_PAGES 7  /* more missing pages may form a group (plans.py), so they are reported immediately */
 #define REPORT_INTERVAL 4  /* grants between the reports of postponed findings */
-/* A node keeps relayed runs for `deferral_ns` per KEPT_BYTES, about five times as long as their transfer takes. */
+/* A node keeps its spans for `deferral_ns` per KEPT_BYTES, about five times as long as moving them whole takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
 
@@ -87,7 +87,7 @@ static uint64_t lead_page_of(const region_t *region, const message_t *span) {
   }
 }
 
-/* Join the next step's relayed runs into spans.  Returns whether these have gaps. */
+/* Join the next step's relayed runs into spans.  Returns true if any span has a gap. */
 static bool find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
   struct dsm_short *path = plans->path;
   message_t *span = NULL;
@@ -107,7 +107,7 @@ static bool find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
 
 /* Defer other nodes' requests for the next step's spans until this node's next call (serving.c).
  * These requests may arrive before the step begins, while Python reads a report. */
-static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
+static void keep_spans(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
   const struct dsm_plan *plan = place_of(plans, object);
   struct dsm_short *path = plans->path;
@@ -122,8 +122,8 @@ static void keep_relayed_runs(struct dsm_plans *plans, uint64_t now) {
     if (span->count <= 2 * lead_count) continue;
     lead_count = span->count;
     path->lead = (message_t){.region = region->number, .page = lead_page_of(region, span), .flags = PLANNED | WRITE};
-    /* If the only other node has the lead page, all requests can wait there, which saves a round trip.  But they would
-     * miss a lead page in a gap. */
+    /* If the only other node has the lead page, all requests can wait there, which saves a round trip.  If the spans
+     * have gaps, the lead page may lie in one, and needs its own request. */
     plans->needs_lead = has_gaps || !region->has_two_nodes || permits(region->states[path->lead.page], false);
   }
   path->relay_ns = plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
@@ -327,7 +327,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
     if (is_probe_due(run, plan->grant)) run->probes |= DSM_PROBE_PIECES;
     if (!due_region(plans, run)) continue;
     plans->is_urgent |= plan->grant < run->urgent_until;
-    plans->due_runs += is_fetched(plans, run);
+    plans->due_runs += is_fetched(plans, run) && run->kind != DSM_RUN_RELAYED; /* threads may read meanwhile */
   }
   plans->next_run = plans->finding_count = plans->attempts = 0;
   plans->next_page = 0;
@@ -435,7 +435,7 @@ void dsm_plans_resume(struct dsm_plans *plans) {
 
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   while (!plans->report && plans->begun_count < plans->grant_count) {
-    keep_relayed_runs(plans, now);
+    keep_spans(plans, now);
     plans->path->stamp = 0;
     if (plans->current) {
       end_step(plans);

@@ -106,7 +106,7 @@ struct dsm_plans {
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
-  uint32_t due_runs;        /* that the step requests */
+  uint32_t due_runs;        /* that the step requests, apart from relayed ones */
   bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
   uint8_t stamp;            /* identifies the step in `taken`; from 1 to 255 */
   bool needs_lead;          /* the node must own the lead page before it requests relayed runs */

@@ -133,8 +133,8 @@ static inline bool transition(const struct dsm_short *path, region_t *region, ui
 }
 
 static inline bool is_relayed(const struct dsm_short *path, const message_t *pages) {
-  for (const message_t *run = path->relayed; run < path->relayed + path->relayed_count; run++) {
-    if (overlap(run, pages)) return true;
+  for (const message_t *span = path->relayed; span < path->relayed + path->relayed_count; span++) {
+    if (overlap(span, pages)) return true;
   }
   return false;
 }

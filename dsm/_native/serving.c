@@ -231,9 +231,9 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
   return false;
 }
 
-/* True if the request is for a relayed run, and this node has the lead page.  The node does not defer requests for its
+/* True if the request is for a relayed span, and this node has the lead page.  The node does not defer requests for its
  * read-only copies, because its own upgrade would wait behind them. */
-static bool keeps_run(const struct dsm_short *path, const region_t *region, const message_t *request) {
+static bool keeps_span(const struct dsm_short *path, const region_t *region, const message_t *request) {
   return is_relayed(path, request) && has_lead(path) && !memchr(region->states + request->page, SHARED, request->count);
 }
 
@@ -243,7 +243,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   /* A child that arrives first may already name the round after this node's next one. */
   bool is_early = is_for_next_round(path, request) || request->value == path->next_round + 1;
   uint64_t until = request->value == STANDING ? path->stand_until : is_early * path->defer_until;
-  if (path->now < path->relay_until && keeps_run(path, region, request)) until = MAX(until, path->relay_until);
+  if (path->now < path->relay_until && keeps_span(path, region, request)) until = MAX(until, path->relay_until);
   path->was_asked_early |= is_for_next_round(path, request);
   if (path->now >= until) return false;
   for (uint64_t page = request->page; page < request->page + request->count; page++) {

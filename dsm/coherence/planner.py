@@ -23,7 +23,7 @@ from dsm.coherence.hold import key_of
 from dsm.coherence.streams import close_narrow_gaps
 
 MAX_PERIOD = 8
-#: Maximum number of runs in a plan.  As many relayed runs may follow them.
+#: Maximum number of runs in a plan, apart from relayed ones.
 _MAX_RUNS = 32768
 #: After this many reports without a calm period, the planner pauses.  Each pause doubles the last one.
 _MAX_REPORTS = 4 * MAX_PERIOD
@@ -36,7 +36,7 @@ _MAX_MISSES = 6
 _MAX_SINGLES = 4
 #: Pages that went unused get another chance after this many grants.
 _MEMORY_GRANTS = 1024
-#: A plan reads gaps of up to this many pages too, because one long run costs less than two short ones.
+#: Reads and relayed runs include gaps of up to this many pages: one long run costs less than two short ones.
 _GAP_PAGES = 4
 #: Such a gap is at most this many times as long as the next run, which limits the wasted bytes.
 _GAP_RATIO = 1.5
@@ -50,6 +50,8 @@ _SCATTERED_RELAY_SHARE = 6
 _DENSE_GAP_PAGES = 16
 #: Sparser writes are relayed only among this many nodes, because each node adds its transfers to the step.
 _MAX_SPARSE_NODES = 4
+#: One in this many of their faults must be on planned pages, which excludes random writes.
+_REPEATED_SHARE = 2
 #: A *span* is a series of writes with gaps of up to this many pages (`DSM_SPAN_GAP` in C).
 _SPAN_GAP_PAGES = 64
 #: Maximum number of relayed spans with the same period and phase.
@@ -196,10 +198,10 @@ class AccessSet:
         """Return the writes of the spans that have a page in `other`."""
         return self & self.write_spans().runs_touching(other)
 
-    def spans_covered_by(self, other: AccessSet, share: int) -> AccessSet:
-        """Return the writes of each span in which `other` has `_RELAY_PAGES` of them, and 1/`share`."""
+    def spans_covered_by(self, other: AccessSet, share: int, longest_gap: int = _SPAN_GAP_PAGES) -> AccessSet:
+        """Return the writes of each span where `other` covers `_RELAY_PAGES` pages and 1/`share` of them."""
         common = self & other
-        spans = self.write_spans().with_lengths(_RELAY_PAGES).runs_touching(common)
+        spans = self.write_spans(longest_gap).with_lengths(_RELAY_PAGES).runs_touching(common)
         return self & AccessSet.of(
             span for span in spans if common.count_in(span) >= max(_RELAY_PAGES, self.count_in(span) // share)
         )
@@ -321,8 +323,9 @@ class Planner:
         for timing in due:
             relayed |= self._relay(grant, timing, used, unused, new_relays)
         planned = _due(grant, self.plan).with_reads()
-        # C hides the faults on contested pages, so a second loss could not start their relay.
-        contested = (used.with_lengths(1, _CONTESTED_PAGES) & planned) - self._lost.get(grant, _NOTHING)
+        # C hides the faults on contested pages, so those that a second loss would relay must wait for it.
+        lost_once = self._lost.get(grant, _NOTHING) - new_relays
+        contested = (used.with_lengths(1, _CONTESTED_PAGES) & planned) - lost_once
         planned |= relayed.with_reads()
         if grant >= self._forget_at:
             self._rejected, self._forget_at = {}, grant + _MEMORY_GRANTS
@@ -370,21 +373,22 @@ class Planner:
         ]
         others = sorted((it for it in runs if it.kind is not RunKind.RELAYED), key=lambda it: not it.write)
         # Every node must find the lead page in the same span.
-        return others[:_MAX_RUNS] + sorted(it for it in runs if it.kind is RunKind.RELAYED)[:_MAX_RUNS]
+        return others[:_MAX_RUNS] + sorted(it for it in runs if it.kind is RunKind.RELAYED)
 
     def _plan_relays(self, grant: int, used: AccessSet, taken: AccessSet, nodes: int) -> AccessSet:
         """Plan and return the writes of the spans that have lost pages in this step and a recent one."""
-        used |= _due(grant, self._shared)  # they were lost before, and C hides their faults
+        # Shared runs near the new faults count too, because C hides their faults.
+        used = (used | _due(grant, self._shared)).spans_touching(used)
         if len(used) < _RELAY_PAGES:
             return _NOTHING
         planned = _due(grant, self.plan, self._shared, self._relayed)
         written = planned | used
         dense = written.write_spans(_DENSE_GAP_PAGES).with_lengths(_RELAY_PAGES)
-        lost = dense.spans_covered_by(planned & used, _RELAY_SHARE)
-        lost |= dense.spans_covered_by(taken & used, _SCATTERED_RELAY_SHARE)
+        lost = dense.spans_covered_by(planned & used, _RELAY_SHARE, longest_gap=0)
+        lost |= dense.spans_covered_by(taken & used, _SCATTERED_RELAY_SHARE, longest_gap=0)
         lost &= written
         if nodes <= _MAX_SPARSE_NODES:
-            repeated = used.spans_covered_by(planned, 2)  # or the faults may be at random places
+            repeated = used.spans_covered_by(planned, _REPEATED_SHARE)
             lost |= written.spans_covered_by(repeated.write_spans(), _RELAY_SHARE)
         self._lost = _recent(self._lost, grant)
         found = _NOTHING

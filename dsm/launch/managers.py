@@ -134,7 +134,7 @@ class LaunchedManager(ChildProcess):
         with contextlib.suppress(BrokenPipeError):  # the manager has exited
             os.write(self._guard_fd, f"{line}\n".encode())
 
-    def join(self, address: str) -> None:
+    def send_join_address(self, address: str) -> None:
         """Tell a manager that was started with ``--join-later`` where the first node listens."""
         self._tell(address)
 
@@ -240,7 +240,7 @@ class ManagerGroup:
         return [f"node {number}" for number, manager in enumerate(expected) if not manager.socket]
 
     def start_first(self) -> None:
-        """Start node 0.  The other managers import their modules meanwhile, which is most of their start."""
+        """Start all managers.  All but node 0 import their modules, and then wait for its address."""
         has_started = self.start_one(["--listen", _LOCAL])
         while has_started and len(self._managers) < self._nodes:
             has_started = self._start(["--listen", _LOCAL, "--join-later"])
@@ -249,7 +249,7 @@ class ManagerGroup:
         """Let the other nodes join node 0, which must be ready."""
         self._may_join = True
         for manager in self._managers[1:]:
-            manager.join(self._managers[0].listen)
+            manager.send_join_address(self._managers[0].listen)
 
     def start_one(self, options: Sequence[str], environment: Mapping[str, str] | None = None) -> bool:
         """Start this host's first node, after a private etcd if it needs one; return False on failure.

@@ -51,7 +51,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
         "--listen", metavar="HOST:PORT", help="accept other nodes at this address (port 0: any free port)"
     )
     parser.add_argument("--join", metavar="HOST:PORT", help="join the cluster of the node at this address")
-    parser.add_argument("--join-later", action="store_true", help="read that address from --guard-fd")
+    parser.add_argument("--join-later", action="store_true", help="read the value of --join from --guard-fd")
     parser.add_argument("--ranks", type=int, default=0, help="number of ranks of the job")
     parser.add_argument("--ready-fd", type=int, help="write one line of JSON to this descriptor when ready")
     parser.add_argument("--guard-fd", type=int, help="end the job when the launcher closes this pipe")

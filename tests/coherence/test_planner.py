@@ -292,6 +292,25 @@ def test_small_losses_add_up_although_c_hides_their_later_faults():
     assert not planned(planner, 0, RunKind.SHARED)
 
 
+def test_shared_pages_alone_start_no_relay():
+    planner = plan_columns()
+    planner.learn(3, columns(1, 20), NOTHING)
+    planner.learn(40, columns(1, 20, 20), NOTHING)
+    planner.learn(80, columns(1, 20, 20), NOTHING, nodes=5)
+    assert len(planned(planner, 0, RunKind.SHARED)) == 40
+    for grant in 120, 121:
+        planner.learn(grant, reads(9000, 50), NOTHING)
+    assert not planned(planner, 0, RunKind.RELAYED)
+
+
+def test_private_writes_nearby_do_not_prevent_a_relay():
+    planner = Planner()
+    run(planner, lambda grant: writes(0, 64) | writes(94, 1000), range(1, 3))
+    for grant in 3, 4:
+        planner.learn(grant, writes(0, 64), NOTHING)
+    assert not writes(0, 64) - planned(planner, 0, RunKind.RELAYED)
+
+
 def test_losses_among_many_unplanned_writes_relay_nothing():
     planner = plan_columns()
     for grant in range(3, 9):
