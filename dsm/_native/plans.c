@@ -34,6 +34,8 @@
 /* A node keeps its spans for `deferral_ns` per KEPT_BYTES, about five times as long as moving them whole takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
+/* Each run of sparse spans counts as this much.  Other nodes then wait about as long as their faults would take. */
+#define SPARSE_RUN_BYTES 65536
 
 _Static_assert((REPORT_INTERVAL - 1) * POSTPONED_PAGES <= LENGTH(((struct dsm_plans *)0)->postponed),
                "the findings between two reports must fit");
@@ -87,22 +89,27 @@ static uint64_t lead_page_of(const region_t *region, const message_t *span) {
   }
 }
 
-/* Join the next step's relayed runs into spans.  Returns true if any span has a gap. */
-static bool find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
+struct span_counts {
+  uint64_t runs, gap_pages;
+};
+
+/* Join the next step's relayed runs into spans. */
+static struct span_counts find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
   struct dsm_short *path = plans->path;
   message_t *span = NULL;
-  bool has_gaps = false;
+  struct span_counts counts = {0};
   for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (run->kind != DSM_RUN_RELAYED || !run->count || !dsm_due_region(plans, run, plan->grant + 1)) continue;
     if (span && span->region == run->region && run->page - span->page <= span->count + DSM_SPAN_GAP) {
-      has_gaps |= run->page - span->page > span->count;
+      counts.gap_pages += MAX(run->page - span->page, span->count) - span->count;
       span->count = (uint32_t)MAX(span->count, run->page + run->count - span->page);
     } else if (path->relayed_count < LENGTH(path->relayed)) {
       span = &path->relayed[path->relayed_count++];
       *span = (message_t){.region = (uint32_t)run->region, .page = run->page, .count = (uint32_t)run->count};
     }
+    counts.runs++;
   }
-  return has_gaps;
+  return counts;
 }
 
 /* Defer other nodes' requests for the next step's spans until this node's next call (serving.c).
@@ -111,12 +118,13 @@ static void keep_spans(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
   const struct dsm_plan *plan = place_of(plans, object);
   struct dsm_short *path = plans->path;
-  uint64_t bytes = 0, lead_count = 0;
+  uint64_t pages = 0, bytes = 0, lead_count = 0;
   path->relayed_count = 0;
   if (plan->object != object) return;
-  bool has_gaps = find_spans(plans, plan);
+  const struct span_counts counts = find_spans(plans, plan);
   for (const message_t *span = path->relayed; span < path->relayed + path->relayed_count; span++) {
     const region_t *region = find_region(path, span->region);
+    pages += span->count;
     bytes += (uint64_t)span->count * region->page_size;
     /* The spans' lengths differ between nodes, so a later span wins only if it is more than twice as long. */
     if (span->count <= 2 * lead_count) continue;
@@ -124,17 +132,21 @@ static void keep_spans(struct dsm_plans *plans, uint64_t now) {
     path->lead = (message_t){.region = region->number, .page = lead_page_of(region, span), .flags = PLANNED | WRITE};
     /* If the only other node has the lead page, all requests can wait there, which saves a round trip.  If the spans
      * have gaps, the lead page may lie in one, and needs its own request. */
-    plans->needs_lead = has_gaps || !region->has_two_nodes || permits(region->states[path->lead.page], false);
+    plans->needs_lead = counts.gap_pages || !region->has_two_nodes || permits(region->states[path->lead.page], false);
   }
+  plans->is_sparse = counts.gap_pages > pages / 4;
+  if (plans->is_sparse) bytes = MIN(bytes, counts.runs * SPARSE_RUN_BYTES);
   path->relay_ns = plans->deferral_ns * MIN(bytes, MOST_KEPT_BYTES) / KEPT_BYTES;
   path->relay_until = now + path->relay_ns;
 }
 
 /* After all relayed runs were requested, a write fault on them shows that another node has taken them too soon.  Start
- * again with the first of these runs, which the planner puts last. */
+ * again with the first of these runs, which the planner puts last.  Sparse spans are left to faults once the lead
+ * page is gone, because the step is then long enough to gain from running on all nodes. */
 static void rewind_relay(struct dsm_plans *plans) {
   const struct dsm_plan *plan = plans->current;
   if (plans->next_run < plan->run_count || plans->attempts >= MOST_ATTEMPTS) return;
+  if (plans->is_sparse && !has_lead(plans->path)) return;
   plans->attempts++;
   plans->needs_lead = true;
   while (plans->next_run && plan->runs[plans->next_run - 1].kind == DSM_RUN_RELAYED) plans->next_run--;

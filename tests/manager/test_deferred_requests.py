@@ -496,13 +496,27 @@ def test_nodes_that_each_have_one_relayed_run_do_not_wait_for_each_other(pair):
     assert has_run(pair.root)
 
 
-def test_relayed_runs_move_together_and_leave_their_gaps(pair):
+def start_sparse_relay(pair):
+    """Give the child eight pages, and begin a step in which both nodes relay the first and the last."""
     for page in range(8):
         assert pair.child.access(page, True)
     for node in pair.nodes:
         node.plans.deferral_ns = 128 * RELAY_NS
         node.plan(*[(page, True, 1, 0, RunKind.RELAYED) for page in (0, 7)])
     pair.barrier()
+
+
+def test_after_one_turn_each_the_pages_of_a_sparse_relay_move_singly(pair):
+    start_sparse_relay(pair)
+    pair.settle(RELAY_NS)
+    assert not pair.child.access(0, True)
+    pair.settle(RELAY_NS)
+    assert pair.child.states[0] == pair.root.states[7] == State.EXCLUSIVE
+    assert pair.root.access(0, True)
+
+
+def test_relayed_runs_move_together_and_leave_their_gaps(pair):
+    start_sparse_relay(pair)
     for first, second in [(pair.child, pair.root), (pair.root, pair.child)] * 3:
         assert all(first.states[page] == State.EXCLUSIVE for page in (0, LEAD_PAGE, 7))
         first.arrive()
