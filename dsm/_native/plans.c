@@ -34,7 +34,7 @@
 /* A node keeps its spans for `deferral_ns` per KEPT_BYTES, about five times as long as moving them whole takes. */
 #define KEPT_BYTES (UINT64_C(4) << 20)
 #define MOST_KEPT_BYTES (25 * KEPT_BYTES)
-/* Each run of sparse spans counts as this much.  Other nodes then wait about as long as their faults would take. */
+/* In sparse spans, a run counts as this many bytes, so other nodes wait about as long as their faults would take. */
 #define SPARSE_RUN_BYTES 65536
 
 _Static_assert((REPORT_INTERVAL - 1) * POSTPONED_PAGES <= LENGTH(((struct dsm_plans *)0)->postponed),

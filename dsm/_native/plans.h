@@ -110,7 +110,7 @@ struct dsm_plans {
   bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
   uint8_t stamp;            /* identifies the step in `taken`; from 1 to 255 */
   bool needs_lead;          /* the node must own the lead page before it requests relayed runs */
-  bool is_sparse;           /* over a quarter of the relayed spans are gaps */
+  bool is_sparse;           /* over a quarter of the pages in the relayed spans are gaps */
   uint32_t attempts;        /* to get the relayed runs in this step */
   uint32_t next_run;        /* the first run, and the first page in it, that have not been requested */
   uint64_t next_page;

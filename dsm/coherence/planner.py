@@ -46,11 +46,11 @@ _WHOLE_PAGES = 64
 _RELAY_PAGES, _RELAY_SHARE = 32, 4
 #: The share for scattered writes, which need no plan.
 _SCATTERED_RELAY_SHARE = 6
-#: Both shares include gaps of up to this many pages.
+#: For both shares, gaps of up to this many pages count as written.
 _DENSE_GAP_PAGES = 16
-#: Sparser writes are relayed only among this many nodes, because each node adds its transfers to the step.
+#: Smaller shares start a relay only among this many nodes, because each node adds its transfers to the step.
 _MAX_SPARSE_NODES = 4
-#: One in this many of their faults must be on planned pages, which excludes random writes.
+#: At least 1/`_REPEATED_SHARE` of the faults must then be on planned pages, which excludes random writes.
 _REPEATED_SHARE = 2
 #: A *span* is a series of writes with gaps of up to this many pages (`DSM_SPAN_GAP` in C).
 _SPAN_GAP_PAGES = 64
@@ -214,8 +214,8 @@ class AccessSet:
     def count_in(self, span: Access) -> int:
         """Return how many pages the set has in a span.  No run may cross the span's ends."""
         start = _key(span.region, span.page, span.write)
-        edges = self._edges[bisect_left(self._edges, start) : bisect_right(self._edges, start + span.pages)]
-        return sum(edges[1::2]) - sum(edges[::2])
+        first, end = bisect_left(self._edges, start), bisect_right(self._edges, start + span.pages)
+        return len(AccessSet(self._edges[first:end]))
 
     def of_kinds(self, reads: bool, writes: bool) -> AccessSet:
         """Return the reads, the writes, or both."""
@@ -323,7 +323,7 @@ class Planner:
         for timing in due:
             relayed |= self._relay(grant, timing, used, unused, new_relays)
         planned = _due(grant, self.plan).with_reads()
-        # C hides the faults on contested pages, so those that a second loss would relay must wait for it.
+        # A relay needs a second loss, which C would hide if these pages counted as contested.
         lost_once = self._lost.get(grant, _NOTHING) - new_relays
         contested = (used.with_lengths(1, _CONTESTED_PAGES) & planned) - lost_once
         planned |= relayed.with_reads()
@@ -383,7 +383,7 @@ class Planner:
             return _NOTHING
         planned = _due(grant, self.plan, self._shared, self._relayed)
         written = planned | used
-        dense = written.write_spans(_DENSE_GAP_PAGES).with_lengths(_RELAY_PAGES)
+        dense = written.write_spans(_DENSE_GAP_PAGES)
         lost = dense.spans_covered_by(planned & used, _RELAY_SHARE, longest_gap=0)
         lost |= dense.spans_covered_by(taken & used, _SCATTERED_RELAY_SHARE, longest_gap=0)
         lost &= written
