@@ -98,10 +98,12 @@ TURN_WAIT_MAX_NS = 2_000_000_000
 UNAPPLIED_MAX_NS = 50_000_000
 
 #: After a grant, a thread waits for the pages of a prefetch plan until none has arrived for this long.
+#: Each 256 runs that are not relayed add the same time again.
 PLAN_TIMEOUT_NS = 3_000_000
 #: A node defers an early request for at most this long after its threads have last arrived at a barrier.
 #: A thread also waits this long for the next page that it has announced.
-#: A node keeps relayed runs for this long per 4 MiB after their arrival, and at most 25 times as long.
+#: A node keeps relayed spans for this long per 4 MiB after their arrival, and at most 25 times as long.
+#: In sparse spans, a run counts as at most 64 KiB.
 PLAN_DEFERRAL_NS = 20_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.

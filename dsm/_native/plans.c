@@ -106,6 +106,8 @@ static struct span_counts find_spans(struct dsm_plans *plans, const struct dsm_p
     } else if (path->relayed_count < LENGTH(path->relayed)) {
       span = &path->relayed[path->relayed_count++];
       *span = (message_t){.region = (uint32_t)run->region, .page = run->page, .count = (uint32_t)run->count};
+    } else {
+      break;
     }
     counts.runs++;
   }
@@ -314,7 +316,7 @@ static void end_step(struct dsm_plans *plans) {
 
 /* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
 static uint64_t timeout_of(const struct dsm_plans *plans) {
-  return plans->timeout_ns * (1 + plans->due_runs / MANY_RUNS);
+  return plans->timeout_ns * (1 + plans->awaited_runs / MANY_RUNS);
 }
 
 /* A probe of a short run costs as much as its transfer, so its interval grows with its period. */
@@ -334,17 +336,19 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
   plans->path->stamp = plans->stamp = plans->stamp % UINT8_MAX + 1;
-  plans->due_runs = 0;
+  plans->due_runs = plans->awaited_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (is_probe_due(run, plan->grant)) run->probes |= DSM_PROBE_PIECES;
     if (!due_region(plans, run)) continue;
     plans->is_urgent |= plan->grant < run->urgent_until;
-    plans->due_runs += is_fetched(plans, run) && run->kind != DSM_RUN_RELAYED; /* threads may read meanwhile */
+    if (!is_fetched(plans, run)) continue;
+    plans->due_runs++;
+    plans->awaited_runs += run->kind != DSM_RUN_RELAYED; /* threads can read while relayed runs are still missing */
   }
   plans->next_run = plans->finding_count = plans->attempts = 0;
   plans->next_page = 0;
   plans->is_overtaken[false] = plans->is_overtaken[true] = false;
-  plans->is_urgent |= plans->due_runs >= MANY_RUNS;
+  plans->is_urgent |= plans->awaited_runs >= MANY_RUNS;
   if (is_first) plans->deadline = now + timeout_of(plans); /* later grants must not prolong the wait */
 }
 
@@ -434,7 +438,7 @@ bool dsm_plans_skip(struct dsm_plans *plans, uint32_t object) {
   if (plans->finding_count || plans->postponed_count) return false;
   plan->grant++;
   plans->current = plan;
-  plans->due_runs = 0;
+  plans->due_runs = plans->awaited_runs = 0;
   return true;
 }
 

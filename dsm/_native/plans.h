@@ -101,12 +101,13 @@ struct dsm_announcement {
 /* Starts as zeros. */
 struct dsm_plans {
   struct dsm_short *path;
-  uint64_t timeout_ns;      /* threads wait at most this long for the next planned page */
+  uint64_t timeout_ns;      /* threads wait this long for the next planned page; see timeout_of */
   uint64_t deferral_ns;     /* an early request waits at most this long at its holder; also scales `relay_until` */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
   struct dsm_plan *report;  /* the plan whose findings Python must read, and then clear this */
   bool is_urgent;           /* a plan that has begun has an urgent run */
-  uint32_t due_runs;        /* that the step requests, apart from relayed ones */
+  uint32_t due_runs;        /* that the step requests */
+  uint32_t awaited_runs;    /* those of them that are not relayed */
   bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
   uint8_t stamp;            /* identifies the step in `taken`; from 1 to 255 */
   bool needs_lead;          /* the node must own the lead page before it requests relayed runs */

@@ -198,6 +198,20 @@ def test_a_step_that_lacks_many_pages_is_reported_at_once():
     assert lack(Reader(), PAGES, steps=2) == [1, 2]
 
 
+@pytest.mark.parametrize("kind", [lib.DSM_RUN_PLANNED, lib.DSM_RUN_RELAYED], ids=["planned", "relayed"])
+@pytest.mark.parametrize(("pages", "is_reported"), [(4, False), (5, True)])
+def test_a_plan_of_256_runs_tolerates_four_wrong_pages(kind, pages, is_reported):
+    node = Reader()
+    run = {"region": 1, "page": PAGES - 1, "count": 1, "period": 1, "kind": kind}
+    runs = ffi.new("struct dsm_planned_run[]", [run] * 256)
+    plan = node.plans.plans[OBJECT]
+    plan.runs, plan.run_count = runs, len(runs)
+    node.grant()
+    lib.dsm_plans_found(node.plans, lib.DSM_FOUND_UNUSED, 1, 0, pages, False)
+    node.grant()
+    assert bool(node.plans.report) == is_reported
+
+
 def test_the_grant_of_another_object_causes_a_report():
     assert lack(Reader(), 2, steps=2, objects=(OBJECT + 1, OBJECT + 2)) == [1, 2]
 
