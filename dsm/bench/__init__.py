@@ -120,6 +120,12 @@ def _expand(name: str, write: bool) -> list[str]:
     return GROUPS.get(name, [name])
 
 
+def _can_write(file: Path) -> bool:
+    if os.path.exists(file):
+        return not os.path.isdir(file) and os.access(file, os.W_OK)
+    return os.path.isdir(file.parent) and os.access(file.parent, os.W_OK | os.X_OK)
+
+
 def run(options: argparse.Namespace) -> int:
     """Measure and print the rows; return the exit status."""
     asked = [_ALIASES.get(name, name) for name in options.rows or ["basic"]]
@@ -131,8 +137,12 @@ def run(options: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         return 2
+    if options.json is not None and not _can_write(options.json):
+        print(f"dsm bench: cannot write {options.json}: name a file in a writable directory", file=sys.stderr)
+        return 2
     names = list(dict.fromkeys(row for name in asked for row in _expand(name, options.write)))
 
+    from subprocess import TimeoutExpired
     from unittest.mock import patch
 
     import msgspec
@@ -153,7 +163,7 @@ def run(options: argparse.Namespace) -> int:
             # The floors use TCP too, and some rows share pages on purpose.
             with patch.dict(os.environ, DSM_DIRECT_COPY="off", DSM_HINTS="off"):
                 rows.extend(measure(partial(_show_progress, position=position)))
-        except DSMError as error:
+        except (DSMError, TimeoutExpired) as error:
             _show_progress("")
             print(f"dsm bench: {name}: {error}", file=sys.stderr)
             status = 1

@@ -130,6 +130,14 @@ def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, caps
     assert capsys.readouterr().err.startswith("dsm bench: sort: ")
 
 
+def test_a_program_that_does_not_end_is_reported_without_a_traceback(monkeypatch, capsys):
+    monkeypatch.setattr(programs, "_TIMEOUT_S", 0.001)
+    parser = argparse.ArgumentParser()
+    bench.add_arguments(parser)
+    assert bench.run(parser.parse_args(["sort"])) == 1
+    assert "timed out" in capsys.readouterr().err
+
+
 #: One of the programs is enough: they differ only in their options.  The last test measures `hit`.
 MEASURED = [name for name in ROWS if name == "sort" or name not in ("hit", *programs.OPTIONS)]
 
@@ -168,6 +176,15 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     assert rows
     assert all(row["value"] > 0 for row in rows)
     assert all(row["floor"] is None or row["floor"] > 0 for row in rows)
+
+
+@pytest.mark.parametrize("name", [".", "missing/rows.json"])
+def test_a_json_file_that_cannot_be_written_is_refused_before_any_measurement(name, tmp_path, capsys):
+    parser = argparse.ArgumentParser()
+    bench.add_arguments(parser)
+    assert bench.run(parser.parse_args(["hit", "--json", str(tmp_path / name)])) == 2
+    out, err = capsys.readouterr()
+    assert not out and err.startswith(f"dsm bench: cannot write {tmp_path / name}")
 
 
 def test_json_has_the_promised_keys(unbuilt_clone, tmp_path):
