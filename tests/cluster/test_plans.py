@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.running import run_shared
 from dsm.config import fast_path
 from dsm.testing import Cluster
@@ -38,9 +39,10 @@ def cluster(request):
         yield cluster
 
 
-@pytest.fixture(scope="module")
-def four_nodes():
-    with Cluster(nodes=4) as cluster:
+@pytest.fixture(scope="module", params=[(4, 1), (3, 2), (4, 2)], ids=lambda shape: f"{shape[0]}x{shape[1]}")
+def litmus_cluster(request):
+    nodes, workers = request.param
+    with Cluster(nodes=nodes, workers=workers) as cluster:
         yield cluster
 
 
@@ -97,7 +99,8 @@ def test_barriers_that_drop_and_map_pages_restore_the_signal_mask(two):
 
 
 def test_updates_in_place_see_the_neighbours_last_step(cluster):
-    assert all(cluster.all(update_in_place, "in place", repeats(300)))
+    with planning(cluster.workers):
+        assert all(cluster.all(update_in_place, "in place", repeats(300)))
 
 
 def test_a_page_of_results_keeps_every_row(two):
@@ -121,10 +124,14 @@ def test_petersons_lock_excludes(cluster):
     ],
     ids=["SB", "MP", "LB", "WRC", "IRIW"],
 )
-def test_litmus_tests_show_no_forbidden_outcome(four_nodes, threads, forbidden):
-    with planning(four_nodes.workers):
-        seen = four_nodes.all(litmus, " ".join(threads), threads, repeats(300))
-    outcomes = set(zip(*seen[: len(threads)], strict=True))
+def test_litmus_tests_show_no_forbidden_outcome(litmus_cluster, threads, forbidden):
+    workers = litmus_cluster.workers
+    # Every second rank comes first, so the threads share a node only if there are too few nodes.
+    ranks = [*range(0, len(workers), 2), *range(1, len(workers), 2)][: len(threads)]
+    by_rank = dict(zip(ranks, threads, strict=True))
+    with planning(workers):
+        seen = litmus_cluster.all(litmus, " ".join(threads), by_rank, repeats(300))
+    outcomes = set(zip(*(seen[rank] for rank in ranks), strict=True))
     assert {value for outcome in outcomes for values in outcome for value in values} <= {0, 1}
     assert forbidden not in outcomes
 
@@ -228,10 +235,11 @@ def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
 # -- counts --------------------------------------------------------------------------------------------------
 
 #: The counters are read after the warm-up, and after windows of so many steps.
-WARM_UP, WINDOWS = 60, [10] * 48 + [100] * 3
+WARM_UP, LONG_WINDOWS = 60, [100] * 3
+WINDOWS = [10] * 48 + LONG_WINDOWS
 
 
-def _count_kernel(node, name, size):
+def _count_kernel(node, name, consistency, size):
     """Return the growth of this node's Python events, sent pages and planned pages in each window."""
     counters, ends = [], np.cumsum([WARM_UP, *WINDOWS]).tolist()
 
@@ -240,28 +248,45 @@ def _count_kernel(node, name, size):
             it = node.statistics()
             counters.append((it.python_events, it.pages_out, it.pages_planned))
 
-    report = run_shared(node, name, "sequential", size, ends[-1] + 10, on_step)
+    report = run_shared(node, name, consistency, size, ends[-1] + 10, on_step)
     if node.rank == 0:
         report.check()
     return np.diff(counters, axis=0).T.tolist()
 
 
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
 @pytest.mark.parametrize(
     ("name", "size", "nodes", "workers"),
     [("stencil", 1000, 2, 1), ("stencil", 1000, 4, 2), ("gradient", 200, 2, 1), ("pipeline", 20_000, 2, 1)],
 )
-def test_a_repeating_step_runs_no_python(name, size, nodes, workers):
+def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency):
     with Cluster(nodes=nodes, workers=workers, direct_copy=False) as cluster:
-        counts = np.array(cluster.all(_count_kernel, name, size)[::workers])
+        counts = np.array(cluster.all(_count_kernel, name, consistency, size)[::workers])
     events, sent, planned = counts.transpose(1, 0, 2)  # by node and window
     steps = sum(WINDOWS)
     assert planned.sum() >= steps
     # Timers and the calls of `statistics` hand some events to Python, but the steps themselves do not.
     # A short window can miss the timers.  A long one is needed if each call finds early requests to adopt.
     assert (10 * events < WINDOWS).any(axis=1).all(), events
+    assert (events[:, -len(LONG_WINDOWS) :].sum(axis=1) < sum(LONG_WINDOWS) // 2).all(), events
     if name == "stencil":
         # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps
+
+
+def _bytes_sent_in_buckets(node, consistency):
+    before = node.statistics().bytes_out
+    run_shared(node, "buckets", consistency)
+    return node.statistics().bytes_out - before
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+def test_a_bulk_exchange_sends_its_data_once(consistency):
+    with Cluster(nodes=2, direct_copy=False) as cluster:
+        sent = sum(cluster.all(_bytes_sent_in_buckets, consistency))
+    # Each rank sends half of its keys, and rank 0 then reads the other rank's part of the result.
+    part = 8 * KERNELS["buckets"].size
+    assert sent <= 1.1 * (part + part)
 
 
 def _scatter_in_turn(node, pages, steps):

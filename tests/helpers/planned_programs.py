@@ -93,7 +93,7 @@ def increment(node, name, steps, pages=32):
 def litmus(node, name, threads, rounds):
     """Run a litmus test on the same two variables in each round; return what this rank read in each.
 
-    `threads` has a string for each rank, in which ``X`` and ``Y`` are writes and ``x`` and ``y`` are reads.
+    `threads` maps ranks to strings, in which ``X`` and ``Y`` are writes and ``x`` and ``y`` are reads.
     A read gives 1 if it sees the write of its own round, and 0 if it sees that of the round before.
     """
     cells = node.array(name, (2 * _APART, ITEMS), "i8")[::_APART, 0]
@@ -103,7 +103,7 @@ def litmus(node, name, threads, rounds):
         for _ in range(delays.choice((0, 0, 30, 300))):
             os.sched_yield()
         values = []
-        for access in threads[node.rank] if node.rank < len(threads) else "":
+        for access in threads.get(node.rank, ""):
             if access.isupper():
                 cells["XY".index(access)] = turn + 1
             else:

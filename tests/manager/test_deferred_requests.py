@@ -506,7 +506,7 @@ def start_sparse_relay(pair):
     pair.barrier()
 
 
-def test_after_one_turn_each_the_pages_of_a_sparse_relay_move_singly(pair):
+def test_the_pages_of_a_sparse_relay_move_singly_once_each_node_has_kept_them(pair):
     start_sparse_relay(pair)
     pair.settle(RELAY_NS)
     assert not pair.child.access(0, True)
