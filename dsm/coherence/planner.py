@@ -48,7 +48,8 @@ _RELAY_PAGES, _RELAY_SHARE = 32, 4
 _SCATTERED_RELAY_SHARE = 6
 #: For both shares, gaps of up to this many pages count as written.
 _DENSE_GAP_PAGES = 16
-#: Smaller shares start a relay only among this many nodes, because each node adds its transfers to the step.
+#: Repeated faults on fewer pages start a relay only in clusters of up to this many nodes, because each node
+#: adds its transfers to the step.
 _MAX_SPARSE_NODES = 4
 #: At least 1/`_REPEATED_SHARE` of the faults must then be on planned pages, which excludes random writes.
 _REPEATED_SHARE = 2

@@ -23,7 +23,8 @@ _PIECES, _HEAD, _TAIL = lib.DSM_PROBE_PIECES, lib.DSM_PROBE_HEAD, lib.DSM_PROBE_
 _LONG_RUN, _MAX_GROUPS = 8, 32
 #: Runs of up to this many pages are always probed page by page.
 _EXACT_PAGES = 15
-#: Beyond a few runs, a report needs one page for so many runs to have them all probed again.
+#: A report causes new probes of all runs only if it names a page for each `_RUNS_PER_CHANGE` runs beyond
+#: the first `_FEW_RUNS`.
 _FEW_RUNS, _RUNS_PER_CHANGE = 64, 4
 #: Probes locate the end of a group to within this many pages.
 _MAX_TAIL = 64
