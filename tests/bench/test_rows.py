@@ -22,6 +22,12 @@ KEYS = ["row", "value", "unit", "floor", "ratio", "target", "spread", "pager", "
 KEYS += ["messages", "bytes", "note", "ratio_range"]
 
 
+def run_bench(*arguments):
+    parser = argparse.ArgumentParser()
+    bench.add_arguments(parser)
+    return bench.run(parser.parse_args(arguments))
+
+
 def test_value_floor_and_ratio_are_medians_of_the_rounds():
     row = combine("x", "us", [10.0, 30.0, 24.0], [10.0, 10.0, 12.0], target=2.0)
     assert (row.value, row.floor, row.ratio) == (24.0, 10.0, 2.0)
@@ -124,17 +130,13 @@ def test_a_missing_example_is_explained(tmp_path, monkeypatch):
 
 def test_an_example_that_fails_is_reported_without_a_traceback(monkeypatch, capsys):
     monkeypatch.setattr(programs, "find_example", lambda name: "/nowhere/example.py")
-    parser = argparse.ArgumentParser()
-    bench.add_arguments(parser)
-    assert bench.run(parser.parse_args(["sort"])) == 1
+    assert run_bench("sort") == 1
     assert capsys.readouterr().err.startswith("dsm bench: sort: ")
 
 
 def test_a_program_that_does_not_end_is_reported_without_a_traceback(monkeypatch, capsys):
     monkeypatch.setattr(programs, "_TIMEOUT_S", 0.001)
-    parser = argparse.ArgumentParser()
-    bench.add_arguments(parser)
-    assert bench.run(parser.parse_args(["sort"])) == 1
+    assert run_bench("sort") == 1
     assert "timed out" in capsys.readouterr().err
 
 
@@ -180,9 +182,7 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
 
 @pytest.mark.parametrize("name", [".", "missing/rows.json"])
 def test_a_json_file_that_cannot_be_written_is_refused_before_any_measurement(name, tmp_path, capsys):
-    parser = argparse.ArgumentParser()
-    bench.add_arguments(parser)
-    assert bench.run(parser.parse_args(["hit", "--json", str(tmp_path / name)])) == 2
+    assert run_bench("hit", "--json", str(tmp_path / name)) == 2
     out, err = capsys.readouterr()
     assert not out and err.startswith(f"dsm bench: cannot write {tmp_path / name}")
 

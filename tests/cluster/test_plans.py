@@ -284,9 +284,9 @@ def _bytes_sent_in_buckets(node, consistency):
 def test_a_bulk_exchange_sends_its_data_once(consistency):
     with Cluster(nodes=2, direct_copy=False) as cluster:
         sent = sum(cluster.all(_bytes_sent_in_buckets, consistency))
-    # Each rank sends half of its keys, and rank 0 then reads the other rank's part of the result.
-    part = 8 * KERNELS["buckets"].size
-    assert sent <= 1.1 * (part + part)
+    exchanged = 8 * KERNELS["buckets"].size  # each rank sends half of its keys
+    read_by_the_check = exchanged  # rank 0 reads the other rank's half of the result
+    assert sent <= 1.1 * (exchanged + read_by_the_check)
 
 
 def _scatter_in_turn(node, pages, steps):
