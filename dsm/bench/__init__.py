@@ -44,6 +44,7 @@ from __future__ import annotations
 import argparse
 import importlib
 import os
+import signal
 import sys
 from functools import partial
 from pathlib import Path
@@ -167,6 +168,11 @@ def run(options: argparse.Namespace) -> int:
             _show_progress("")
             print(f"dsm bench: {name}: {error}", file=sys.stderr)
             status = 1
+        except KeyboardInterrupt:
+            _show_progress("")
+            print(f"dsm bench: interrupted during {name}", file=sys.stderr)
+            names, status = names[:number], 128 + signal.SIGINT
+            break
         loads.append(other_load())
     _show_progress("")
     if rows:

@@ -19,7 +19,14 @@ def main(arguments: list[str]) -> None:
     """Attach, and run functions until the pipe closes."""
     descriptor, parent = map(int, arguments)
     kill_on_parent_death(parent)
-    pipe = Connection(descriptor)
+    try:
+        _serve(Connection(descriptor))
+    except KeyboardInterrupt:
+        sys.excepthook = lambda *error: None  # Ctrl-C also reaches the parent, which reports it
+        raise
+
+
+def _serve(pipe: Connection) -> None:
     try:
         node = dsm.attach()
     except Exception as error:

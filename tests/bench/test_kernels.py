@@ -1,6 +1,7 @@
 """The programs of `dsm bench kernels` compute correct results, and the benchmark notices if they do not."""
 
 import argparse
+import signal
 
 import msgspec
 import pytest
@@ -9,7 +10,8 @@ from dsm import bench
 from dsm.bench.kernels import rows
 from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.running import run_shared
-from dsm.errors import DSMError
+from dsm.bench.rows import combine
+from dsm.errors import DSMError, NodeLostError
 from dsm.testing import Cluster
 from helpers.kernels import SMALL
 
@@ -18,6 +20,10 @@ from helpers.kernels import SMALL
 def cluster():
     with Cluster(nodes=2, workers=2) as cluster:
         yield cluster
+
+
+def interrupt(_):
+    raise KeyboardInterrupt
 
 
 def run_with_hook(node, name, consistency):
@@ -53,6 +59,25 @@ def test_without_mpi_the_rows_have_no_floor_and_name_the_command_that_installs_i
     for row in measured:
         assert row.value > 0 and (row.ratio, row.reached) == (None, None)
         assert "mpi4py is not installed; pip install 'dsm[bench]'" in row.note
+
+
+def test_ctrl_c_ends_the_benchmark_and_keeps_the_finished_rows(monkeypatch, capsys, tmp_path):
+    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress: [combine("finished", "ms", [2.0], [1.0])])
+    monkeypatch.setitem(rows.ROWS, "cg", interrupt)
+    monkeypatch.setitem(rows.ROWS, "pagerank", lambda progress: pytest.fail("the benchmark went on"))
+    file = tmp_path / "rows.json"
+    assert bench.run(argparse.Namespace(rows=["kernels"], write=False, json=file)) == 130
+    output, errors = capsys.readouterr()
+    assert "finished" in output and "finished" in file.read_text()
+    assert errors.endswith("dsm bench: interrupted during cg\n")
+
+
+def test_ctrl_c_ends_a_worker_without_a_traceback(capfd):
+    with Cluster(nodes=1) as cluster:
+        with pytest.raises(NodeLostError):
+            cluster.workers[0].call(interrupt)
+        assert cluster.workers[0].process.wait(30) == -signal.SIGINT
+    assert "Traceback" not in capfd.readouterr().err
 
 
 def test_the_group_has_every_kernel():
