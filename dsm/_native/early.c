@@ -24,8 +24,8 @@
 #define MOST_CREDIT 16      /* a run's successes excuse later failures, which may be due to a busy machine ... */
 #define FAILURE_CREDIT 2    /* ... at this rate */
 #define MOST_LOSSES 8       /* in a step, or the roots of two barriers could take a page from each other forever */
-#define FIRST_RETRY 512     /* all nodes retry in the same rounds, whose distances double from this one ... */
-#define LAST_RETRY 8192     /* ... to this one */
+#define FIRST_RETRY 512     /* all nodes retry in this round, at each later power of two ... */
+#define RETRY_INTERVAL 8192 /* ... and at each multiple of this */
 #define MOST_STALL_NS 75000 /* a turn fails if the child waits longer for it, or the root computes longer after it */
 #define GATHER_NS 200000    /* how long a barrier's message waits for revocations */
 #define MARGIN_NS 1000000   /* added to each estimate of a step's duration */
@@ -71,7 +71,7 @@ static bool is_wanted(const struct dsm_plans *plans, const region_t *region, con
   return !dsm_find_run(plans, DSM_RUN_SHARED, region, page);
 }
 
-/* Count the outcome of the run's previous request, and return true if that was one failure too many. */
+/* Count the outcome of the run's previous request.  Returns true if the run moves to its next stage. */
 static bool count_outcome(run_t *run) {
   if (!run->has_failed) {
     run->failures -= run->failures % MOST_FAILURES; /* this does not re-enable requests at the start of a step */
@@ -110,7 +110,7 @@ static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
 static void request_next_step(struct dsm_plans *plans) {
   struct dsm_plan *plan = plans->current;
   uint32_t round = (uint32_t)plans->early.round;
-  bool is_retry = round >= FIRST_RETRY && (round % LAST_RETRY == 0 || !(round & (round - 1)));
+  bool is_retry = round >= FIRST_RETRY && (round % RETRY_INTERVAL == 0 || !(round & (round - 1)));
   for (run_t *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     /* If the root keeps reading the page first, a request at the barrier would only fail again. */
     bool is_settled = follows_read(run) && run->credit && !run->has_failed && !is_root(plans);

@@ -8,9 +8,9 @@
 #include "plans.h"
 #include "roles.h"
 
-#define STEADY_WRITES 4      /* so many quick tasks in a row that wrote near the same page allow standing requests */
-#define MOST_IDLE_CALLS 2    /* without such a write */
-#define MOST_STALL_NS 250000 /* on average for each task; then it is cheaper to fault than to wait for the holder */
+#define STEADY_WRITES 4          /* consecutive quick tasks that must write to the same or the next page */
+#define MOST_IDLE_CALLS 2        /* standing requests stop after more calls than this without such a write */
+#define MOST_STALL_NS 250000     /* on average for each task; then it is cheaper to fault than to wait for the holder */
 #define LONGEST_STALL_NS 1000000 /* counted between two events, because the holder may have been preempted */
 #define PAUSE_CALLS 512
 #define POPULATED_BYTES (256u << 10)

@@ -25,8 +25,8 @@
 #define MOST_ATTEMPTS 32  /* rewinds and requests for the lead page in one step; the page may be lost */
 #define PROBE_INTERVAL 64 /* grants between the probes of a run; see is_probe_due */
 #define URGENT_STEPS 64   /* a run stays urgent for this many of its steps */
-#define MANY_RUNS 256     /* make a plan urgent, because a thread would overtake their requests */
-#define TOLERATED_PAGES 4 /* for each MANY_RUNS */
+#define MANY_RUNS 256     /* this many runs make a step urgent, because a thread would overtake their requests */
+#define TOLERATED_PAGES 4 /* wrong pages that go unreported, per MANY_RUNS runs */
 #define MOST_PIECE_ORDER 6
 #define MOST_REPORTED 8192 /* used runs that Python reads after a step */
 #define POSTPONED_PAGES 7  /* more missing pages may form a group (plans.py), so they are reported immediately */
@@ -173,7 +173,7 @@ static bool is_learning(const struct dsm_plans *plans, const region_t *region) {
   return plans->current && plans->current->grant >= plans->current->quiet_until && allows_bulk(plans->path, region);
 }
 
-/* The order of the largest pieces of which these pages have at least `pieces`. */
+/* Return log2 of the largest size that divides these pages into at least this many pieces. */
 static uint32_t piece_order(uint64_t pages, uint64_t pieces) {
   uint32_t order = 0;
   while (order < MOST_PIECE_ORDER && pages >> (order + 1) >= pieces) order++;
@@ -314,7 +314,7 @@ static void end_step(struct dsm_plans *plans) {
 
 /* ---- requests ---- */
 
-/* How long threads wait for the next page.  Other nodes may still be revising plans as long as this one. */
+/* How long threads wait for the next page.  Other nodes may still be revising equally large plans. */
 static uint64_t timeout_of(const struct dsm_plans *plans) {
   return plans->timeout_ns * (1 + plans->awaited_runs / MANY_RUNS);
 }
@@ -374,8 +374,9 @@ void dsm_begin_run(struct dsm_plans *plans, region_t *region, struct dsm_planned
     if (is_missing(region->states[page], run->write)) {
       run->has_failed = true;
       /* A child's request has taken the page, so both nodes write to it. */
-      if (plans->early.children && run->write)
+      if (plans->early.children && run->write) {
         add_finding(plans, (struct dsm_finding){DSM_FOUND_USED, run->region, page, 1, true});
+      }
     } else if (run->probes) {
       probe(plans, region, run, &(message_t){.page = page, .count = 1});
     }

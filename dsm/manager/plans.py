@@ -35,7 +35,7 @@ _SCATTERED_RUNS = 64
 
 
 def _first_probes(run: Run, known: AccessSet) -> int:
-    """Probe a new run, and its ends exactly unless an earlier run has."""
+    """Return a new run's probe flags.  Probe its ends exactly unless an earlier run covered them."""
     if run.pages <= _EXACT_PAGES:
         return int(_PIECES)
     head, tail = (Access(run.region, page, 1, run.write) for page in (run.page, run.page + run.pages - 1))

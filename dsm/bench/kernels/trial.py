@@ -16,7 +16,7 @@ class Trial:
     size, steps
         The kernel's size and its number of steps.
     rank, ranks
-        This rank, and their number.
+        This rank, and the number of ranks.
     barrier
         Waits for all ranks.
     on_step
