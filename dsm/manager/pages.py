@@ -13,6 +13,7 @@ Simple faults never get here, because the short path serves them in C (`shortpag
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import os
 import time
@@ -83,8 +84,10 @@ _FREE_PAUSE_NS = 1_000_000
 #: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
 #: a manager that never sleeps would keep that thread from running.
 _MAPPING_PAUSE_NS = 40_000
-#: The largest page whose trailing zeros the short path omits (`DSM_FEW_BYTES`).
+#: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
 _MAX_TRIMMED_BYTES = 16 << 10
+_ZEROS = bytes(_MAX_TRIMMED_BYTES)
+_ZERO_BLOCK_BYTES = 128
 #: Bounds for the size at which a spilling node starts a savepoint.
 _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 
@@ -92,8 +95,16 @@ _MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
 
 
+def _trimmed(page: bytes | memoryview) -> bytes | memoryview:
+    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in shortio.c."""
+    if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
+        return page
+    ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
+    return page[: ends[bisect.bisect_left(ends, True, key=lambda end: _ZEROS.startswith(page[end:]))]]
+
+
 def _padded(payload: memoryview, size: int) -> memoryview:
-    """Restore the trailing zeros that the short path omits from a small page."""
+    """Restore the trailing zeros of a small page."""
     if len(payload) < size <= _MAX_TRIMMED_BYTES:
         return memoryview(payload.tobytes().ljust(size, b"\0"))
     return payload
@@ -560,10 +571,12 @@ class PageDriver:
         frames = self.frames.get(message.region)  # pages that waited for a savepoint can outlive their region
         if link is None or frames is None or frames.failed:
             return
-        link.send(pack_coherence(message, self.epoch, len(payload)), payload)
-        link.flush()
         self.pages_out += message.count
         self.bytes_out += len(payload)
+        if message.count == 1:
+            payload = _trimmed(payload)
+        link.send(pack_coherence(message, self.epoch, len(payload)), payload)
+        link.flush()
 
     def _lower(self, effect: Lower) -> None:
         self.access.lower(effect.region, effect.page, effect.count, effect.level, effect.token)

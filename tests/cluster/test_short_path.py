@@ -198,7 +198,7 @@ def test_a_page_arrives_whole_although_its_trailing_zeros_are_not_sent(three, pa
         writer.call(_fill_front, page_size, length)
         sevens, zeros, received = reader.call(_read_front, page_size, is_prefetched)
         assert (sevens, zeros) == (length, page_size - length)
-        if three.is_short and page_size <= 16384:
+        if page_size <= 16384:
             assert received < length + 2000
 
 
