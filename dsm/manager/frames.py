@@ -12,7 +12,7 @@ import contextlib
 import mmap
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import numpy as np
 import numpy.typing as npt
@@ -33,7 +33,9 @@ from dsm.types import RegionInfo
 #: Memory of discarded frames is returned to the system in portions of this size.
 RECLAIM_BYTES = 64 * 1024 * 1024
 #: Shorter runs keep their memory while there is enough, because freeing one takes about as long as moving it.
-SHORTEST_RECLAIMED_BYTES = 32 * 1024
+_MEDIUM_RUN_BYTES = 32 * 1024
+#: Shorter runs are freed only if there are many.  Random accesses leave a few, which are mostly holes.
+_LONG_RUN_BYTES = 256 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024
 
@@ -290,14 +292,13 @@ class Frames:
         self._discarded += count * self.page_size
         return self._discarded >= RECLAIM_BYTES
 
-    def reclaim(self, states: npt.NDArray[np.uint8], shortest: int = 1) -> None:
-        """Free every run of frames whose state is INVALID (0), if it has at least `shortest` bytes."""
+    def reclaim(self, states: npt.NDArray[np.uint8], frees_all: bool = True) -> None:
+        """Free the runs of frames whose state is INVALID (0): all, or only those that are worth the time."""
         self._discarded = 0
-        size = self.page_size
         # Finding the next hole takes time in proportion to its distance, so later runs reuse the result.
         hole = self.region.size if self.allocates_ahead else 0
-        for run in re.finditer(rb"\x00{%d,}" % max(1, shortest // size), states.data):
-            low, high = run.start() * size, run.end() * size
+        shortest = 1 if frees_all else self._shortest_worth_freeing(states)
+        for low, high in self._obsolete(states, shortest):
             if self._disk_map:
                 self._disk_map.free(low, high)
                 continue
@@ -314,6 +315,18 @@ class Frames:
                 stop = min(high, hole)
                 self._punch(low, stop)
                 low = stop
+
+    def _obsolete(self, states: npt.NDArray[np.uint8], shortest: int) -> Iterator[tuple[int, int]]:
+        """Yield the byte ranges of the runs of INVALID pages that have at least `shortest` bytes."""
+        size = self.page_size
+        # `re` finds a literal prefix faster than a counted repetition.
+        for run in re.finditer(bytes(max(1, shortest // size)) + b"\0*", states.data):
+            yield run.start() * size, run.end() * size
+
+    def _shortest_worth_freeing(self, states: npt.NDArray[np.uint8]) -> int:
+        lengths = (high - low for low, high in self._obsolete(states, _MEDIUM_RUN_BYTES))
+        medium = sum(length for length in lengths if length < _LONG_RUN_BYTES)
+        return _MEDIUM_RUN_BYTES if medium >= RECLAIM_BYTES // 2 else _LONG_RUN_BYTES
 
     def close(self) -> bool:
         """Free the memory, after the workers have lost access to it.

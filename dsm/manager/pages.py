@@ -57,7 +57,7 @@ from dsm.manager import resources, validation
 from dsm.manager.access import WorkerAccess
 from dsm.manager.backuppages import BackupPages
 from dsm.manager.diskmap import SpillDisk
-from dsm.manager.frames import SHORTEST_RECLAIMED_BYTES, Frames
+from dsm.manager.frames import Frames
 from dsm.manager.link import Inbox, Link
 from dsm.manager.loans import FrameLoans
 from dsm.manager.payloads import Payloads
@@ -660,10 +660,9 @@ class PageDriver:
         """Return memory to the system, unless a socket is still sending from frames (ordering rule 11)."""
         if any(link.sending for link in self.links.values()):
             return
-        shortest = SHORTEST_RECLAIMED_BYTES if self.gate is None else 1
         for number in self._reclaim:
             if frames := self.frames.get(number):
                 self.loans.recall(frames, 0, frames.region.pages)
-                frames.reclaim(self.engine.regions[number].table.unreachable(), shortest)
+                frames.reclaim(self.engine.regions[number].table.unreachable(), self.gate is not None)
         self._reclaim.clear()
         self._closing = [frames for frames in self._closing if not frames.close()]

@@ -194,13 +194,17 @@ def test_memory_that_is_being_sent_is_not_freed(monkeypatch):
         assert memory.freeing
 
 
-def test_short_runs_can_keep_their_frames():
+@pytest.mark.parametrize(("reclaim_pages", "freed_pages"), [(16, 72), (18, 64)])
+def test_medium_runs_are_freed_only_if_they_add_up_and_short_ones_never(
+    monkeypatch, reclaim_pages, freed_pages
+):
+    monkeypatch.setattr(frames, "RECLAIM_BYTES", reclaim_pages * 4096)
     memory, states = Frames(_region(MIB)), np.ones(256, np.uint8)
     memory.write(0, memoryview(bytes(MIB)))
-    states[1] = states[10:17] = states[20:28] = 0
-    memory.reclaim(states, 8 * 4096)
-    assert _allocated(memory.frames_fd) == MIB - 8 * 4096
-    assert os.lseek(memory.frames_fd, 0, os.SEEK_HOLE) == 20 * 4096
+    states[1] = states[10:17] = states[20:28] = states[100:164] = 0
+    memory.reclaim(states, frees_all=False)
+    assert _allocated(memory.frames_fd) == MIB - freed_pages * 4096
+    assert os.lseek(memory.frames_fd, 0, os.SEEK_HOLE) >= 20 * 4096
     assert memory.close()
 
 
