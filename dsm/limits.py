@@ -106,6 +106,11 @@ PLAN_TIMEOUT_NS = 3_000_000
 #: In sparse spans, a run counts as at most 64 KiB.
 PLAN_DEFERRAL_NS = 20_000_000
 
+#: The rows of one remote access have at most this size (`struct dsm_remote_area`).
+MAX_REMOTE_BYTES = 1024 * 1024
+#: An owner declines a remote store that has taken longer than this to arrive.
+REMOTE_STORE_NS = 250_000_000
+
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.
 MIN_STALENESS_NS = 5_000_000
 MAX_STALENESS_NS = 3_600 * 1_000_000_000

@@ -43,6 +43,7 @@ SLAB_BYTES = 2 << 20
 #: Operations that a slot can request.  `OP_DONE` reports finished revocations.  Calls from Python begin at
 #: `OP_CALL`.
 OP_FAULT_READ, OP_FAULT_WRITE, OP_TOUCHED, OP_ANNOUNCE, OP_DONE, OP_CALL = 1, 2, 3, 5, 15, 16
+OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 
@@ -247,6 +248,10 @@ class Board:
         )
         numbers = _unpack(values, len(values))
         return dict(zip(COUNTERS, numbers, strict=False)), numbers[len(COUNTERS) :]
+
+    def remote_area(self, worker: int) -> Any:
+        """Return a pointer to a worker's rows for remote access, which is valid until `remove`, or NULL."""
+        return lib.dsm_remote_area(self._board, worker)
 
     def waits(self, worker: int) -> list[SlotWait]:
         """Return the threads of a worker that are waiting for an answer."""

@@ -141,6 +141,10 @@ struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) { 
 
 struct dsm_forecasts *dsm_board_forecasts(struct dsm_board *board) { return &board->node->forecasts; }
 
+struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker) {
+  return worker < DSM_WORKERS && board->members[worker].board ? &board->members[worker].board->remote : NULL;
+}
+
 /* ---- waiting ---- */
 
 static void free_slot(struct dsm_worker_board *board, uint32_t slot) {

@@ -45,6 +45,7 @@
 #include "calls.h"
 #include "forecast.h"
 #include "os.h"
+#include "shim.h"
 
 #include <stdatomic.h>
 #include <stdint.h>
@@ -108,6 +109,8 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 #define DSM_OP_TOUCHED 3u           /* a page with DSM_MARK was used; the manager frees the slot without an answer */
 #define DSM_OP_GATHERED 4u          /* a meeting is full (meeting.h); the manager frees the slot without an answer */
 #define DSM_OP_ANNOUNCE 5u          /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
+#define DSM_OP_REMOTE_LOAD 6u       /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
+#define DSM_OP_REMOTE_STORE 7u
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
@@ -258,8 +261,9 @@ struct dsm_worker_board {
   _Atomic uint32_t samples_locked;            /* guards the rest; if it is taken, both sides skip their turn */
   uint64_t samples_seen;
   struct dsm_sample samples[DSM_SAMPLES];
-  _Atomic uint32_t announced_locked; /* guards the rest; if it is taken, other threads announce nothing */
+  _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
+  _Alignas(64) struct dsm_remote_area remote;
 };
 
 /* Make the service thread look for commands. */

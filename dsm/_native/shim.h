@@ -553,7 +553,8 @@ struct dsm_subscript_abi {
   int (*store)(void *array, void *index, void *values);
   void *(*call)(void *function, ...); /* PyObject_CallFunctionObjArgs */
   void (*release)(void *object);      /* Py_DecRef */
-  void *before_load, *before_store;   /* Python functions that take an array and its index */
+  /* Python functions with the arguments of the slots.  They return `none` unless they have replaced numpy's code. */
+  void *before_load, *before_store, *none;
   void *array_type, *list_type, *tuple_type;
   uint64_t type_at, length_at, items_at, data_at; /* offsets in any object, a tuple, a tuple and an array */
 };
@@ -563,5 +564,24 @@ void dsm_subscripts_wrap(const struct dsm_subscript_abi *abi, void **load_slot, 
 /* Try to fetch and map the pages of ranges of `bytes` bytes in one region.  `starts` must ascend.
  * Returns whether enough pages were missing for an announcement. */
 int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write);
+
+/* ---- remote access (remote.c) ------------------------------------------------------------------------ */
+
+/* The part of a worker's board through which the rows pass. */
+struct dsm_remote_area {
+  uint8_t rows[1048576];
+  uint64_t offsets[16384];   /* in the region */
+  uint64_t positions[16384]; /* in the thread's own list of rows */
+  uint8_t served[16384];     /* set by the manager */
+};
+
+/* For the manager.  NULL if the worker has left. */
+struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker);
+/* True if updating these rows remotely is probably faster than dsm_announce with the same arguments. */
+int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes);
+/* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.  A store's `rows` must be
+ * private memory.  Only one thread may call this at a time.  Returns a status, and sets the `node` that caused it. */
+uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
+                           int is_store, uint64_t *node);
 
 #endif

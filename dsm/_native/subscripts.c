@@ -1,7 +1,8 @@
 /* Wraps ndarray's two subscript slots (docs/internals/announcements.md).  The wrappers run under the interpreter's
  * lock.
  *
- * If a shared array is indexed with an array or a list, they call dsm/worker/indices.py, which announces the pages.
+ * If a shared array is indexed with an array or a list, they call dsm/worker/indices.py, which announces the pages
+ * or accesses the rows remotely.
  *
  * Even a wrapper that only forwards adds 4 % to `a[i]`.  So after many other subscripts, the wrappers remove themselves
  * until the next fault.
@@ -110,17 +111,18 @@ static bool may_write_all_pages(struct dsm_region *region) {
   return page == region->pages;
 }
 
-/* Returns false if Python has raised an exception, such as KeyboardInterrupt. */
-static bool announce_index(struct dsm_region *region, void *function, void *array, void *index) {
-  if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return true;
+/* Returns `abi.none` without a reference if numpy must carry out the subscript.  Otherwise returns Python's result,
+ * or NULL for an exception.  `values` is NULL for a load. */
+static void *offer_to_python(struct dsm_region *region, void *array, void *index, void *values) {
+  if (load_relaxed(&region->idle_subscripts) >= DSM_MOST_IDLE_SUBSCRIPTS) return abi.none;
   add_relaxed(&region->idle_subscripts, 1);
-  bool is_store = function == abi.before_store;
+  bool is_store = values != NULL;
   /* Python must see the store after an announced load, to learn that the load begins an update. */
-  if (!(is_store && region->has_announced_load) && may_write_all_pages(region)) return true;
+  if (!(is_store && region->has_announced_load) && may_write_all_pages(region)) return abi.none;
   region->has_announced_load = !is_store;
-  void *result = abi.call(function, array, index, NULL);
-  abi.release(result);
-  return result != NULL;
+  void *result = abi.call(is_store ? abi.before_store : abi.before_load, array, index, values, NULL);
+  if (result == abi.none) abi.release(result);
+  return result;
 }
 
 static void watch_faults(struct dsm_region *region, uint64_t before) {
@@ -132,9 +134,10 @@ static void watch_faults(struct dsm_region *region, uint64_t before) {
 OUT_OF_LINE static void *load_slowly(void *array, void *index) {
   struct dsm_region *region = examine(array, index);
   if (!region) return abi.load(array, index);
-  if (!announce_index(region, abi.before_load, array, index)) return NULL;
+  void *items = offer_to_python(region, array, index, NULL);
+  if (items != abi.none) return items;
   uint64_t faults = count_faults();
-  void *items = abi.load(array, index);
+  items = abi.load(array, index);
   watch_faults(region, faults);
   return items;
 }
@@ -142,7 +145,11 @@ OUT_OF_LINE static void *load_slowly(void *array, void *index) {
 OUT_OF_LINE static int store_slowly(void *array, void *index, void *values) {
   struct dsm_region *region = examine(array, index);
   if (!region || !values) return abi.store(array, index, values);
-  if (!announce_index(region, abi.before_store, array, index)) return -1;
+  void *done = offer_to_python(region, array, index, values);
+  if (done != abi.none) {
+    abi.release(done);
+    return done ? 0 : -1;
+  }
   uint64_t faults = count_faults();
   int result = abi.store(array, index, values);
   watch_faults(region, faults);

@@ -32,6 +32,7 @@
  *   redirect.c   making other libraries call the replacements
  *   region.c     mapping and closing regions
  *   announce.c   fetching many scattered pages together
+ *   remote.c     accessing scattered rows without their pages
  *   priority.c   shorter time slices
  *   service.c    the thread that revokes access
  *   worker.c     start, stop and fork
@@ -110,6 +111,8 @@ struct dsm_region {
   _Atomic bool has_widened;         /* true once a downgrade was widened */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
   bool has_announced_load;          /* the latest index that ran Python was a load; under the interpreter's lock */
+  _Atomic uint32_t remote_releases; /* the worker's `releases` at its latest update of many rows ... */
+  _Atomic uint32_t remote_accesses; /* ... and how many subscripts have seen that value (remote.c) */
   _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
   _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 

@@ -189,6 +189,31 @@ class HomeReport(msgspec.Struct, frozen=True):
     groups: list[HomeGroup]
 
 
+class RemoteRequest(msgspec.Struct, array_like=True):
+    """Asks a node to load or store rows of `size` bytes in the pages that it owns."""
+
+    number: int
+    region: int
+    size: int
+    #: An int64 for each row.
+    offsets: memoryview
+    #: The rows to store, or None for a load.
+    rows: memoryview | None = None
+    #: From this time on, by the receiver's clock, it must not store them.
+    deadline: int = 0
+
+
+class RemoteAnswer(msgspec.Struct, array_like=True):
+    """Answers the `RemoteRequest` with the same number."""
+
+    number: int
+    clock: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+    #: An int16 for each row: `SERVED`, `NOWHERE`, or the node to ask next.
+    nodes: memoryview
+    #: The served rows of a load.
+    rows: memoryview
+
+
 class Level(IntEnum):
     """Access that a worker may have to a page, as encoded in the wanted and applied tables."""
 

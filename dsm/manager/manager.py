@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -61,6 +62,7 @@ from dsm.manager.rankscripts import RankScripts
 from dsm.manager.regions import RegionRequests
 from dsm.manager.release import ReleaseDriver
 from dsm.manager.releasebackups import connect_census
+from dsm.manager.remote import RemoteDriver
 from dsm.manager.residency import ResidencyDriver
 from dsm.manager.rpc import CoordinatorClient
 from dsm.manager.savepoints import connect_savepoints
@@ -225,6 +227,7 @@ class Manager:
         connect_savepoints(self.pages)
         self.residency = ResidencyDriver(self.pages, self.allowance, call_later, self._page_timeout)
         self._pins = RangeCalls(self.pages, self.residency)
+        self._remote = RemoteDriver(self.board, self.members, self.pages)
         release = ReleaseDriver(self.pages)
         self._census = connect_census(self.members, self.pages, release, call_later)
         ordering = Ordering(self.pages.engine.fence, release)
@@ -252,6 +255,7 @@ class Manager:
             self.members,
             self.pages,
             self.residency.evictor,
+            self._remote.access,
             self.sync,
             self.allowance.status,
         )
@@ -333,6 +337,7 @@ class Manager:
         members.on_announcement(MetaKind.RANKS, self._ranks_missing)
         self._take_epoch()
 
+        self.sessions.on_ending = self._remote.abandon
         self.sessions.on_ended = self._worker_gone
         self.sessions.on(control.Attach, self._attach)
         self.sessions.on(control.Retire, self._retire)
@@ -399,6 +404,7 @@ class Manager:
         timeout.
         """
         self.pages.age()
+        self._remote.access.age(time.monotonic_ns())
         self.sync.expire_calls()
         self.loop.call_later(self._page_timeout / PAGE_TIMEOUT_PARTS, self._age)
 
@@ -415,6 +421,7 @@ class Manager:
 
     def _node_lost(self, node: int) -> None:
         self.pages.node_lost(node)
+        self._remote.access.node_lost(node)
         self.residency.evictor.offers.node_lost(node)
         self.sync.remove_node(node)
         self._heaps.node_lost(node)
@@ -434,6 +441,7 @@ class Manager:
 
     def _drop_region(self, number: int, done: Callable[[], None]) -> None:
         self._leases.region_ends(number)
+        self._remote.access.drop_region(number)
         self.pages.drop_region(number, done)
         self._review_fence()
 

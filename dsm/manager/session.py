@@ -196,6 +196,8 @@ class Sessions:
         self._handlers: dict[type, RequestHandler] = {}
         #: Called once with the session of each worker that has ended.
         self.on_ended: Callable[[WorkerSession], None] = lambda session: None
+        #: Called first, with the worker's number.  Returns the seconds by which to delay `on_ended`.
+        self.on_ending: Callable[[int], float] = lambda worker: 0
         self._log = log
         self.workers: dict[int, WorkerSession] = {}
         self._open: set[WorkerSession] = set()
@@ -372,11 +374,17 @@ class Sessions:
         session.sock.close()
         if session.worker >= 0:
             self._loop.dispatch_posted()  # handle the calls that the worker posted before it exited
-            del self.workers[session.worker]
-            self.on_ended(session)
-            self._board.remove(session.worker)
-            os.close(session.board_fd)
-            os.close(session.nudge_fd)
+            self._remove_worker(session)
+
+    def _remove_worker(self, session: WorkerSession) -> None:
+        if delay_s := self.on_ending(session.worker):  # ordering rule 85
+            self._loop.call_later(delay_s, lambda: self._remove_worker(session))
+            return
+        del self.workers[session.worker]
+        self.on_ended(session)
+        self._board.remove(session.worker)
+        os.close(session.board_fd)
+        os.close(session.nudge_fd)
 
     def close(self) -> None:
         """Close every connection and the listeners."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from itertools import zip_longest
 
 from dsm._native import Board
+from dsm.coherence.remote import RemoteAccess
 from dsm.manager.evictor import Evictor
 from dsm.manager.membership import Membership
 from dsm.manager.pages import PageDriver
@@ -27,8 +28,8 @@ class StatisticsRequests:
         This node's workers and their counters.
     members
         Counts messages.
-    pages, evictor
-        Count pages.
+    pages, evictor, remote
+        Count pages and rows.
     sync
         Counts synchronization messages.
     memory
@@ -42,6 +43,7 @@ class StatisticsRequests:
         members: Membership,
         pages: PageDriver,
         evictor: Evictor,
+        remote: RemoteAccess,
         sync: Sync,
         memory: Callable[[], MemoryStatus],
     ) -> None:
@@ -50,6 +52,7 @@ class StatisticsRequests:
         self._members = members
         self._pages = pages
         self._evictor = evictor
+        self._remote = remote
         self._sync = sync
         self._memory = memory
         #: Sum of the counters of workers that have exited.
@@ -85,6 +88,7 @@ class StatisticsRequests:
             "short_requests": short.requests_served,
             "pages_planned": pages.engine.pages_planned + short.pages_planned,
             "pages_announced": short.pages_announced,
+            "rows_remote": self._remote.rows_served,
             "turns": pages.engine.turns.count,
             "python_events": pages.python_events + pages.short.python_events + self._sync.python_events,
             "bytes_evicted": self._evictor.evicted_bytes,

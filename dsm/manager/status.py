@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, Board, SlotWait
+from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, SlotWait
 from dsm.coherence.copysets import nodes_in
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind
@@ -66,6 +66,8 @@ _CHUNK = 1 << 20
 _PAGE_OPS = {
     OP_FAULT_READ: "read",
     OP_FAULT_WRITE: "write",
+    OP_REMOTE_LOAD: "read",
+    OP_REMOTE_STORE: "write",
     int(Op.PREFETCH): "prefetch",
     int(Op.PIN): "pin",
 }

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from dsm.coherence.messages import HomeReport, SwitchStep, TitleReport
+from dsm.coherence.messages import HomeReport, RemoteAnswer, RemoteRequest, SwitchStep, TitleReport
 from dsm.compatibility import RELEASE
 from dsm.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
 from dsm.types import RegionInfo, SyncObject
@@ -113,6 +113,10 @@ class MetaKind(IntEnum):
     MEMORY_SHARERS = 51
     #: Member to coordinator: `SharingHint`.
     HINT = 52
+    #: Node to node: `RemoteRequest`, answered by REMOTE.
+    ASK_REMOTE = 53
+    #: The answer: `RemoteAnswer`.
+    REMOTE = 54
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -386,6 +390,8 @@ PAYLOADS: dict[int, object] = {
     MetaKind.CHANGES: MemberChanges,
     MetaKind.MEMORY_SHARERS: None,
     MetaKind.HINT: SharingHint,
+    MetaKind.ASK_REMOTE: RemoteRequest,
+    MetaKind.REMOTE: RemoteAnswer,
 }
 #: Maximum payload of each kind in bytes.  JOIN comes from nodes that are not members yet, so its limit is
 #: low.

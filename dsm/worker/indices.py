@@ -1,7 +1,8 @@
 """Finds the addresses that a fancy index selects, and announces them (docs/internals/announcements.md).
 
 An announcement is only a prefetch.  So this module skips indices that it does not understand, and leaves
-all errors to numpy.  It accepts only exact types, so that it runs none of the program's code.
+all errors to numpy.  It accepts only exact types, so that it runs none of the program's code.  It passes
+sparse updates on to `remote`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 
 from dsm._native import ffi, lib
-from dsm.worker import numpyhook
+from dsm.worker import numpyhook, remote
 
 Array: TypeAlias = np.ndarray[Any, Any]
 
@@ -58,20 +59,32 @@ _loads: deque[tuple[tuple[int, int], tuple[int, int]]] = deque(maxlen=_RECENT_LO
 _unstored: deque[tuple[int, int]] = deque(maxlen=_RECENT_LOADS)
 
 
-def before_load(array: Array, index: object, caller: FrameType | None) -> None:
-    """Fetch the pages of ``array[index]``, for writing if a store will probably follow."""
-    if ranges := ranges_of(array, index):
-        place = (id(caller.f_code), caller.f_lasti) if caller else (0, 0)
-        write = place in _updating or _is_augmented(caller)
-        _updating.discard(place)
-        fingerprint = _fingerprint(ranges)
-        _loads.append((fingerprint, place))
-        if write and fingerprint not in _unstored:
-            _unstored.append(fingerprint)
-            if not _announce(ranges, True):
-                return
+def before_load(array: Array, index: object, caller: FrameType | None) -> Array | None:
+    """Fetch the pages of ``array[index]``, for writing if a store will probably follow.
+
+    Returns the subscript's result if it was loaded remotely instead.
+    """
+    if not (ranges := ranges_of(array, index)):
+        return None
+    place = (id(caller.f_code), caller.f_lasti) if caller else (0, 0)
+    fingerprint = _fingerprint(ranges)
+    is_repeated = fingerprint in _unstored
+    begins_update = not is_repeated and (place in _updating or _is_augmented(caller))
+    _updating.discard(place)
+    _loads.append((fingerprint, place))
+    if begins_update:
+        _unstored.append(fingerprint)
+
+    def fetch(starts: Array, nbytes: int) -> None:
         # After an announcement for writing, only the pages that other nodes also update are missing.
-        _announce(ranges, False)
+        if not begins_update or _announce(starts, nbytes, True):
+            _announce(starts, nbytes, False)
+
+    is_remote = (begins_update or is_repeated) and _prefers_remote(ranges)
+    result = remote.load(array, index, fetch) if is_remote else None
+    if result is None:
+        fetch(*ranges)
+    return result
 
 
 def _is_augmented(caller: FrameType | None) -> bool:
@@ -79,24 +92,36 @@ def _is_augmented(caller: FrameType | None) -> bool:
     return caller is not None and caller.f_code.co_code[caller.f_lasti - 4 : caller.f_lasti] == _TWO_COPIES
 
 
-def before_store(array: Array, index: object) -> None:
-    """Fetch the pages of ``array[index]`` for writing."""
-    if ranges := ranges_of(array, index):
-        if len(_updating) >= _MAX_PLACES:
-            _updating.clear()
-        fingerprint = _fingerprint(ranges)
-        _updating.update([place for loaded, place in tuple(_loads) if loaded == fingerprint])
-        _unstored.clear()
-        _announce(ranges, True)
+def before_store(array: Array, index: object, values: object) -> bool:
+    """Fetch the pages of ``array[index]`` for writing, or store the values remotely and return True."""
+    if not (ranges := ranges_of(array, index)):
+        return False
+    if len(_updating) >= _MAX_PLACES:
+        _updating.clear()
+    fingerprint = _fingerprint(ranges)
+    _updating.update([place for loaded, place in tuple(_loads) if loaded == fingerprint])
+    _unstored.clear()
+
+    def fetch(starts: Array, nbytes: int) -> None:
+        _announce(starts, nbytes, True)
+
+    is_stored = _prefers_remote(ranges) and remote.store(array, index, values, fetch)
+    if not is_stored:
+        fetch(*ranges)
+    return is_stored
 
 
 def _fingerprint(ranges: Ranges) -> tuple[int, int]:
     return int(ranges.starts.sum()), ranges.nbytes
 
 
-def _announce(ranges: Ranges, write: bool) -> bool:
+def _announce(starts: Array, nbytes: int, write: bool) -> bool:
+    return bool(lib.dsm_announce(ffi.from_buffer("uint64_t[]", starts), len(starts), nbytes, write))
+
+
+def _prefers_remote(ranges: Ranges) -> bool:
     starts = ffi.from_buffer("uint64_t[]", ranges.starts)
-    return bool(lib.dsm_announce(starts, len(starts), ranges.nbytes, write))
+    return bool(lib.dsm_prefers_remote(starts, len(starts), ranges.nbytes))
 
 
 def ranges_of(array: Array, index: object) -> Ranges | None:

@@ -63,6 +63,8 @@ class Statistics:
         How often this node ran alone, because several nodes kept taking the same pages from each other.
     pages_announced
         Pages, or write access to them, that were requested together because a fancy index selected them.
+    rows_remote
+        Rows of fancy indices that other nodes loaded or stored for this one, without moving their pages.
     """
 
     faults_read: int = 0
@@ -95,6 +97,7 @@ class Statistics:
     fault_ns: int = 0
     turns: int = 0
     pages_announced: int = 0
+    rows_remote: int = 0
 
     @property
     def faults(self) -> int:

@@ -41,7 +41,7 @@ def wrap() -> None:
     if "t" in sys.abiflags or not (slots := _find_slots()):
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
-    objects |= {"before_load": _before_load, "before_store": _before_store}
+    objects |= {"before_load": _before_load, "before_store": _before_store, "none": None}
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(objects))  # arrays can outlive this module
     addresses = {name: id(each) for name, each in objects.items()} | {"load": slots[0], "store": slots[1]}
     for field, name in ("call", "PyObject_CallFunctionObjArgs"), ("release", "Py_DecRef"):
@@ -74,21 +74,22 @@ def _word(address: int) -> int:
     return ctypes.c_size_t.from_address(address).value
 
 
-def _before_load(array: np.ndarray[Any, Any], index: object) -> None:
-    _announce("before_load", array, index, sys._getframe().f_back)
+def _before_load(array: np.ndarray[Any, Any], index: object) -> object:
+    return _call("before_load", array, index, sys._getframe().f_back)
 
 
-def _before_store(array: np.ndarray[Any, Any], index: object) -> None:
-    _announce("before_store", array, index)
+def _before_store(array: np.ndarray[Any, Any], index: object, values: object) -> object:
+    return _call("before_store", array, index, values) or None
 
 
-def _announce(name: str, *arguments: object) -> None:
+def _call(name: str, *arguments: object) -> object:
     """Call a function of `indices` unless resources are short.  Let interrupts and page errors through."""
     if sys.is_finalizing():
-        return
+        return None
     with contextlib.suppress(MemoryError, RecursionError):
         try:
             function = getattr(indices, name)
         except LimitError:  # the module cannot be imported
-            return
-        function(*arguments)
+            return None
+        return function(*arguments)
+    return None

@@ -252,7 +252,7 @@ def _list_announcements(node, rows):
         for _ in range(2):
             announce.reset_mock()
             table[rows] += table[rows]
-    return [call.args[1] for call in announce.call_args_list]
+    return [call.args[2] for call in announce.call_args_list]
 
 
 def test_an_update_asks_for_write_access_only_once_before_its_store(pair):

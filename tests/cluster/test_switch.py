@@ -101,7 +101,7 @@ def create_rows(node, rows):
 
 def add_to_rows(node, rows, is_fancy=True):
     array = node.open("table")
-    for index in [rows] if is_fancy else rows.tolist():
+    for index in [rows.tolist()] if is_fancy else rows.tolist():  # unlike an array, a list always moves pages
         array[index, node.rank] += 1
 
 

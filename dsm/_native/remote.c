@@ -1,0 +1,113 @@
+/* Remote access: a thread lets other nodes load or store short rows, instead of fetching their pages
+ * (docs/internals/remote-access.md).
+ *
+ * The rows pass through the worker's board.  As in a fault, no exception can interrupt the wait, so a store cannot take
+ * effect after its thread has moved on (ordering rule 85).
+ */
+#include "worker.h"
+
+#define FEWEST_PAGES 128 /* fetching fewer is faster than running Python in two managers */
+#define SPARSENESS 4     /* the rows may fill at most this part of their pages ... */
+#define ROW_OVERHEAD 128 /* ... if each counts as this many bytes longer */
+#define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
+
+struct access {
+  struct dsm_region *region;
+  const uint64_t *starts;
+  uint64_t count, bytes;
+  uint8_t *rows, *served;
+  bool is_store;
+};
+
+/* True if a row is in the region, and this node has no copy of its pages. */
+static bool is_absent(struct dsm_region *region, uint64_t start, uint64_t bytes) {
+  uint64_t offset = start - region->address, size = region->end - region->address;
+  return offset < size && bytes <= size - offset && dsm_is_missing(region, offset >> region->page_shift, false) &&
+         dsm_is_missing(region, (offset + bytes - 1) >> region->page_shift, false);
+}
+
+/* Races between threads only change the count, which is a guess. */
+static bool count_access(struct dsm_region *region) {
+  uint32_t releases = load_relaxed(&dsm_worker.releases);
+  if (atomic_exchange(&region->remote_releases, releases) != releases) store_relaxed(&region->remote_accesses, 0);
+  return atomic_fetch_add(&region->remote_accesses, 1) < MOST_ACCESSES;
+}
+
+int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes) {
+  struct dsm_region *region = count >= FEWEST_PAGES && bytes ? dsm_registry_find(starts[0]) : NULL;
+  sigset_t mask;
+  if (!region || !count_access(region) || !dsm_block_and_enter(region, &mask)) return false;
+  uint64_t rows = 0, pages = 0, last = UINT64_MAX;
+  for (const uint64_t *start = starts; start < starts + count; start++) {
+    if (!is_absent(region, *start, bytes)) continue;
+    uint64_t page = (*start - region->address) >> region->page_shift;
+    rows++;
+    pages += page != last;
+    last = page;
+  }
+  dsm_leave_and_unblock(region, &mask);
+  return pages >= FEWEST_PAGES && rows * (bytes + ROW_OVERHEAD) * SPARSENESS <= pages << region->page_shift;
+}
+
+/* Copy the absent rows from `*next` on to the board, as many as fit, and return their number. */
+static uint32_t list_absent(const struct access *access, uint64_t *next) {
+  struct dsm_remote_area *area = &dsm_worker.board->remote;
+  uint32_t count = 0;
+  for (; *next < access->count && count < sizeof area->served; ++*next) {
+    if ((count + 1) * access->bytes > sizeof area->rows) break;
+    if (!is_absent(access->region, access->starts[*next], access->bytes)) continue;
+    if (access->is_store) {
+      memcpy(area->rows + count * access->bytes, access->rows + *next * access->bytes, access->bytes);
+    }
+    area->offsets[count] = access->starts[*next] - access->region->address;
+    area->positions[count] = *next;
+    area->served[count++] = false;
+  }
+  return count;
+}
+
+static void take_served(const struct access *access, uint32_t count) {
+  const struct dsm_remote_area *area = &dsm_worker.board->remote;
+  for (uint32_t i = 0; i < count; i++) {
+    uint64_t at = area->positions[i];
+    if (!area->served[i] || at >= access->count) continue;
+    if (!access->is_store) memcpy(access->rows + at * access->bytes, area->rows + i * access->bytes, access->bytes);
+    access->served[at] = true;
+  }
+}
+
+/* Post the next rows, and set their number.  Returns the slot, or -1.  The thread stays in the region meanwhile, so
+ * that the worker cannot get another board. */
+static int post_rows(const struct access *access, uint64_t *next, uint32_t *count) {
+  struct dsm_region *region = access->region;
+  sigset_t mask;
+  uint32_t status = 0;
+  if (!dsm_block_and_enter(region, &mask)) return -1;
+  *count = load_ordered(&region->refusal) ? 0 : list_absent(access, next);
+  int slot = *count ? dsm_slot_take(&status) : -1;
+  const uint64_t abc[3] = {dsm_worker.board->remote.offsets[0] >> region->page_shift, *count, access->bytes};
+  uint32_t op = access->is_store ? DSM_OP_REMOTE_STORE : DSM_OP_REMOTE_LOAD;
+  if (slot >= 0) dsm_slot_post((uint32_t)slot, op, region->number, abc, 0);
+  dsm_leave_and_unblock(region, &mask);
+  return slot;
+}
+
+uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
+                           int is_store, uint64_t *node) {
+  const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store};
+  uint32_t generation = load_ordered(&dsm_worker.generation), status = 0, posted;
+  if (!access.region || !dsm_worker_runs()) return DSM_STATUS_CANCELLED;
+  for (uint64_t next = 0; next < count && !status;) {
+    int slot = post_rows(&access, &next, &posted);
+    if (slot < 0) break;
+    dsm_slot_wait((uint32_t)slot, generation, -1, false, &status, node);
+    if (!status) take_served(&access, posted);
+    /* A stop replaces the board with zeros. */
+    if (!dsm_worker_runs() || load_ordered(&dsm_worker.generation) != generation) {
+      return status ? status : load_relaxed(&dsm_worker.status_closed);
+    }
+    dsm_slot_free((uint32_t)slot);
+    if (!status) store_relaxed(&access.region->idle_subscripts, 0);
+  }
+  return status;
+}

@@ -1,0 +1,276 @@
+"""Remote access: the owner of a page loads or stores short rows for another node, and keeps the page.
+
+The owner acts like one of its own workers, so no page changes its state.  It declines the rows whose pages it
+may not write, and names the node to ask next.  The thread accesses the remaining rows through their pages
+(docs/internals/remote-access.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.coherence.adaptive import AdaptiveRegion
+from dsm.coherence.engine import Engine
+from dsm.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.coherence.sequential import SequentialRegion
+from dsm.coherence.states import State
+from dsm.errors import Status, WireError
+from dsm.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_STORE_NS
+
+Numbers: TypeAlias = npt.NDArray[np.int64]
+
+#: In an answer, instead of the node to ask next: the row was loaded or stored, or no node is worth asking.
+SERVED, NOWHERE = -1, -2
+#: Enough for a stale guess, the directory, the owner, and a reading of the owner's clock.
+_MAX_HOPS = 4
+#: So many remote updates of a page cost about as much as moving it.
+_STORES_BEFORE_MOVE = 8
+#: A reading of another node's clock is used for this long.  The clocks may drift apart by 0.25 % meanwhile.
+_READING_NS, _DRIFT_NS = 10_000_000_000, 25_000_000
+#: The rows that one node may owe to this one.  A link closes if its queue grows too long.
+_MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
+
+
+@dataclass(eq=False, slots=True)
+class RemoteCall:
+    """The rows that a waiting thread wants to load or store."""
+
+    waiter: int
+    region: int
+    is_store: bool
+    #: Where each row starts in the region.  The rows of a store must not overlap.
+    offsets: Numbers
+    #: The thread's memory: one item for each row, and whether it has been served.
+    rows: npt.NDArray[np.void]
+    served: npt.NDArray[np.bool_]
+    #: `Engine.ages` at the start.
+    began: int = 0
+    #: The number of requests in flight, and the time after which none of them can store anything.
+    pending: int = 0
+    expires: int = 0
+    #: A node that has died before it answered a store.
+    lost: int | None = None
+
+
+class _Asked(NamedTuple):
+    """A request in flight.  It can outlive its call."""
+
+    call: RemoteCall
+    node: int
+    #: Positions in the call's rows.
+    chosen: Numbers
+    hops: int
+
+
+class _History:
+    """What this node has learned about the pages of one region."""
+
+    def __init__(self, pages: int) -> None:
+        #: 1 + the node that was last asked for each page; 0 if none was.
+        self.owners = np.zeros(pages, np.uint16)
+        #: The calls that have stored to each page since it last moved here.
+        self.stores = np.zeros(pages, np.uint8)
+
+
+def is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
+    """Return whether there are rows, and each is in the region and on at most two pages."""
+    end = region.table.pages * region.page_size
+    is_small = 0 < size <= region.page_size and 0 < len(offsets) * size <= MAX_REMOTE_BYTES
+    return is_small and int(offsets.min()) >= 0 and int(offsets.max()) + size <= end
+
+
+class RemoteAccess:
+    """Both sides of remote access on one node.
+
+    Parameters
+    ----------
+    engine
+        Has the page tables.  Its effects must have been performed before each call of this object.
+    memory
+        ``memory(region, size)`` returns an array whose item i is the `size` bytes at offset i of the frames,
+        or None if the frames cannot be accessed directly.
+    send, wake
+        ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        memory: Callable[[int, int], Any],
+        send: Callable[[int, RemoteRequest | RemoteAnswer], None],
+        wake: Callable[[int, int, int], None],
+    ) -> None:
+        self._engine = engine
+        self._memory = memory
+        self._send = send
+        self._wake = wake
+        self.calls: list[RemoteCall] = []
+        #: The requests in flight, by number.
+        self.asked: dict[int, _Asked] = {}
+        self._last_number = 0
+        self._histories: dict[int, _History] = {}
+        #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
+        self._clocks: dict[int, tuple[int, int]] = {}
+        #: The rows that other nodes have loaded or stored for this one.
+        self.rows_served = 0
+
+    def _usable(self, number: int) -> SequentialRegion | None:
+        """Return a region if its only copy of a writable page is the frame."""
+        region = self._engine.regions.get(number)
+        if type(region) is SequentialRegion or (type(region) is AdaptiveRegion and not region.is_frozen):
+            return region
+        return None
+
+    def _next_nodes(self, region: SequentialRegion, pages: Numbers) -> Numbers:
+        """Return the owners of the pages whose directory is here, and the directories of the others."""
+        here = self._engine.node
+        nodes = region.placement.directories(pages)
+        nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
+        is_elsewhere = (nodes >= 0) & (nodes < MAX_NODES) & (nodes != here)
+        return np.where(is_elsewhere & (region.table.states[pages] == State.INVALID.value), nodes, NOWHERE)
+
+    # -- the requester -------------------------------------------------------------------------------------
+
+    def begin(self, call: RemoteCall, now: int) -> None:
+        """Ask the probable owners for the rows.  Ends with `wake`, possibly before this returns."""
+        region = self._usable(call.region)
+        if region is None or not is_within(region, call.offsets, call.rows.itemsize):
+            self._wake(call.waiter, Status.CANCELLED, 0)
+            return
+        if call.region not in self._histories:
+            self._histories[call.region] = _History(region.table.pages)
+        history, pages = self._histories[call.region], call.offsets // region.page_size
+        stores = history.stores[pages]
+        history.stores[pages] = np.where(stores < _STORES_BEFORE_MOVE, stores + call.is_store, 0)
+        chosen = np.flatnonzero(stores < _STORES_BEFORE_MOVE)
+        guesses = history.owners[pages[chosen]].astype(np.int64) - 1
+        call.began = self._engine.ages
+        self.calls.append(call)
+        self._route(call, chosen, np.where(guesses < 0, self._engine.node, guesses), 0, now)
+
+    def _route(self, call: RemoteCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
+        """Send rows to their next nodes, and end the call if no request is in flight."""
+        region = self._usable(call.region)
+        if region is not None and len(chosen) and hops < _MAX_HOPS:
+            pages = call.offsets[chosen] // region.page_size
+            if (is_here := nodes == self._engine.node).any():
+                nodes[is_here] = self._next_nodes(region, pages[is_here])
+            self._histories[call.region].owners[pages] = np.maximum(nodes + 1, 0)
+            for node in set(nodes.tolist()).intersection(self._engine.nodes) - self._engine.dead:
+                self._ask(_Asked(call, node, chosen[nodes == node], hops + 1), now)
+        self._end_if_answered(call)
+
+    def _end_if_answered(self, call: RemoteCall) -> None:
+        if not call.pending:
+            self._end(call, Status.OK if call.lost is None else Status.PAGE_LOST, call.lost or 0)
+
+    def _ask(self, asked: _Asked, now: int) -> None:
+        call, node, chosen, _ = asked
+        earlier = (each for each in self.asked.values() if each.node == node)
+        if sum(len(each.chosen) * (each.call.rows.itemsize + 8) for each in earlier) > _MAX_UNANSWERED_BYTES:
+            return
+        self._last_number += 1
+        self.asked[self._last_number] = asked
+        call.pending += 1
+        request = RemoteRequest(self._last_number, call.region, call.rows.itemsize, call.offsets[chosen].data)
+        if call.is_store:
+            request.rows, request.deadline = call.rows[chosen].data, self._deadline(node, now)
+            call.expires = now + REMOTE_STORE_NS + _DRIFT_NS
+        self._send(node, request)
+
+    def _deadline(self, node: int, now: int) -> int:
+        """Return a time that the node's clock will reach within `REMOTE_STORE_NS` (ordering rule 85)."""
+        theirs, ours = self._clocks.get(node, (0, -_READING_NS))
+        return theirs + now - ours + REMOTE_STORE_NS if now - ours < _READING_NS else 0
+
+    def answered(self, node: int, answer: RemoteAnswer, now: int) -> None:
+        """Take the served rows, and pass the others on.  Raises `WireError` for an invalid answer."""
+        asked = self.asked.get(answer.number)
+        if asked is None or asked.node != node or answer.nodes.nbytes != 2 * len(asked.chosen):
+            raise WireError(f"answer {answer.number} of node {node} matches no remote access")
+        call, nodes = asked.call, np.frombuffer(answer.nodes, np.int16).astype(np.int64)
+        served, is_left = asked.chosen[nodes == SERVED], nodes != SERVED
+        if answer.rows.nbytes != (0 if call.is_store else len(served) * call.rows.itemsize):
+            raise WireError(f"node {node} sent {answer.rows.nbytes} bytes for {len(served)} rows")
+        del self.asked[answer.number]
+        self._clocks[node] = answer.clock, now
+        if call not in self.calls:
+            return
+        if not call.is_store:
+            call.rows[served] = np.frombuffer(answer.rows, call.rows.dtype)
+        call.served[served] = True
+        call.pending -= 1
+        self.rows_served += len(served)
+        self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
+
+    def _end(self, call: RemoteCall, status: Status, node: int) -> None:
+        self.calls.remove(call)
+        self._wake(call.waiter, status, node)
+
+    # -- the owner -----------------------------------------------------------------------------------------
+
+    def serve(self, node: int, request: RemoteRequest, now: int) -> None:
+        """Load or store rows for another node.  Raises `WireError` for an invalid request."""
+        count, size, region = request.offsets.nbytes // 8, request.size, self._usable(request.region)
+        offsets = np.frombuffer(request.offsets, np.int64, count)
+        is_complete = request.rows is None or request.rows.nbytes == count * size
+        if not is_complete or (region is not None and not is_within(region, offsets, size)):
+            raise WireError(f"node {node} asked for invalid rows of region {request.region}")
+        nodes, loaded = np.full(count, NOWHERE, np.int16), memoryview(b"")
+        if region is not None and (memory := self._memory(request.region, size)) is not None:
+            is_owned = self._owned(region, offsets, size)
+            nodes[:] = SERVED
+            if not is_owned.all():
+                nodes[~is_owned] = self._next_nodes(region, offsets[~is_owned] // region.page_size)
+            if request.rows is None:
+                loaded = memory[offsets[is_owned]].data
+            elif now < request.deadline:
+                rows = np.frombuffer(request.rows, f"V{size}")
+                memory[offsets[is_owned]] = rows if is_owned.all() else rows[is_owned]
+            else:
+                nodes[is_owned] = self._engine.node  # the answer's clock allows another attempt
+        self._send(node, RemoteAnswer(request.number, now, nodes.data, loaded))
+
+    def _owned(self, region: SequentialRegion, offsets: Numbers, size: int) -> npt.NDArray[np.bool_]:
+        """Return which rows are on pages that this node may write and has not pinned (ordering rule 84)."""
+        first, last = offsets // region.page_size, (offsets + size - 1) // region.page_size
+        states, exclusive = region.table.states, State.EXCLUSIVE.value
+        is_owned: npt.NDArray[np.bool_] = (states[first] == exclusive) & (states[last] == exclusive)
+        for page, end, _ in region.pins:
+            is_owned &= (last < page) | (first >= end)
+        return is_owned
+
+    # -- failures ------------------------------------------------------------------------------------------
+
+    def age(self, now: int) -> None:
+        """Time out the calls that have waited too long.  Call this after `Engine.age`."""
+        engine = self._engine
+        for call, node, _, _ in self.asked.values():
+            is_overdue = 0 < engine.patience <= engine.ages - call.began
+            if is_overdue and now >= call.expires and call in self.calls:
+                self._end(call, Status.PAGE_TIMEOUT, node)
+
+    def abandon(self, owns: Callable[[int], bool]) -> int:
+        """Forget the calls of a worker that has ended; return the time at which their stores expire."""
+        abandoned = [call for call in self.calls if owns(call.waiter)]
+        self.calls = [call for call in self.calls if call not in abandoned]
+        return max((call.expires for call in abandoned), default=0)
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for a dead node.  A store fails, because repeating it could undo a later one."""
+        self._clocks.pop(node, None)
+        for number in [number for number, asked in self.asked.items() if asked.node == node]:
+            call = self.asked.pop(number).call
+            if call in self.calls:
+                call.pending -= 1
+                call.lost = node if call.is_store else None
+                self._end_if_answered(call)
+
+    def drop_region(self, number: int) -> None:
+        """Forget a destroyed region."""
+        self._histories.pop(number, None)

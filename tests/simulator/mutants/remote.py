@@ -1,0 +1,58 @@
+"""Deliberate bugs in remote access."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from dsm.coherence.remote import RemoteAccess
+from dsm.coherence.states import State
+from dsm.errors import Status
+from simulator.failures import AlwaysFaults
+from simulator.mutants import Mutants
+
+mutant = Mutants()
+
+
+@mutant(84, breaks=RemoteAccess._owned)
+def copy_served(owned, access, region, offsets, size):
+    """A node serves rows from a read-only copy."""
+    is_copy = region.table.states[offsets // region.page_size] == State.SHARED
+    return owned(access, region, offsets, size) | is_copy
+
+
+@mutant(84, breaks=RemoteAccess._owned)
+def second_page_ignored(owned, access, region, offsets, size):
+    """A node checks only the first page of a row."""
+    return owned(access, region, offsets, 1)
+
+
+@mutant(84, breaks=RemoteAccess._owned)
+def pinned_row_served(owned, access, region, offsets, size):
+    """A node serves rows from a pinned page."""
+    with mock.patch.object(region, "pins", []):
+        return owned(access, region, offsets, size)
+
+
+@mutant(85, breaks=RemoteAccess._deadline)
+def store_never_expires(deadline, access, node, now):
+    """A store has no deadline."""
+    return 1 << 62
+
+
+@mutant(85, breaks=RemoteAccess.abandon)
+def death_reported_early(abandon, access, owns):
+    """A node reports the death of a worker whose store is still in flight."""
+    abandon(access, owns)
+    return 0
+
+
+@mutant(85, breaks=RemoteAccess.age, faults=AlwaysFaults)
+def timeout_before_expiry(age, access, now):
+    """A thread times out while its store can still take effect."""
+    age(access, 1 << 62)
+
+
+@mutant(85, breaks=RemoteAccess._end, faults=AlwaysFaults)
+def unanswered_store_repeated(end, access, call, status, node):
+    """A thread stores its rows again if it does not know whether their owner has done so."""
+    end(access, call, Status.OK, node)
