@@ -10,4 +10,5 @@ SMALL = {
     "transpose": (100, 3),
     "buckets": (5000, 2),
     "tasks": (100, 50),
+    "embedding": (2001, 3),
 }

@@ -384,6 +384,60 @@ def _tasks_numpy(trial: Trial) -> Any:
     return list(map(_solver(trial.size), trial.each_step()))
 
 
+# -- embedding: in each step, every rank updates its own random rows of a table with `size` rows -----------
+
+_WIDTH = 64
+
+
+def _draw_batches(trial: Trial) -> Any:
+    """Return the ascending rows of each step and rank."""
+    random, shape = np.random.default_rng(30), (trial.ranks, trial.size // 250)
+    return np.sort([random.choice(trial.size, shape, replace=False) for _ in range(trial.steps)])
+
+
+def _through_layers(rows: Any, layers: Any) -> Any:
+    for weights in layers:
+        rows = np.tanh(rows @ weights + 1)
+    return rows
+
+
+def _draw_layers() -> Any:
+    return (_noise(31, 4, _WIDTH, _WIDTH) - 0.5) / 8
+
+
+def _embedding(trial: Trial, shared: Shared) -> Any:
+    table, batches, layers = shared.array("table", (trial.size, _WIDTH)), _draw_batches(trial), _draw_layers()
+    table[trial.part(trial.size)] = 1
+    with trial.timed():
+        for step in trial.each_step():
+            rows = batches[step, trial.rank]
+            table[rows] += _through_layers(table[rows], layers)
+            trial.barrier()
+    return table[:, -1]
+
+
+def _embedding_mpi(trial: Trial, world: Any) -> Any:
+    part, batches, layers = trial.part(trial.size), _draw_batches(trial), _draw_layers()
+    table, borders = np.ones((part.stop - part.start, _WIDTH)), world.allgather(part.start)[1:]
+    with trial.timed():
+        for step in trial.each_step():
+            rows = batches[step, trial.rank]
+            cuts = rows.searchsorted(borders)
+            wanted = [each - part.start for each in world.alltoall(np.split(rows, cuts))]
+            values = np.concatenate(world.alltoall([table[each] for each in wanted]))
+            changes = world.alltoall(np.split(_through_layers(values, layers), cuts))
+            for each, change in zip(wanted, changes, strict=True):
+                table[each] += change
+    return _gather(world, table[:, -1])
+
+
+def _embedding_numpy(trial: Trial) -> Any:
+    table, layers = np.ones((trial.size, _WIDTH)), _draw_layers()
+    for rows in _draw_batches(trial):
+        table[rows] += _through_layers(table[rows], layers)
+    return table[:, -1]
+
+
 class Kernel(NamedTuple):
     """The versions of a kernel, its default size and number of steps, and its goals."""
 
@@ -405,4 +459,5 @@ KERNELS = {
     "transpose": Kernel(_transpose, _transpose_mpi, _transpose_numpy, 2000, 20, (1.7, 1.7)),
     "buckets": Kernel(_buckets, _buckets_mpi, _buckets_numpy, 8_000_000, 1, (1.5, 1.5)),
     "tasks": Kernel(_tasks, _tasks_mpi, _tasks_numpy, 100, 3000, (1.5, 2.0)),
+    "embedding": Kernel(_embedding, _embedding_mpi, _embedding_numpy, 500_000, 40, (3.0, 3.0)),
 }
