@@ -14,7 +14,7 @@
 ``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
 ``DSM_MESH_NODES``                   how many nodes connect to each other on joining; set on the first node
 ``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
-``DSM_ANNOUNCE``                     on or off: whether a fancy index fetches its pages together
+``DSM_ANNOUNCE``                     on or off: whether a fancy index moves its pages or rows in bulk
 ``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
 ``DSM_HUGE_PAGES``                   on or off: whether scans that fill large arrays get huge pages
 ``DSM_SINGLE_WRITER``                on or off: whether `release` arrays start with a single writer
@@ -313,7 +313,7 @@ def syscalls(environ: Mapping[str, str]) -> bool:
 
 
 def announce(environ: Mapping[str, str]) -> bool:
-    """Return whether a fancy index of a shared array should fetch all its missing pages together.
+    """Return whether a fancy index of a shared array should move its missing pages or rows in bulk.
 
     Raises
     ------

@@ -6,6 +6,8 @@
 #include "os.h"
 #include "shim.h"
 
+#include <sys/mman.h>
+
 void dsm_words_load(void *to, const void *shared, uint64_t bytes) {
   const _Atomic uint64_t *words = shared;
   for (uint64_t i = 0; i < bytes / 8; i++) {
@@ -20,6 +22,49 @@ void dsm_words_store(void *shared, const void *from, uint64_t bytes) {
     uint64_t word;
     memcpy(&word, (const char *)from + 8 * i, 8);
     store_relaxed(&words[i], word);
+  }
+}
+
+#define COPY_ITEM(type, shared, own, is_store)       \
+  do {                                               \
+    type item;                                       \
+    if (is_store) {                                  \
+      memcpy(&item, own, sizeof item);               \
+      store_relaxed((_Atomic type *)(shared), item); \
+    } else {                                         \
+      item = load_relaxed((_Atomic type *)(shared)); \
+      memcpy(own, &item, sizeof item);               \
+    }                                                \
+  } while (0)
+
+/* Copy the aligned words at the start of a range, or else its widest aligned item.  Returns their size. */
+static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool is_store) {
+  uint64_t width = 8;
+  while (width > bytes || shared & (width - 1)) width /= 2;
+  switch (width) {
+    case 1: COPY_ITEM(uint8_t, shared, own, is_store); return 1;
+    case 2: COPY_ITEM(uint16_t, shared, own, is_store); return 2;
+    case 4: COPY_ITEM(uint32_t, shared, own, is_store); return 4;
+  }
+  for (uint64_t at = 0; at + 8 <= bytes; at += 8) COPY_ITEM(uint64_t, shared + at, own + at, is_store);
+  return bytes / 8 * 8;
+}
+
+void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store) {
+  for (uint64_t i = 0; i < count; i++, rows += bytes) {
+    if (i + 1 < count) __builtin_prefetch((const void *)starts[i + 1]);
+    for (uint64_t at = 0; at < bytes;) at += copy_front(starts[i] + at, rows + at, bytes - at, is_store);
+  }
+}
+
+void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out) {
+  uint64_t os_page = (uint64_t)sysconf(_SC_PAGESIZE);
+  for (uint64_t i = 0; i < count; i++) {
+    out[i] = true;
+    for (uint64_t at = starts[i] - starts[i] % os_page; at < starts[i] + bytes && out[i]; at += os_page) {
+      unsigned char flags;
+      out[i] = mincore((void *)at, os_page, &flags) == 0 && flags & 1;
+    }
   }
 }
 

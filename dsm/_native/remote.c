@@ -7,9 +7,11 @@
 #include "worker.h"
 
 #define FEWEST_PAGES 128 /* fetching fewer is faster than running Python in two managers */
-#define SPARSENESS 4     /* the rows may fill at most this part of their pages ... */
-#define ROW_OVERHEAD 128 /* ... if each counts as this many bytes longer */
+#define SPARSENESS 3     /* the rows may fill at most this part of their pages ... */
+#define SHORTEST_ROW 128 /* ... if each counts as at least this many bytes */
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
+/* A node that is short of memory has no announcements or turns, and must evict a page for each one that it fetches. */
+#define FEWEST_GATED_PAGES 16
 
 struct access {
   struct dsm_region *region;
@@ -33,20 +35,31 @@ static bool count_access(struct dsm_region *region) {
   return atomic_fetch_add(&region->remote_accesses, 1) < MOST_ACCESSES;
 }
 
-int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes) {
-  struct dsm_region *region = count >= FEWEST_PAGES && bytes ? dsm_registry_find(starts[0]) : NULL;
-  sigset_t mask;
-  if (!region || !count_access(region) || !dsm_block_and_enter(region, &mask)) return false;
+/* True if the absent rows are on at least `fewest` pages, and fill at most one part in `sparseness` of them. */
+static bool are_sparse(const struct access *access, uint64_t fewest, uint64_t sparseness) {
+  struct dsm_region *region = access->region;
   uint64_t rows = 0, pages = 0, last = UINT64_MAX;
-  for (const uint64_t *start = starts; start < starts + count; start++) {
-    if (!is_absent(region, *start, bytes)) continue;
+  for (const uint64_t *start = access->starts; start < access->starts + access->count; start++) {
+    if (!is_absent(region, *start, access->bytes)) continue;
     uint64_t page = (*start - region->address) >> region->page_shift;
     rows++;
     pages += page != last;
     last = page;
   }
+  uint64_t row_cost = access->bytes > SHORTEST_ROW ? access->bytes : SHORTEST_ROW;
+  return pages >= fewest && rows * row_cost * sparseness <= pages << region->page_shift;
+}
+
+int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update) {
+  struct dsm_region *region = count >= FEWEST_GATED_PAGES && bytes ? dsm_registry_find(starts[0]) : NULL;
+  sigset_t mask;
+  if (!region || region->on_disk || region->expiries || !dsm_block_and_enter(region, &mask)) return false;
+  const struct access access = {.region = region, .starts = starts, .count = count, .bytes = bytes};
+  bool is_faster = load_relaxed(&region->gate->order)
+                       ? are_sparse(&access, FEWEST_GATED_PAGES, 1)
+                       : is_update && are_sparse(&access, FEWEST_PAGES, SPARSENESS) && count_access(region);
   dsm_leave_and_unblock(region, &mask);
-  return pages >= FEWEST_PAGES && rows * (bytes + ROW_OVERHEAD) * SPARSENESS <= pages << region->page_shift;
+  return is_faster;
 }
 
 /* Copy the absent rows from `*next` on to the board, as many as fit, and return their number. */
@@ -78,12 +91,13 @@ static void take_served(const struct access *access, uint32_t count) {
 
 /* Post the next rows, and set their number.  Returns the slot, or -1.  The thread stays in the region meanwhile, so
  * that the worker cannot get another board. */
-static int post_rows(const struct access *access, uint64_t *next, uint32_t *count) {
+static int post_rows(const struct access *access, uint32_t generation, uint64_t *next, uint32_t *count) {
   struct dsm_region *region = access->region;
   sigset_t mask;
   uint32_t status = 0;
   if (!dsm_block_and_enter(region, &mask)) return -1;
-  *count = load_ordered(&region->refusal) ? 0 : list_absent(access, next);
+  bool is_refused = load_ordered(&region->refusal) || load_ordered(&dsm_worker.generation) != generation;
+  *count = is_refused ? 0 : list_absent(access, next);
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.board->remote.offsets[0] >> region->page_shift, *count, access->bytes};
   uint32_t op = access->is_store ? DSM_OP_REMOTE_STORE : DSM_OP_REMOTE_LOAD;
@@ -98,7 +112,7 @@ uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t byte
   uint32_t generation = load_ordered(&dsm_worker.generation), status = 0, posted;
   if (!access.region || !dsm_worker_runs()) return DSM_STATUS_CANCELLED;
   for (uint64_t next = 0; next < count && !status;) {
-    int slot = post_rows(&access, &next, &posted);
+    int slot = post_rows(&access, generation, &next, &posted);
     if (slot < 0) break;
     dsm_slot_wait((uint32_t)slot, generation, -1, false, &status, node);
     if (!status) take_served(&access, posted);

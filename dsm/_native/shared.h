@@ -106,10 +106,10 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
-#define DSM_OP_TOUCHED 3u           /* a page with DSM_MARK was used; the manager frees the slot without an answer */
-#define DSM_OP_GATHERED 4u          /* a meeting is full (meeting.h); the manager frees the slot without an answer */
-#define DSM_OP_ANNOUNCE 5u          /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
-#define DSM_OP_REMOTE_LOAD 6u       /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
+#define DSM_OP_TOUCHED 3u     /* a page with DSM_MARK was used; the manager frees the slot without an answer */
+#define DSM_OP_GATHERED 4u    /* a meeting is full (meeting.h); the manager frees the slot without an answer */
+#define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
+#define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
 #define DSM_OP_REMOTE_STORE 7u
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */

@@ -1,7 +1,7 @@
 """Remote access: the owner of a page loads or stores short rows for another node, and keeps the page.
 
-The owner acts like one of its own workers, so no page changes its state.  It declines the rows whose pages it
-may not write, and names the node to ask next.  The thread accesses the remaining rows through their pages
+The owner acts like one of its own workers, so no page changes its state.  It declines the rows that they
+may not access, and names the node to ask next.  The thread accesses the remaining rows through their pages
 (docs/internals/remote-access.md).
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -18,7 +18,7 @@ from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.coherence.sequential import SequentialRegion
-from dsm.coherence.states import State
+from dsm.coherence.states import READABLE, WRITABLE, State
 from dsm.errors import Status, WireError
 from dsm.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_STORE_NS
 
@@ -26,14 +26,31 @@ Numbers: TypeAlias = npt.NDArray[np.int64]
 
 #: In an answer, instead of the node to ask next: the row was loaded or stored, or no node is worth asking.
 SERVED, NOWHERE = -1, -2
-#: Enough for a stale guess, the directory, the owner, and a reading of the owner's clock.
-_MAX_HOPS = 4
-#: So many remote updates of a page cost about as much as moving it.
-_STORES_BEFORE_MOVE = 8
-#: A reading of another node's clock is used for this long.  The clocks may drift apart by 0.25 % meanwhile.
-_READING_NS, _DRIFT_NS = 10_000_000_000, 25_000_000
-#: The rows that one node may owe to this one.  A link closes if its queue grows too long.
+#: Enough for a stale guess, the directory, the owner, and some attempts of a store that has expired.
+_MAX_HOPS = 8
+#: So many remote accesses to a page cost about as much as moving it, without and with a memory limit.
+_USES_BEFORE_MOVE, _LIMITED_USES_BEFORE_MOVE = 18, 128
+#: A call costs as much as this many rows, so the rows of a small call count several times.
+_CALL_ROWS = 200
+#: A sample of another node's clock is used for this long.  The clocks may drift apart by 0.25 % meanwhile.
+_CLOCK_SAMPLE_NS, _DRIFT_NS = 10_000_000_000, 25_000_000
+#: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
 _MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
+_MAY_LOAD = np.array([state in READABLE for state in State])
+_MAY_STORE = np.array([state in WRITABLE for state in State])
+
+
+class RowMemory(Protocol):
+    """Rows of one size in the frames of a region, by their offsets."""
+
+    def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:
+        """Return which rows can be accessed within the node's memory limit."""
+
+    def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
+        """Return a copy of the rows."""
+
+    def store(self, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
+        """Replace the rows."""
 
 
 @dataclass(eq=False, slots=True)
@@ -57,7 +74,7 @@ class RemoteCall:
     lost: int | None = None
 
 
-class _Asked(NamedTuple):
+class _PendingRequest(NamedTuple):
     """A request in flight.  It can outlive its call."""
 
     call: RemoteCall
@@ -65,6 +82,8 @@ class _Asked(NamedTuple):
     #: Positions in the call's rows.
     chosen: Numbers
     hops: int
+    #: See `RemoteRequest`; 0 if it cannot store anything.
+    deadline: int
 
 
 class _History:
@@ -73,11 +92,11 @@ class _History:
     def __init__(self, pages: int) -> None:
         #: 1 + the node that was last asked for each page; 0 if none was.
         self.owners = np.zeros(pages, np.uint16)
-        #: The calls that have stored to each page since it last moved here.
-        self.stores = np.zeros(pages, np.uint8)
+        #: The calls that have accessed each page since this count last made it move.
+        self.uses = np.zeros(pages, np.uint8)
 
 
-def is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
+def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
     """Return whether there are rows, and each is in the region and on at most two pages."""
     end = region.table.pages * region.page_size
     is_small = 0 < size <= region.page_size and 0 < len(offsets) * size <= MAX_REMOTE_BYTES
@@ -92,8 +111,7 @@ class RemoteAccess:
     engine
         Has the page tables.  Its effects must have been performed before each call of this object.
     memory
-        ``memory(region, size)`` returns an array whose item i is the `size` bytes at offset i of the frames,
-        or None if the frames cannot be accessed directly.
+        ``memory(region, size)`` returns the rows, or None if the frames cannot be accessed directly.
     send, wake
         ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
     """
@@ -101,7 +119,7 @@ class RemoteAccess:
     def __init__(
         self,
         engine: Engine,
-        memory: Callable[[int, int], Any],
+        memory: Callable[[int, int], RowMemory | None],
         send: Callable[[int, RemoteRequest | RemoteAnswer], None],
         wake: Callable[[int, int, int], None],
     ) -> None:
@@ -111,7 +129,7 @@ class RemoteAccess:
         self._wake = wake
         self.calls: list[RemoteCall] = []
         #: The requests in flight, by number.
-        self.asked: dict[int, _Asked] = {}
+        self.asked: dict[int, _PendingRequest] = {}
         self._last_number = 0
         self._histories: dict[int, _History] = {}
         #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
@@ -139,15 +157,16 @@ class RemoteAccess:
     def begin(self, call: RemoteCall, now: int) -> None:
         """Ask the probable owners for the rows.  Ends with `wake`, possibly before this returns."""
         region = self._usable(call.region)
-        if region is None or not is_within(region, call.offsets, call.rows.itemsize):
+        if region is None or not _is_within(region, call.offsets, call.rows.itemsize):
             self._wake(call.waiter, Status.CANCELLED, 0)
             return
         if call.region not in self._histories:
             self._histories[call.region] = _History(region.table.pages)
         history, pages = self._histories[call.region], call.offsets // region.page_size
-        stores = history.stores[pages]
-        history.stores[pages] = np.where(stores < _STORES_BEFORE_MOVE, stores + call.is_store, 0)
-        chosen = np.flatnonzero(stores < _STORES_BEFORE_MOVE)
+        most = _LIMITED_USES_BEFORE_MOVE if self._engine.is_limited(call.region) else _USES_BEFORE_MOVE
+        uses, weight = history.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
+        history.uses[pages] = np.where(uses < most, uses + weight, 0)
+        chosen = np.flatnonzero(uses < most)
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1
         call.began = self._engine.ages
         self.calls.append(call)
@@ -162,15 +181,16 @@ class RemoteAccess:
                 nodes[is_here] = self._next_nodes(region, pages[is_here])
             self._histories[call.region].owners[pages] = np.maximum(nodes + 1, 0)
             for node in set(nodes.tolist()).intersection(self._engine.nodes) - self._engine.dead:
-                self._ask(_Asked(call, node, chosen[nodes == node], hops + 1), now)
+                deadline = self._deadline(node, now) if call.is_store else 0
+                self._ask(_PendingRequest(call, node, chosen[nodes == node], hops + 1, deadline), now)
         self._end_if_answered(call)
 
     def _end_if_answered(self, call: RemoteCall) -> None:
         if not call.pending:
             self._end(call, Status.OK if call.lost is None else Status.PAGE_LOST, call.lost or 0)
 
-    def _ask(self, asked: _Asked, now: int) -> None:
-        call, node, chosen, _ = asked
+    def _ask(self, asked: _PendingRequest, now: int) -> None:
+        call, node, chosen, _, deadline = asked
         earlier = (each for each in self.asked.values() if each.node == node)
         if sum(len(each.chosen) * (each.call.rows.itemsize + 8) for each in earlier) > _MAX_UNANSWERED_BYTES:
             return
@@ -179,14 +199,14 @@ class RemoteAccess:
         call.pending += 1
         request = RemoteRequest(self._last_number, call.region, call.rows.itemsize, call.offsets[chosen].data)
         if call.is_store:
-            request.rows, request.deadline = call.rows[chosen].data, self._deadline(node, now)
+            request.rows, request.deadline = call.rows[chosen].data, deadline
             call.expires = now + REMOTE_STORE_NS + _DRIFT_NS
         self._send(node, request)
 
     def _deadline(self, node: int, now: int) -> int:
         """Return a time that the node's clock will reach within `REMOTE_STORE_NS` (ordering rule 85)."""
-        theirs, ours = self._clocks.get(node, (0, -_READING_NS))
-        return theirs + now - ours + REMOTE_STORE_NS if now - ours < _READING_NS else 0
+        theirs, ours = self._clocks.get(node, (0, -_CLOCK_SAMPLE_NS))
+        return theirs + now - ours + REMOTE_STORE_NS if now - ours < _CLOCK_SAMPLE_NS else 0
 
     def answered(self, node: int, answer: RemoteAnswer, now: int) -> None:
         """Take the served rows, and pass the others on.  Raises `WireError` for an invalid answer."""
@@ -209,8 +229,18 @@ class RemoteAccess:
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
 
     def _end(self, call: RemoteCall, status: Status, node: int) -> None:
-        self.calls.remove(call)
+        self._remove(call)
         self._wake(call.waiter, status, node)
+
+    def _remove(self, call: RemoteCall) -> None:
+        """Let go of the thread's memory, which may be unmapped before the last answer arrives."""
+        self.calls.remove(call)
+        call.rows, call.served = call.rows[:0].copy(), call.served[:0].copy()
+
+    def awaited(self, waiter: int) -> tuple[int, ...]:
+        """Return the nodes whose answers a thread is waiting for."""
+        asked = (each for each in self.asked.values() if each.call in self.calls)
+        return tuple(sorted({each.node for each in asked if each.call.waiter == waiter}))
 
     # -- the owner -----------------------------------------------------------------------------------------
 
@@ -219,28 +249,32 @@ class RemoteAccess:
         count, size, region = request.offsets.nbytes // 8, request.size, self._usable(request.region)
         offsets = np.frombuffer(request.offsets, np.int64, count)
         is_complete = request.rows is None or request.rows.nbytes == count * size
-        if not is_complete or (region is not None and not is_within(region, offsets, size)):
+        if not is_complete or (region is not None and not _is_within(region, offsets, size)):
             raise WireError(f"node {node} asked for invalid rows of region {request.region}")
         nodes, loaded = np.full(count, NOWHERE, np.int16), memoryview(b"")
         if region is not None and (memory := self._memory(request.region, size)) is not None:
-            is_owned = self._owned(region, offsets, size)
+            is_owned = self._owned(region, offsets, size, request.rows is not None) & memory.accessible(
+                offsets
+            )
             nodes[:] = SERVED
             if not is_owned.all():
                 nodes[~is_owned] = self._next_nodes(region, offsets[~is_owned] // region.page_size)
             if request.rows is None:
-                loaded = memory[offsets[is_owned]].data
+                loaded = memory.load(offsets[is_owned]).data
             elif now < request.deadline:
                 rows = np.frombuffer(request.rows, f"V{size}")
-                memory[offsets[is_owned]] = rows if is_owned.all() else rows[is_owned]
+                memory.store(offsets[is_owned], rows if is_owned.all() else rows[is_owned])
             else:
                 nodes[is_owned] = self._engine.node  # the answer's clock allows another attempt
         self._send(node, RemoteAnswer(request.number, now, nodes.data, loaded))
 
-    def _owned(self, region: SequentialRegion, offsets: Numbers, size: int) -> npt.NDArray[np.bool_]:
-        """Return which rows are on pages that this node may write and has not pinned (ordering rule 84)."""
+    def _owned(
+        self, region: SequentialRegion, offsets: Numbers, size: int, is_store: bool
+    ) -> npt.NDArray[np.bool_]:
+        """Return which rows are on pages that this node may access and has not pinned (ordering rule 84)."""
         first, last = offsets // region.page_size, (offsets + size - 1) // region.page_size
-        states, exclusive = region.table.states, State.EXCLUSIVE.value
-        is_owned: npt.NDArray[np.bool_] = (states[first] == exclusive) & (states[last] == exclusive)
+        states, permits = region.table.states, _MAY_STORE if is_store else _MAY_LOAD
+        is_owned: npt.NDArray[np.bool_] = permits.take(states[first]) & permits.take(states[last])
         for page, end, _ in region.pins:
             is_owned &= (last < page) | (first >= end)
         return is_owned
@@ -250,26 +284,33 @@ class RemoteAccess:
     def age(self, now: int) -> None:
         """Time out the calls that have waited too long.  Call this after `Engine.age`."""
         engine = self._engine
-        for call, node, _, _ in self.asked.values():
+        for call, node, *_ in self.asked.values():
             is_overdue = 0 < engine.patience <= engine.ages - call.began
             if is_overdue and now >= call.expires and call in self.calls:
+                self._forget_guesses(node)
                 self._end(call, Status.PAGE_TIMEOUT, node)
 
     def abandon(self, owns: Callable[[int], bool]) -> int:
         """Forget the calls of a worker that has ended; return the time at which their stores expire."""
         abandoned = [call for call in self.calls if owns(call.waiter)]
-        self.calls = [call for call in self.calls if call not in abandoned]
+        for call in abandoned:
+            self._remove(call)
         return max((call.expires for call in abandoned), default=0)
 
     def node_lost(self, node: int) -> None:
         """Stop waiting for a dead node.  A store fails, because repeating it could undo a later one."""
         self._clocks.pop(node, None)
+        self._forget_guesses(node)
         for number in [number for number, asked in self.asked.items() if asked.node == node]:
-            call = self.asked.pop(number).call
+            call, *_, deadline = self.asked.pop(number)
             if call in self.calls:
                 call.pending -= 1
-                call.lost = node if call.is_store else None
+                call.lost = node if deadline else call.lost
                 self._end_if_answered(call)
+
+    def _forget_guesses(self, node: int) -> None:
+        for history in self._histories.values():
+            history.owners[history.owners == node + 1] = 0
 
     def drop_region(self, number: int) -> None:
         """Forget a destroyed region."""

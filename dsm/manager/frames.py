@@ -32,9 +32,9 @@ from dsm.types import RegionInfo
 
 #: Memory of discarded frames is returned to the system in portions of this size.
 RECLAIM_BYTES = 64 * 1024 * 1024
-#: Shorter runs keep their memory while there is enough, because freeing one takes about as long as moving it.
+#: While there is enough memory, short runs are kept, because freeing one takes about as long as moving it.
+#: Medium runs are freed only if there are many: random accesses leave a few, which are mostly holes.
 _MEDIUM_RUN_BYTES = 32 * 1024
-#: Shorter runs are freed only if there are many.  Random accesses leave a few, which are mostly holes.
 _LONG_RUN_BYTES = 256 * 1024
 #: Memory of a destroyed region is freed in portions of this size, so that page faults are not delayed.
 FREE_BYTES = 16 * 1024 * 1024

@@ -187,6 +187,7 @@ class Manager:
             self.loop.call_later,
             self.pages,
             self._pins,
+            self._remote.access,
             self.sync,
             lambda: self.office.coordinator,
             self.depot.objects if self.depot else None,

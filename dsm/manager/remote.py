@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, ffi
+from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, ffi, lib
 from dsm.coherence.messages import RemoteAnswer, RemoteRequest
-from dsm.coherence.remote import RemoteAccess, RemoteCall
+from dsm.coherence.remote import Numbers, RemoteAccess, RemoteCall
 from dsm.errors import Status
 from dsm.manager.link import Link
 from dsm.manager.membership import Membership
@@ -17,6 +18,32 @@ from dsm.manager.pages import SLOT_BITS, PageDriver
 from dsm.wire.membership import MetaKind
 
 _KINDS = {RemoteRequest: MetaKind.ASK_REMOTE, RemoteAnswer: MetaKind.REMOTE}
+
+
+class _FrameRows(NamedTuple):
+    """The `RowMemory` of the frames at `address`."""
+
+    address: int
+    size: int
+    #: True if the node must account for each new frame (ordering rule 68).
+    is_gated: bool
+
+    def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:
+        flags = np.ones(len(offsets), np.bool_)
+        if self.is_gated:
+            lib.dsm_rows_resident(*self._locate(offsets), ffi.from_buffer("uint8_t[]", flags))
+        return flags
+
+    def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
+        rows = np.empty(len(offsets), f"V{self.size}")
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), False)
+        return rows
+
+    def store(self, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), True)
+
+    def _locate(self, offsets: Numbers) -> tuple[Any, int, int]:
+        return ffi.from_buffer("uint64_t[]", self.address + offsets), len(offsets), self.size
 
 
 class RemoteDriver:
@@ -39,7 +66,7 @@ class RemoteDriver:
     def _called(self, op: int, region: int, _: int, count: int, size: int, waiter: int, worker: int) -> None:
         area = self._board.remote_area(worker)
         fits = area and count <= len(area.offsets) and 0 < count * size <= len(area.rows)
-        if not fits or not self._is_direct(region):
+        if not fits:
             self._pages.wake(waiter, Status.CANCELLED)
             return
         offsets = np.frombuffer(ffi.buffer(area.offsets), np.int64, count).copy()
@@ -54,19 +81,11 @@ class RemoteDriver:
     def _answered(self, link: Link, _number: int, answer: RemoteAnswer) -> None:
         self.access.answered(link.node, answer, time.monotonic_ns())
 
-    def _is_direct(self, region: int) -> bool:
-        """Return whether a region's frames are in memory, and need no accounting before an access."""
-        frames = self._pages.frames.get(region)
-        if frames is None or self._pages.gate is not None:
-            return False
-        return not (frames.on_disk or frames.sheddings or frames.failed)
-
-    def _memory(self, region: int, size: int) -> npt.NDArray[np.void] | None:
-        if not self._is_direct(region):
-            return None
+    def _memory(self, region: int, size: int) -> _FrameRows | None:
         frames = self._pages.frames[region]
-        view = frames.view(0, frames.region.pages)
-        return np.ndarray(len(view) - size + 1, f"V{size}", view, strides=(1,))
+        if frames.on_disk or frames.sheddings or frames.failed:
+            return None
+        return _FrameRows(frames.address, size, self._pages.gate is not None)
 
     def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
         if link := self._members.reach(node):

@@ -17,6 +17,7 @@ from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE
 from dsm.coherence.copysets import nodes_in
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import Flag, Kind
+from dsm.coherence.remote import RemoteAccess
 from dsm.coherence.states import READABLE, WRITABLE
 from dsm.coherence.table import LOST, PageTable
 from dsm.coherence.transactions import CopySearch
@@ -108,7 +109,7 @@ class StatusRequests:
         This node's workers, and the slots of their threads.
     members, call_later
         For questions to the other nodes.
-    pages, pins, sync
+    pages, pins, remote, sync
         The state of this node.
     coordinator
         Returns the coordinator if it runs on this node.
@@ -128,6 +129,7 @@ class StatusRequests:
         call_later: Callable[[float, Callable[[], None]], None],
         pages: PageDriver,
         pins: RangeCalls,
+        remote: RemoteAccess,
         sync: Sync,
         coordinator: Callable[[], Coordinator | None],
         objects: ObjectService | None,
@@ -139,6 +141,7 @@ class StatusRequests:
         self._members = members
         self._pages = pages
         self._pins = pins
+        self._remote = remote
         self._sync = sync
         self._coordinator = coordinator
         self._objects = objects
@@ -170,7 +173,15 @@ class StatusRequests:
         """Return the status of this node.  Counting its pages is the expensive part."""
         members = self._members
         state, cpu_s, _ = process_state(os.getpid())
-        part = _Part(self._sessions, self._board, self._pages, self._pins, self._sync, self._coordinator())
+        part = _Part(
+            self._sessions,
+            self._board,
+            self._pages,
+            self._pins,
+            self._remote,
+            self._sync,
+            self._coordinator(),
+        )
         return NodeStatus(
             node=members.node,
             cluster=members.cluster.hex(),
@@ -213,6 +224,7 @@ class _Part:
         board: Board,
         pages: PageDriver,
         pins: RangeCalls,
+        remote: RemoteAccess,
         sync: Sync,
         coordinator: Coordinator | None,
     ) -> None:
@@ -220,6 +232,7 @@ class _Part:
         self._board = board
         self._pages = pages
         self._pins = pins
+        self._remote = remote
         self._sync = sync
         self._coordinator = coordinator
         self._engine = pages.engine
@@ -289,7 +302,8 @@ class _Part:
             region = self._engine.regions.get(slot.object)
             if region is not None:
                 name = self._pages.frames[slot.object].region.options.name
-                asked = _directories(region, slot.a, slot.a + count)
+                asked = self._remote.awaited(worker << SLOT_BITS | slot.slot)
+                asked = asked or _directories(region, slot.a, slot.a + count)
             return WaitStatus(
                 kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked
             )

@@ -2,7 +2,7 @@
 
 An announcement is only a prefetch.  So this module skips indices that it does not understand, and leaves
 all errors to numpy.  It accepts only exact types, so that it runs none of the program's code.  It passes
-sparse updates on to `remote`.
+sparse indices on to `remote`.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import opcode
 from collections import deque
+from collections.abc import Callable
 from types import FrameType
 from typing import Any, NamedTuple, TypeAlias
 
@@ -80,7 +81,7 @@ def before_load(array: Array, index: object, caller: FrameType | None) -> Array 
         if not begins_update or _announce(starts, nbytes, True):
             _announce(starts, nbytes, False)
 
-    is_remote = (begins_update or is_repeated) and _prefers_remote(ranges)
+    is_remote = _prefers_remote(ranges, begins_update or is_repeated)
     result = remote.load(array, index, fetch) if is_remote else None
     if result is None:
         fetch(*ranges)
@@ -92,10 +93,10 @@ def _is_augmented(caller: FrameType | None) -> bool:
     return caller is not None and caller.f_code.co_code[caller.f_lasti - 4 : caller.f_lasti] == _TWO_COPIES
 
 
-def before_store(array: Array, index: object, values: object) -> bool:
-    """Fetch the pages of ``array[index]`` for writing, or store the values remotely and return True."""
+def before_store(array: Array, index: object, values: object) -> Callable[[], None] | None:
+    """Fetch the pages of ``array[index]`` for writing, or return a function that stores remotely."""
     if not (ranges := ranges_of(array, index)):
-        return False
+        return None
     if len(_updating) >= _MAX_PLACES:
         _updating.clear()
     fingerprint = _fingerprint(ranges)
@@ -105,10 +106,10 @@ def before_store(array: Array, index: object, values: object) -> bool:
     def fetch(starts: Array, nbytes: int) -> None:
         _announce(starts, nbytes, True)
 
-    is_stored = _prefers_remote(ranges) and remote.store(array, index, values, fetch)
-    if not is_stored:
+    store = remote.prepare_store(array, index, values, fetch) if _prefers_remote(ranges, True) else None
+    if store is None:
         fetch(*ranges)
-    return is_stored
+    return store
 
 
 def _fingerprint(ranges: Ranges) -> tuple[int, int]:
@@ -119,9 +120,9 @@ def _announce(starts: Array, nbytes: int, write: bool) -> bool:
     return bool(lib.dsm_announce(ffi.from_buffer("uint64_t[]", starts), len(starts), nbytes, write))
 
 
-def _prefers_remote(ranges: Ranges) -> bool:
+def _prefers_remote(ranges: Ranges, is_update: bool) -> bool:
     starts = ffi.from_buffer("uint64_t[]", ranges.starts)
-    return bool(lib.dsm_prefers_remote(starts, len(starts), ranges.nbytes))
+    return bool(lib.dsm_prefers_remote(starts, len(starts), ranges.nbytes, is_update))
 
 
 def ranges_of(array: Array, index: object) -> Ranges | None:

@@ -30,7 +30,7 @@ _PLAIN_KINDS = "biufcmMSU"
 _VALUE_TYPES = frozenset({np.ndarray, *np.ScalarType}) - {np.void, np.object_, memoryview}
 _FAILURES = {
     Status.PAGE_TIMEOUT: (PageTimeoutError, "did not answer in time. Check that it is running"),
-    Status.PAGE_LOST: (PageLostError, "has died. Create the array again, or use replicas"),
+    Status.PAGE_LOST: (PageLostError, "has died before it answered. Use replicas to survive that"),
 }
 
 #: Guards the rows on the worker's board.  C has finished with them whenever a signal handler runs.
@@ -58,19 +58,23 @@ def load(array: Array, index: object, fetch: Fetch) -> Array | None:
     return result
 
 
-def store(array: Array, index: object, values: Any, fetch: Fetch) -> bool:
-    """Carry out ``array[index] = values``, or return False for an unsuitable subscript."""
+def prepare_store(array: Array, index: object, values: Any, fetch: Fetch) -> Callable[[], None] | None:
+    """Return a function that carries out ``array[index] = values``, or None for an unsuitable subscript."""
     if type(values) not in _VALUE_TYPES or not (found := _select(array, index)):
-        return False
+        return None
     table, positions = found
     with numpyhook.private():
         # numpy converts and broadcasts the values, and decides between those for the same row.
         distinct, places = np.unique(positions, return_inverse=True)
         rows = np.empty(distinct.shape + table.shape[1:], table.dtype)
         _store(rows, places.reshape(positions.shape), values)
-        left = _access(table, distinct, rows, True, fetch)
-        _store(table, distinct[left], rows[left])
-    return True
+
+    def store() -> None:
+        with numpyhook.private():
+            left = _access(table, distinct, rows, True, fetch)
+            _store(table, distinct[left], rows[left])
+
+    return store
 
 
 def _select(array: Array, index: object) -> tuple[Array, Array] | None:

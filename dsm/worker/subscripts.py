@@ -79,10 +79,13 @@ def _before_load(array: np.ndarray[Any, Any], index: object) -> object:
 
 
 def _before_store(array: np.ndarray[Any, Any], index: object, values: object) -> object:
-    return _call("before_store", array, index, values) or None
+    store = _call("before_store", array, index, values)
+    if store is not None:
+        store()  # no error may be suppressed from here on, because numpy would store the rows again
+    return store
 
 
-def _call(name: str, *arguments: object) -> object:
+def _call(name: str, *arguments: object) -> Any:
     """Call a function of `indices` unless resources are short.  Let interrupts and page errors through."""
     if sys.is_finalizing():
         return None

@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from dsm.config import fast_path
 from dsm.errors import OwnerDiedError, PageLostError, PageTimeoutError
 from dsm.testing import Cluster
+from dsm.worker import indices
 from helpers.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
@@ -89,7 +91,7 @@ def _compare(node, statement):
         ("a[::-1][i] += 1", 600),
         ("a[np.r_[i, i[:50]]] = np.arange(350)[:, None]", 300),
         ("a.view('>m8[s]')[i] += 1", 600),
-        ("a.view('u1')[i, 1:4] = 9", 300),
+        ("a.view('u1')[i, 1:23] += 9", 600),
         ("a[np.arange(0, len(a), 8)] += 1", 10_000),  # more than the board holds
     ],
 )
@@ -136,11 +138,53 @@ def _added(node):
     return set((_table(node)[ROWS] - _initial()[ROWS]).flat)
 
 
-@pytest.mark.parametrize(("synchronizes", "remote_steps"), [(True, 8), (False, 4)])
+@pytest.mark.parametrize(("synchronizes", "remote_steps"), [(True, 9), (False, 4)])
 def test_pages_move_to_a_node_that_keeps_updating_them(user, synchronizes, remote_steps):
     counts = user.call(_add, 12, synchronizes)
     assert list(counts[:, 0]) == [600] * remote_steps + [0] * (12 - remote_steps)
     assert user.call(_added) == {12}
+
+
+def _evaluate_after_training(node):
+    table, counter, before = _table(node), node.atomic("steps"), _counts(node)
+    for step in range(30):
+        rows = ROWS if step else ROWS[:1]
+        values = table[rows]
+        if not step:
+            table[rows] = values
+        counter.store(0)
+    return (_counts(node) - before)[0]
+
+
+def test_pages_are_cached_even_if_a_load_is_mistaken_for_an_update(user):
+    assert 0 < user.call(_evaluate_after_training) <= 18 * len(ROWS)
+
+
+def _store_without_memory(node):
+    with mock.patch.object(indices, "_announce", side_effect=MemoryError), pytest.raises(MemoryError):
+        _table(node)[ROWS] = 0
+
+
+def test_numpy_does_not_repeat_a_store_that_has_failed_halfway(user):
+    user.call(_store_without_memory)
+
+
+def _fill_half(node):
+    np.split(node.array("large", (200_000, 64), consistency="sequential"), 2)[node.rank][:] = 1
+
+
+def _use_the_other_half(node):
+    table, before = node.open("large"), _counts(node)
+    for rows in np.random.default_rng(0).choice(range(120_000, 200_000), (20, 50), replace=False):
+        table[rows] += 1
+        assert (table[rows] == 2).all()
+    return tuple(_counts(node) - before)
+
+
+def test_reads_and_small_batches_are_remote_too_if_the_table_exceeds_the_memory_limit():
+    with Cluster(nodes=2, memory="90M") as cluster:
+        cluster.all(_fill_half)
+        assert cluster.workers[0].call(_use_the_other_half) == (3000, 0)
 
 
 def test_an_update_invalidates_the_copies_of_readers(cluster, user):

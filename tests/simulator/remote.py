@@ -8,7 +8,7 @@ moved on (ordering rules 84 and 85).  The nodes' clocks differ, and run fast so 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any
 
@@ -21,7 +21,7 @@ from simulator.cluster import Parts
 from simulator.node import NodeRegion, SimulatedNode
 from simulator.short import CalmShape, ShortCluster, ShortNode
 from simulator.thread import Thread
-from simulator.truth import WRITE
+from simulator.truth import READ, WRITE
 from simulator.worker import LEVEL
 from simulator.world import Violation
 
@@ -32,6 +32,7 @@ _WORD = 8
 class Witness:
     """What the owners have done for one call."""
 
+    #: A copy that keeps the thread's memory.
     call: RemoteCall
     #: Offset -> the row that was loaded or stored.
     done: dict[int, bytes] = field(default_factory=dict)
@@ -45,30 +46,38 @@ class CheckedFrames:
     def __init__(self, node: RemoteNode, home: NodeRegion, size: int) -> None:
         self._node, self._home, self._size = node, home, size
 
-    def _words(self, offset: int) -> Iterator[tuple[int, int]]:
+    def accessible(self, offsets: Any) -> Any:
+        """Pretend that a few frames have no memory."""
+        return np.array([self._node.random.random() < 0.98 for _ in offsets])
+
+    def _words(self, offset: int, level: int) -> Iterator[tuple[int, int]]:
         node, home = self._node, self._home
         for at in range(offset, offset + self._size, _WORD):
             page, rest = divmod(at, node.options[home.number].page_size)
-            if home.wanted[page] & LEVEL != WRITE or any(each.pins.get(page) for each in home.workers):
-                raise Violation(f"node {node.number} serves p{page}, which is pinned or not writable")
+            if home.wanted[page] & LEVEL < level or any(each.pins.get(page) for each in home.workers):
+                raise Violation(f"node {node.number} serves p{page}, which is pinned or not accessible")
             yield page, int(rest > 0)
 
-    def __getitem__(self, offsets: Any) -> Any:
+    def load(self, offsets: Any) -> Any:
+        """Check and return rows."""
         home, rows = self._home, np.empty(len(offsets), f"V{self._size}")
         for index, offset in enumerate(offsets.tolist()):
             values = []
-            for page, word in self._words(offset):
+            for page, word in self._words(offset, READ):
                 values.append(home.frames[page][word])
                 home.truth.read(self._node.number, page, word, values[-1])
             rows[index] = row = np.array(values, np.int64).tobytes()
             self._node.record(offset, row)
         return rows
 
-    def __setitem__(self, offsets: Any, rows: Any) -> None:
+    def store(self, offsets: Any, rows: Any) -> None:
+        """Check and store rows."""
         home = self._home
         for offset, row in zip(offsets.tolist(), rows.tolist(), strict=True):
             self._node.record(offset, row)
-            for (page, word), value in zip(self._words(offset), memoryview(row).cast("q"), strict=True):
+            for (page, word), value in zip(
+                self._words(offset, WRITE), memoryview(row).cast("q"), strict=True
+            ):
                 home.changed(page)
                 home.frames[page][word] = value
                 home.truth.stored(self._node.number, page, word, value)
@@ -107,8 +116,10 @@ class RemoteNode(ShortNode):
         rows = np.array([self.world.fresh_value() for _ in chosen * words]).view(f"V{words * _WORD}")
         served, waiter = np.zeros(len(chosen), np.bool_), len(self._witnesses)
         call = RemoteCall(waiter, region, random.random() < 0.6, offsets, rows, served)
-        self._witnesses.append(Witness(call))
+        self._witnesses.append(Witness(replace(call)))
         self.engine.nodes = tuple(node.number for node in self.network.nodes)
+        if random.random() < 0.9 and region in self.remote._histories:  # or few rows would be remote
+            self.remote._histories[region].uses[:] = 0
         self.remote.begin(call, self.clock)
         if random.random() < 0.2:
             self.post((self._abandon, waiter))

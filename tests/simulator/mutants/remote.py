@@ -5,7 +5,6 @@ from __future__ import annotations
 from unittest import mock
 
 from dsm.coherence.remote import RemoteAccess
-from dsm.coherence.states import State
 from dsm.errors import Status
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
@@ -14,23 +13,22 @@ mutant = Mutants()
 
 
 @mutant(84, breaks=RemoteAccess._owned)
-def copy_served(owned, access, region, offsets, size):
-    """A node serves rows from a read-only copy."""
-    is_copy = region.table.states[offsets // region.page_size] == State.SHARED
-    return owned(access, region, offsets, size) | is_copy
+def copy_served(owned, access, region, offsets, size, is_store):
+    """A node stores rows in a read-only copy."""
+    return owned(access, region, offsets, size, False)
 
 
 @mutant(84, breaks=RemoteAccess._owned)
-def second_page_ignored(owned, access, region, offsets, size):
+def second_page_ignored(owned, access, region, offsets, size, is_store):
     """A node checks only the first page of a row."""
-    return owned(access, region, offsets, 1)
+    return owned(access, region, offsets, 1, is_store)
 
 
 @mutant(84, breaks=RemoteAccess._owned)
-def pinned_row_served(owned, access, region, offsets, size):
+def pinned_row_served(owned, access, region, offsets, size, is_store):
     """A node serves rows from a pinned page."""
     with mock.patch.object(region, "pins", []):
-        return owned(access, region, offsets, size)
+        return owned(access, region, offsets, size, is_store)
 
 
 @mutant(85, breaks=RemoteAccess._deadline)
