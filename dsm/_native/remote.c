@@ -6,12 +6,17 @@
  */
 #include "worker.h"
 
+#include <time.h>
+
 #define FEWEST_PAGES 128 /* fetching fewer is faster than running Python in two managers */
 #define SPARSENESS 3     /* the rows may fill at most this part of their pages ... */
 #define SHORTEST_ROW 128 /* ... if each counts as at least this many bytes */
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
 /* A node that is short of memory has no announcements or turns, and must evict a page for each one that it fetches. */
 #define FEWEST_GATED_PAGES 16
+#define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
+#define EXPIRY_NS 275000000  /* REMOTE_STORE_NS and _DRIFT_NS in dsm/coherence/remote.py */
+#define RECHECK_NS 100000000 /* a thread that waits for the board checks this often whether the worker has stopped */
 
 struct access {
   struct dsm_region *region;
@@ -19,7 +24,13 @@ struct access {
   uint64_t count, bytes;
   uint8_t *rows, *served;
   bool is_store;
+  uint32_t generation;
 };
+
+static bool is_attached(const struct access *access) {
+  return dsm_worker_runs() && !load_ordered(&dsm_worker.lost) &&
+         load_ordered(&dsm_worker.generation) == access->generation;
+}
 
 /* True if a row is in the region, and this node has no copy of its pages. */
 static bool is_absent(struct dsm_region *region, uint64_t start, uint64_t bytes) {
@@ -28,11 +39,24 @@ static bool is_absent(struct dsm_region *region, uint64_t start, uint64_t bytes)
          dsm_is_missing(region, (offset + bytes - 1) >> region->page_shift, false);
 }
 
-/* Races between threads only change the count, which is a guess. */
+/* True if the node has since fetched most pages of the latest remote rows, as `numpy.take` of these rows would. */
+static bool was_in_vain(struct dsm_region *region) {
+  uint32_t fetched = 0;
+  for (uint32_t i = 0; i < DSM_REMOTE_SAMPLES; i++) {
+    uint64_t sample = atomic_exchange(&region->remote.samples[i], 0);
+    fetched += sample && sample <= region->pages && !dsm_is_missing(region, sample - 1, false);
+  }
+  return fetched > DSM_REMOTE_SAMPLES / 2;
+}
+
+/* Count a sparse update, and return whether it should be remote. */
 static bool count_access(struct dsm_region *region) {
+  struct dsm_remote_history *history = &region->remote;
   uint32_t releases = load_relaxed(&dsm_worker.releases);
-  if (atomic_exchange(&region->remote_releases, releases) != releases) store_relaxed(&region->remote_accesses, 0);
-  return atomic_fetch_add(&region->remote_accesses, 1) < MOST_ACCESSES;
+  if (atomic_exchange(&history->releases, releases) != releases) store_relaxed(&history->accesses, 0);
+  uint32_t pause = was_in_vain(region) ? PAUSED_ACCESSES : load_relaxed(&history->pause);
+  store_relaxed(&history->pause, pause - (pause > 0));
+  return atomic_fetch_add(&history->accesses, 1) < MOST_ACCESSES && !pause;
 }
 
 /* True if the absent rows are on at least `fewest` pages, and fill at most one part in `sparseness` of them. */
@@ -86,17 +110,19 @@ static void take_served(const struct access *access, uint32_t count) {
     if (!area->served[i] || at >= access->count) continue;
     if (!access->is_store) memcpy(access->rows + at * access->bytes, area->rows + i * access->bytes, access->bytes);
     access->served[at] = true;
+    uint64_t page = area->offsets[i] >> access->region->page_shift;
+    store_relaxed(&access->region->remote.samples[i * DSM_REMOTE_SAMPLES / count], page + 1);
   }
 }
 
 /* Post the next rows, and set their number.  Returns the slot, or -1.  The thread stays in the region meanwhile, so
  * that the worker cannot get another board. */
-static int post_rows(const struct access *access, uint32_t generation, uint64_t *next, uint32_t *count) {
+static int post_rows(const struct access *access, uint64_t *next, uint32_t *count) {
   struct dsm_region *region = access->region;
   sigset_t mask;
   uint32_t status = 0;
   if (!dsm_block_and_enter(region, &mask)) return -1;
-  bool is_refused = load_ordered(&region->refusal) || load_ordered(&dsm_worker.generation) != generation;
+  bool is_refused = load_ordered(&region->refusal) || !is_attached(access);
   *count = is_refused ? 0 : list_absent(access, next);
   int slot = *count ? dsm_slot_take(&status) : -1;
   const uint64_t abc[3] = {dsm_worker.board->remote.offsets[0] >> region->page_shift, *count, access->bytes};
@@ -106,22 +132,40 @@ static int post_rows(const struct access *access, uint32_t generation, uint64_t 
   return slot;
 }
 
+/* The manager can no longer tell when a store in flight is over. */
+static void await_expiry(void) {
+  struct timespec rest = dsm_timespec(EXPIRY_NS);
+  while (nanosleep(&rest, &rest) && errno == EINTR) continue;
+}
+
+static uint32_t access_rows(const struct access *access, uint64_t *node) {
+  uint32_t status = 0, count;
+  for (uint64_t next = 0; next < access->count && !status;) {
+    int slot = post_rows(access, &next, &count);
+    if (slot < 0) break;
+    dsm_slot_wait((uint32_t)slot, access->generation, -1, false, &status, node);
+    if (!status) take_served(access, count);
+    bool is_detached = !is_attached(access); /* a stop replaces the board with zeros */
+    if (load_ordered(&dsm_worker.generation) == access->generation) dsm_slot_free((uint32_t)slot);
+    if (is_detached && access->is_store) await_expiry();
+    if (is_detached && !status) status = load_relaxed(&dsm_worker.status_closed);
+    if (!status) store_relaxed(&access->region->idle_subscripts, 0);
+  }
+  return status;
+}
+
 uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
                            int is_store, uint64_t *node) {
-  const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store};
-  uint32_t generation = load_ordered(&dsm_worker.generation), status = 0, posted;
-  if (!access.region || !dsm_worker_runs()) return DSM_STATUS_CANCELLED;
-  for (uint64_t next = 0; next < count && !status;) {
-    int slot = post_rows(&access, generation, &next, &posted);
-    if (slot < 0) break;
-    dsm_slot_wait((uint32_t)slot, generation, -1, false, &status, node);
-    if (!status) take_served(&access, posted);
-    /* A stop replaces the board with zeros. */
-    if (!dsm_worker_runs() || load_ordered(&dsm_worker.generation) != generation) {
-      return status ? status : load_relaxed(&dsm_worker.status_closed);
-    }
-    dsm_slot_free((uint32_t)slot);
-    if (!status) store_relaxed(&access.region->idle_subscripts, 0);
+  uint32_t generation = load_ordered(&dsm_worker.generation);
+  const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store, generation};
+  if (!access.region || !is_attached(&access)) return DSM_STATUS_CANCELLED;
+  _Atomic uint32_t *lock = &dsm_worker.board->remote_locked;
+  while (atomic_exchange(lock, 1)) {
+    dsm_futex_wait(lock, 1, RECHECK_NS);
+    if (!is_attached(&access)) return DSM_STATUS_CANCELLED;
   }
+  uint32_t status = access_rows(&access, node);
+  if (load_ordered(&dsm_worker.generation) == generation) store_release(lock, 0);
+  dsm_futex_wake(lock);
   return status;
 }

@@ -263,6 +263,7 @@ struct dsm_worker_board {
   struct dsm_sample samples[DSM_SAMPLES];
   _Atomic uint32_t announced_locked; /* guards `announced`; if it is taken, other threads announce nothing */
   struct dsm_page_run announced[DSM_ANNOUNCED_RUNS];
+  _Atomic uint32_t remote_locked; /* guards `remote`; other threads wait on this futex */
   _Alignas(64) struct dsm_remote_area remote;
 };
 

@@ -65,6 +65,16 @@ enum dsm_region_state {
 #define DSM_RECENT_REGIONS 1024
 #define DSM_MAPS_OF_A_REGION 4 /* the region, its shadow and two tables; a table of guards comes out of the reserve */
 
+#define DSM_REMOTE_SAMPLES 8
+
+/* A worker's recent sparse updates of a region.  Races between threads only change a guess. */
+struct dsm_remote_history {
+  _Atomic uint32_t releases;                    /* the worker's count at the latest one ... */
+  _Atomic uint32_t accesses;                    /* ... and how many have seen that count */
+  _Atomic uint32_t pause;                       /* so many further ones fetch their pages */
+  _Atomic uint64_t samples[DSM_REMOTE_SAMPLES]; /* 0, or 1 + a page of the latest remote rows */
+};
+
 /* A region of this process.  Records are never freed: a handler may use one for as long as it waits. */
 struct dsm_region {
   uint64_t address;
@@ -111,8 +121,7 @@ struct dsm_region {
   _Atomic bool has_widened;         /* true once a downgrade was widened */
   _Atomic uint32_t idle_subscripts; /* fancy indices since the last one that needed pages, plus penalties */
   bool has_announced_load;          /* the latest index that ran Python was a load; under the interpreter's lock */
-  _Atomic uint32_t remote_releases; /* the worker's `releases` at its latest update of many rows ... */
-  _Atomic uint32_t remote_accesses; /* ... and how many subscripts have seen that value (remote.c) */
+  struct dsm_remote_history remote; /* remote.c */
   _Atomic uint64_t walk_end;        /* the end of the planned pages that a fault has mapped last (hints.c) */
   _Atomic uint32_t walk_runs;       /* how many short runs in a row were close together */
 

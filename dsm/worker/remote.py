@@ -6,8 +6,6 @@ This module accepts only simple, valid subscripts, whose result it can reproduce
 
 from __future__ import annotations
 
-import os
-import threading
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
@@ -32,17 +30,6 @@ _FAILURES = {
     Status.PAGE_TIMEOUT: (PageTimeoutError, "did not answer in time. Check that it is running"),
     Status.PAGE_LOST: (PageLostError, "has died before it answered. Use replicas to survive that"),
 }
-
-#: Guards the rows on the worker's board.  C has finished with them whenever a signal handler runs.
-_board_lock = threading.RLock()
-
-
-def _replace_lock() -> None:
-    global _board_lock
-    _board_lock = threading.RLock()
-
-
-os.register_at_fork(after_in_child=_replace_lock)
 
 
 def load(array: Array, index: object, fetch: Fetch) -> Array | None:
@@ -80,18 +67,22 @@ def prepare_store(array: Array, index: object, values: Any, fetch: Fetch) -> Cal
 def _select(array: Array, index: object) -> tuple[Array, Array] | None:
     """Split a subscript into a view with separate, contiguous rows, and positions on its first axis."""
     first, *others = index if type(index) is tuple else (index,)
-    if type(first) is not np.ndarray or first.dtype.kind not in "iu":
+    if type(first) is not np.ndarray or first.dtype.kind not in "iu" or not first.ndim:
+        return None
+    # With other strides, numpy may visit repeated positions in another order.
+    if not (first.flags.c_contiguous or (first.ndim == 1 and first.strides[0] > 0)):
         return None
     if any(type(each) not in (int, slice) and each is not ... for each in others):
         return None
-    if array.dtype.kind not in _PLAIN_KINDS or not array.flags.writeable:
+    _, is_read_only = array.__array_interface__["data"]  # `flags.writeable` can warn
+    if array.dtype.kind not in _PLAIN_KINDS or is_read_only:
         return None
     table = _load(array, (slice(None), *others))
     if not table[:1].flags.c_contiguous or not 0 < table[:1].nbytes <= abs(table.strides[0]):
         return None
     with numpyhook.private():
         positions = first.astype(np.int64)  # another worker may be changing the index
-        if not positions.flags.c_contiguous or positions.min() < -len(table) or positions.max() >= len(table):
+        if positions.min() < -len(table) or positions.max() >= len(table):
             return None
         return table, np.where(positions < 0, positions + len(table), positions)
 
@@ -102,8 +93,7 @@ def _access(table: Array, positions: Array, rows: Array, is_store: bool, fetch: 
     addresses, served = address + positions * table.strides[0], np.zeros(len(positions), np.bool_)
     starts, flags = ffi.from_buffer("uint64_t[]", addresses), ffi.from_buffer("uint8_t[]", served)
     memory, node = ffi.cast("void *", rows.__array_interface__["data"][0]), ffi.new("uint64_t *")
-    with _board_lock:
-        status = lib.dsm_access_remote(starts, len(starts), nbytes, memory, flags, is_store, node)
+    status = lib.dsm_access_remote(starts, len(starts), nbytes, memory, flags, is_store, node)
     if status not in (Status.OK, Status.CANCELLED):
         raise _failure(status, node[0], address, is_store)
     left = np.flatnonzero(~served)

@@ -108,6 +108,7 @@ def test_a_sparse_update_moves_rows_and_no_pages(user, statement, rows):
         "a[i, ::2] += 1",
         "a[i, i % 64] += 1",
         "a[i] = [1] * 64",
+        "a[np.r_[i, i].reshape(2, -1)[::-1], 0] = np.arange(600.0).reshape(2, -1)[::-1]",
         "a.view('f8,f8')[['f0']][i] = 0",
         "a[i] = np.ones(3)",
         "a[i] = 'text'",
@@ -158,6 +159,40 @@ def _evaluate_after_training(node):
 
 def test_pages_are_cached_even_if_a_load_is_mistaken_for_an_update(user):
     assert 0 < user.call(_evaluate_after_training) <= 18 * len(ROWS)
+
+
+def _update_and_take(node):
+    """Return the remote rows of each step."""
+    table, counts = _table(node), [_counts(node)[0]]
+    for rows in np.sort(ROWS)[:130] + np.array([[0], [SHAPE[0] // 2]]):
+        table[rows] += 1
+        table.take(rows, 0)
+        counts.append(_counts(node)[0])
+    return list(np.diff(counts))
+
+
+def test_updates_fetch_their_pages_if_the_program_needs_them_anyway(user):
+    assert user.call(_update_and_take) == [260, 0]
+
+
+def _update_under_signals(node):
+    """Let a signal handler wait for another thread's update."""
+    table, pool, done = _table(node), ThreadPoolExecutor(1), []
+
+    def update(rows):
+        table[rows] += 1
+
+    previous = signal.signal(signal.SIGALRM, lambda *_: done.append(pool.submit(update, ROWS + 1).result(20)))
+    signal.setitimer(signal.ITIMER_REAL, 0.004)
+    update(np.arange(0, SHAPE[0], 8))
+    wait_until(lambda: done)
+    signal.signal(signal.SIGALRM, previous)
+    pool.shutdown()
+    return _added(node)
+
+
+def test_a_signal_handler_may_wait_for_another_update(user):
+    assert user.call(_update_under_signals) == {1}
 
 
 def _store_without_memory(node):
