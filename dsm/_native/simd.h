@@ -239,6 +239,38 @@ DSM_SSE4 static void dsm_blend_sse4(const uint8_t *mask, uint8_t *twin, const ui
   }
 }
 
+/* Masks for vectors of 32 bytes.  Wider vectors would slow down the first processors that have them. */
+#define DSM_BYTE_MASKS __attribute__((target("avx512bw,avx512vl,popcnt,bmi2")))
+
+static inline bool dsm_has_byte_masks(void) {
+  return __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("bmi2");
+}
+
+/* Load as many bytes as `selected` has bits, and advance `from`. */
+DSM_BYTE_MASKS static inline __m128i dsm_load_lane(uint32_t selected, const uint8_t **from) {
+  uint32_t count = (uint32_t)__builtin_popcount(selected);
+  *from += count;
+  return _mm_maskz_loadu_epi8((uint16_t)_bzhi_u32(UINT32_MAX, count), *from - count);
+}
+
+/* A shuffle works within lanes of 16 bytes.  A byte's source is the number of selected bytes before it in its lane. */
+DSM_BYTE_MASKS static void dsm_scatter_masked(const uint8_t *mask, uint8_t *frame, const uint8_t *from) {
+  for (uint32_t i = 0; i < 2 * DSM_WORDS; i++, frame += 32) {
+    uint32_t word;
+    memcpy(&word, mask + 4 * i, sizeof word);
+    if (!word) continue;
+    dsm_prefetch_next_block(frame);
+    __m256i bytes = _mm256_castsi128_si256(dsm_load_lane(word & UINT16_MAX, &from));
+    bytes = _mm256_inserti128_si256(bytes, dsm_load_lane(word >> 16, &from), 1);
+    __m256i order = _mm256_bslli_epi128(_mm256_maskz_mov_epi8(word, _mm256_set1_epi8(1)), 1);
+    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 1));
+    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 2));
+    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 4));
+    order = _mm256_add_epi8(order, _mm256_bslli_epi128(order, 8));
+    _mm256_mask_storeu_epi8(frame, word, _mm256_shuffle_epi8(bytes, order));
+  }
+}
+
 #define DSM_AVX512 __attribute__((target("avx512f,avx512bw,avx512vbmi2,popcnt")))
 
 /* Return whether the processor has instructions that move the bytes selected by a mask. */
@@ -280,6 +312,10 @@ static inline void dsm_scatter(const uint8_t *mask, uint8_t *frame, const uint8_
 #ifdef DSM_X86
   if (dsm_has_avx512()) {
     dsm_scatter_avx512(mask, frame, from);
+    return;
+  }
+  if (dsm_has_byte_masks()) {
+    dsm_scatter_masked(mask, frame, from);
     return;
   }
 #endif
