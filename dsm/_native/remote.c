@@ -12,10 +12,10 @@
 #define SPARSENESS 3     /* the rows may fill at most this part of their pages ... */
 #define SHORTEST_ROW 128 /* ... if each counts as at least this many bytes */
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
-/* A node that is short of memory has no announcements or turns, and must evict a page for each one that it fetches. */
+/* A gated node has no announcements or turns, and must evict a page for each one that it fetches. */
 #define FEWEST_GATED_PAGES 16
 #define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
-#define EXPIRY_NS 275000000  /* REMOTE_STORE_NS and _DRIFT_NS in dsm/coherence/remote.py */
+#define EXPIRY_NS 275000000  /* how long after its request a store expires (RowCall.expires) */
 #define RECHECK_NS 100000000 /* a thread that waits for the board checks this often whether the worker has stopped */
 
 struct access {
@@ -59,19 +59,23 @@ static bool count_access(struct dsm_region *region) {
   return atomic_fetch_add(&history->accesses, 1) < MOST_ACCESSES && !pause;
 }
 
-/* True if the absent rows are on at least `fewest` pages, and fill at most one part in `sparseness` of them. */
-static bool are_sparse(const struct access *access, uint64_t fewest, uint64_t sparseness) {
+/* True if the absent rows are on enough pages, and fill few of their bytes.  On a gated node, they may fill scattered
+ * pages. */
+static bool are_sparse(const struct access *access, bool is_gated) {
   struct dsm_region *region = access->region;
-  uint64_t rows = 0, pages = 0, last = UINT64_MAX;
+  uint64_t rows = 0, pages = 0, runs = 0, last = UINT64_MAX;
   for (const uint64_t *start = access->starts; start < access->starts + access->count; start++) {
     if (!is_absent(region, *start, access->bytes)) continue;
     uint64_t page = (*start - region->address) >> region->page_shift;
     rows++;
     pages += page != last;
+    runs += page - last > 1;
     last = page;
   }
   uint64_t row_cost = access->bytes > SHORTEST_ROW ? access->bytes : SHORTEST_ROW;
-  return pages >= fewest && rows * row_cost * sparseness <= pages << region->page_shift;
+  uint64_t sparseness = is_gated && 2 * runs > pages ? 1 : SPARSENESS;
+  return pages >= (is_gated ? FEWEST_GATED_PAGES : FEWEST_PAGES) &&
+         rows * row_cost * sparseness <= pages << region->page_shift;
 }
 
 int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update) {
@@ -79,9 +83,8 @@ int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, i
   sigset_t mask;
   if (!region || region->on_disk || region->expiries || !dsm_block_and_enter(region, &mask)) return false;
   const struct access access = {.region = region, .starts = starts, .count = count, .bytes = bytes};
-  bool is_faster = load_relaxed(&region->gate->order)
-                       ? are_sparse(&access, FEWEST_GATED_PAGES, 1)
-                       : is_update && are_sparse(&access, FEWEST_PAGES, SPARSENESS) && count_access(region);
+  bool is_faster = load_relaxed(&region->gate->order) ? are_sparse(&access, true)
+                                                      : is_update && are_sparse(&access, false) && count_access(region);
   dsm_leave_and_unblock(region, &mask);
   return is_faster;
 }

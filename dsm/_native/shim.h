@@ -192,8 +192,7 @@ _Bool dsm_can_collapse(void);
  * whole.  The address of the shared memory and the size must be multiples of eight. */
 void dsm_words_load(void *to, const void *shared, uint64_t bytes);
 void dsm_words_store(void *shared, const void *from, uint64_t bytes);
-/* The same between packed `rows` and shared ones with any addresses and size.  Narrower aligned items stay whole too.
- */
+/* Copy between packed `rows` and shared ones.  Each aligned item of up to eight bytes is copied whole. */
 void dsm_rows_copy(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *rows, int is_store);
 /* Set a flag for each row that can be accessed without allocating memory. */
 void dsm_rows_resident(const uint64_t *starts, uint64_t count, uint64_t bytes, uint8_t *out);
@@ -584,9 +583,8 @@ struct dsm_remote_area {
 struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker);
 /* True if accessing these rows remotely is probably faster than fetching their pages.  `starts` must ascend. */
 int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update);
-/* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.  A store's `rows` must
- * be private memory.  Returns a status, and sets the `node` that caused it.
- */
+/* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.
+ * A store's `rows` must be private memory.  Returns a status, and sets the `node` that caused it. */
 uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
                            int is_store, uint64_t *node);
 

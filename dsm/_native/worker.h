@@ -71,7 +71,7 @@ enum dsm_region_state {
 struct dsm_remote_history {
   _Atomic uint32_t releases;                    /* the worker's count at the latest one ... */
   _Atomic uint32_t accesses;                    /* ... and how many have seen that count */
-  _Atomic uint32_t pause;                       /* so many further ones fetch their pages */
+  _Atomic uint32_t pause;                       /* how many will still fetch their pages */
   _Atomic uint64_t samples[DSM_REMOTE_SAMPLES]; /* 0, or 1 + a page of the latest remote rows */
 };
 

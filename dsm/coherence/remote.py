@@ -28,8 +28,11 @@ Numbers: TypeAlias = npt.NDArray[np.int64]
 SERVED, NOWHERE = -1, -2
 #: Enough for a stale guess, the directory, the owner, and some attempts of a store that has expired.
 _MAX_HOPS = 8
-#: So many remote accesses to a page cost about as much as moving it, without and with a memory limit.
-_USES_BEFORE_MOVE, _LIMITED_USES_BEFORE_MOVE = 18, 128
+#: So many remote accesses to a page cost about as much as moving it.
+_USES_BEFORE_MOVE = 18
+#: A gated node cannot keep all pages.  It fetches those with this many uses.  Whenever the average page has
+#: had the second number, it starts counting again unless all used pages would fit.
+_GATED_USES_BEFORE_MOVE, _GATED_MEAN_USES = 32, 4
 #: A call costs as much as this many rows, so the rows of a small call count several times.
 _CALL_ROWS = 200
 #: A sample of another node's clock is used for this long.  The clocks may drift apart by 0.25 % meanwhile.
@@ -54,7 +57,7 @@ class RowMemory(Protocol):
 
 
 @dataclass(eq=False, slots=True)
-class RemoteCall:
+class RowCall:
     """The rows that a waiting thread wants to load or store."""
 
     waiter: int
@@ -77,7 +80,7 @@ class RemoteCall:
 class _PendingRequest(NamedTuple):
     """A request in flight.  It can outlive its call."""
 
-    call: RemoteCall
+    call: RowCall
     node: int
     #: Positions in the call's rows.
     chosen: Numbers
@@ -89,11 +92,25 @@ class _PendingRequest(NamedTuple):
 class _History:
     """What this node has learned about the pages of one region."""
 
-    def __init__(self, pages: int) -> None:
+    def __init__(self, pages: int, page_size: int, room: Callable[[], int]) -> None:
+        self._page_size, self._room = page_size, room
         #: 1 + the node that was last asked for each page; 0 if none was.
         self.owners = np.zeros(pages, np.uint16)
         #: The calls that have accessed each page since this count last made it move.
         self.uses = np.zeros(pages, np.uint8)
+        self._total = 0
+
+    def count_uses(self, pages: Numbers, is_gated: bool) -> npt.NDArray[np.bool_]:
+        """Record a call, and return which of its pages should stay where they are."""
+        most = _GATED_USES_BEFORE_MOVE if is_gated else _USES_BEFORE_MOVE
+        if self._total > _GATED_MEAN_USES * len(self.uses):
+            self._total = 0
+            if np.count_nonzero(self.uses) * self._page_size > self._room():
+                self.uses[:] = 0
+        uses, weight = self.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
+        self.uses[pages] = np.where(uses < most, uses + weight, 0)
+        self._total += weight * len(set(pages.tolist())) if is_gated else 0
+        return uses < most
 
 
 def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
@@ -112,6 +129,8 @@ class RemoteAccess:
         Has the page tables.  Its effects must have been performed before each call of this object.
     memory
         ``memory(region, size)`` returns the rows, or None if the frames cannot be accessed directly.
+    room
+        Returns the bytes that the node can fetch without evicting others.
     send, wake
         ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
     """
@@ -120,14 +139,16 @@ class RemoteAccess:
         self,
         engine: Engine,
         memory: Callable[[int, int], RowMemory | None],
+        room: Callable[[], int],
         send: Callable[[int, RemoteRequest | RemoteAnswer], None],
         wake: Callable[[int, int, int], None],
     ) -> None:
         self._engine = engine
         self._memory = memory
+        self._room = room
         self._send = send
         self._wake = wake
-        self.calls: list[RemoteCall] = []
+        self.calls: list[RowCall] = []
         #: The requests in flight, by number.
         self.asked: dict[int, _PendingRequest] = {}
         self._last_number = 0
@@ -145,7 +166,7 @@ class RemoteAccess:
         return None
 
     def _next_nodes(self, region: SequentialRegion, pages: Numbers) -> Numbers:
-        """Return the owners of the pages whose directory is here, and the directories of the others."""
+        """Return the owners of the pages in this node's directory, and the directories of the others."""
         here = self._engine.node
         nodes = region.placement.directories(pages)
         nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
@@ -154,25 +175,22 @@ class RemoteAccess:
 
     # -- the requester -------------------------------------------------------------------------------------
 
-    def begin(self, call: RemoteCall, now: int) -> None:
+    def begin(self, call: RowCall, now: int) -> None:
         """Ask the probable owners for the rows.  Ends with `wake`, possibly before this returns."""
         region = self._usable(call.region)
         if region is None or not _is_within(region, call.offsets, call.rows.itemsize):
             self._wake(call.waiter, Status.CANCELLED, 0)
             return
         if call.region not in self._histories:
-            self._histories[call.region] = _History(region.table.pages)
+            self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
         history, pages = self._histories[call.region], call.offsets // region.page_size
-        most = _LIMITED_USES_BEFORE_MOVE if self._engine.is_limited(call.region) else _USES_BEFORE_MOVE
-        uses, weight = history.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
-        history.uses[pages] = np.where(uses < most, uses + weight, 0)
-        chosen = np.flatnonzero(uses < most)
+        chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
         guesses = history.owners[pages[chosen]].astype(np.int64) - 1
         call.began = self._engine.ages
         self.calls.append(call)
         self._route(call, chosen, np.where(guesses < 0, self._engine.node, guesses), 0, now)
 
-    def _route(self, call: RemoteCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
+    def _route(self, call: RowCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
         """Send rows to their next nodes, and end the call if no request is in flight."""
         region = self._usable(call.region)
         if region is not None and len(chosen) and hops < _MAX_HOPS:
@@ -185,7 +203,7 @@ class RemoteAccess:
                 self._ask(_PendingRequest(call, node, chosen[nodes == node], hops + 1, deadline), now)
         self._end_if_answered(call)
 
-    def _end_if_answered(self, call: RemoteCall) -> None:
+    def _end_if_answered(self, call: RowCall) -> None:
         if not call.pending:
             self._end(call, Status.OK if call.lost is None else Status.PAGE_LOST, call.lost or 0)
 
@@ -228,11 +246,11 @@ class RemoteAccess:
         self.rows_served += len(served)
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
 
-    def _end(self, call: RemoteCall, status: Status, node: int) -> None:
+    def _end(self, call: RowCall, status: Status, node: int) -> None:
         self._remove(call)
         self._wake(call.waiter, status, node)
 
-    def _remove(self, call: RemoteCall) -> None:
+    def _remove(self, call: RowCall) -> None:
         """Let go of the thread's memory, which may be unmapped before the last answer arrives."""
         self.calls.remove(call)
         call.rows, call.served = call.rows[:0].copy(), call.served[:0].copy()
@@ -253,9 +271,8 @@ class RemoteAccess:
             raise WireError(f"node {node} asked for invalid rows of region {request.region}")
         nodes, loaded = np.full(count, NOWHERE, np.int16), memoryview(b"")
         if region is not None and (memory := self._memory(request.region, size)) is not None:
-            is_owned = self._owned(region, offsets, size, request.rows is not None) & memory.accessible(
-                offsets
-            )
+            is_owned = self._owned(region, offsets, size, request.rows is not None)
+            is_owned[is_owned] = memory.accessible(offsets[is_owned])
             nodes[:] = SERVED
             if not is_owned.all():
                 nodes[~is_owned] = self._next_nodes(region, offsets[~is_owned] // region.page_size)

@@ -228,7 +228,7 @@ class Manager:
         connect_savepoints(self.pages)
         self.residency = ResidencyDriver(self.pages, self.allowance, call_later, self._page_timeout)
         self._pins = RangeCalls(self.pages, self.residency)
-        self._remote = RemoteDriver(self.board, self.members, self.pages)
+        self._remote = RemoteDriver(self.board, self.members, self.pages, self.allowance)
         release = ReleaseDriver(self.pages)
         self._census = connect_census(self.members, self.pages, release, call_later)
         ordering = Ordering(self.pages.engine.fence, release)

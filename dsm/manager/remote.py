@@ -10,8 +10,9 @@ import numpy.typing as npt
 
 from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, ffi, lib
 from dsm.coherence.messages import RemoteAnswer, RemoteRequest
-from dsm.coherence.remote import Numbers, RemoteAccess, RemoteCall
+from dsm.coherence.remote import Numbers, RemoteAccess, RowCall
 from dsm.errors import Status
+from dsm.manager.allowance import Allowance
 from dsm.manager.link import Link
 from dsm.manager.membership import Membership
 from dsm.manager.pages import SLOT_BITS, PageDriver
@@ -49,11 +50,12 @@ class _FrameRows(NamedTuple):
 class RemoteDriver:
     """Serves the remote accesses of this node's workers, and those of other nodes."""
 
-    def __init__(self, board: Board, members: Membership, pages: PageDriver) -> None:
+    def __init__(self, board: Board, members: Membership, pages: PageDriver, allowance: Allowance) -> None:
         self._board = board
         self._members = members
         self._pages = pages
-        self.access = RemoteAccess(pages.engine, self._memory, self._send, pages.wake)
+        self._allowance = allowance
+        self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.wake)
         pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
         members.on(MetaKind.ASK_REMOTE, self._asked)
         members.on(MetaKind.REMOTE, self._answered)
@@ -72,7 +74,7 @@ class RemoteDriver:
         offsets = np.frombuffer(ffi.buffer(area.offsets), np.int64, count).copy()
         rows = np.frombuffer(ffi.buffer(area.rows), f"V{size}", count)
         served = np.frombuffer(ffi.buffer(area.served), np.bool_, count)
-        call = RemoteCall(waiter, region, op == OP_REMOTE_STORE, offsets, rows, served)
+        call = RowCall(waiter, region, op == OP_REMOTE_STORE, offsets, rows, served)
         self.access.begin(call, time.monotonic_ns())
 
     def _asked(self, link: Link, _number: int, request: RemoteRequest) -> None:
@@ -86,6 +88,10 @@ class RemoteDriver:
         if frames.on_disk or frames.sheddings or frames.failed:
             return None
         return _FrameRows(frames.address, size, self._pages.gate is not None)
+
+    def _room(self) -> int:
+        """Eviction begins when only the reserve and one batch are free, at most a quarter of the limit."""
+        return self._allowance.limit * 3 // 4 - self._allowance.used()
 
     def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
         if link := self._members.reach(node):

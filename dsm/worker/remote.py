@@ -28,7 +28,7 @@ _PLAIN_KINDS = "biufcmMSU"
 _VALUE_TYPES = frozenset({np.ndarray, *np.ScalarType}) - {np.void, np.object_, memoryview}
 _FAILURES = {
     Status.PAGE_TIMEOUT: (PageTimeoutError, "did not answer in time. Check that it is running"),
-    Status.PAGE_LOST: (PageLostError, "has died before it answered. Use replicas to survive that"),
+    Status.PAGE_LOST: (PageLostError, "died before it answered. Use replicas to survive that"),
 }
 
 
@@ -47,7 +47,11 @@ def load(array: Array, index: object, fetch: Fetch) -> Array | None:
 
 def prepare_store(array: Array, index: object, values: Any, fetch: Fetch) -> Callable[[], None] | None:
     """Return a function that carries out ``array[index] = values``, or None for an unsuitable subscript."""
-    if type(values) not in _VALUE_TYPES or not (found := _select(array, index)):
+    _, is_read_only = array.__array_interface__["data"]  # `flags.writeable` can warn
+    if is_read_only or type(values) not in _VALUE_TYPES:
+        return None
+    overlaps = type(values) is np.ndarray and np.may_share_memory(array, values)  # numpy's versions differ
+    if overlaps or not (found := _select(array, index)):
         return None
     table, positions = found
     with numpyhook.private():
@@ -74,8 +78,7 @@ def _select(array: Array, index: object) -> tuple[Array, Array] | None:
         return None
     if any(type(each) not in (int, slice) and each is not ... for each in others):
         return None
-    _, is_read_only = array.__array_interface__["data"]  # `flags.writeable` can warn
-    if array.dtype.kind not in _PLAIN_KINDS or is_read_only:
+    if array.dtype.kind not in _PLAIN_KINDS:
         return None
     table = _load(array, (slice(None), *others))
     if not table[:1].flags.c_contiguous or not 0 < table[:1].nbytes <= abs(table.strides[0]):

@@ -110,6 +110,7 @@ def test_a_sparse_update_moves_rows_and_no_pages(user, statement, rows):
         "a[i] = [1] * 64",
         "a[np.r_[i, i].reshape(2, -1)[::-1], 0] = np.arange(600.0).reshape(2, -1)[::-1]",
         "a.view('f8,f8')[['f0']][i] = 0",
+        "a[np.r_[1:50, i]] = a[:349]",
         "a[i] = np.ones(3)",
         "a[i] = 'text'",
         "a[np.r_[i, len(a)]] = 1",
@@ -118,10 +119,6 @@ def test_a_sparse_update_moves_rows_and_no_pages(user, statement, rows):
 )
 def test_other_subscripts_and_errors_are_left_to_numpy(user, statement):
     assert user.call(_compare, statement)[0] == 0
-
-
-def test_values_may_overlap_the_rows(user):
-    assert user.call(_compare, "a[np.r_[1:50, i]] = a[:349]")[0] > 0
 
 
 def _add(node, steps, synchronizes=True):
@@ -210,16 +207,42 @@ def _fill_half(node):
 
 def _use_the_other_half(node):
     table, before = node.open("large"), _counts(node)
-    for rows in np.random.default_rng(0).choice(range(120_000, 200_000), (20, 50), replace=False):
+    for rows in np.random.default_rng(0).choice(range(120_000, 200_000, 8), (20, 50), replace=False):
         table[rows] += 1
-        assert (table[rows] == 2).all()
+        assert (np.broadcast_to(table, table.shape)[rows] == 2).all()
     return tuple(_counts(node) - before)
 
 
-def test_reads_and_small_batches_are_remote_too_if_the_table_exceeds_the_memory_limit():
+@pytest.fixture
+def gated():
+    """A worker whose node has no room for the other half of a table."""
     with Cluster(nodes=2, memory="90M") as cluster:
         cluster.all(_fill_half)
-        assert cluster.workers[0].call(_use_the_other_half) == (3000, 0)
+        yield cluster.workers[0]
+
+
+def test_reads_and_small_batches_are_remote_too_on_a_gated_node(gated):
+    assert gated.call(_use_the_other_half) == (3000, 0)
+
+
+def _read_batches(node, batches):
+    table, before = node.open("large"), _counts(node)
+    assert all((table[rows] == 1).all() for rows in batches)
+    return (_counts(node) - before)[0]
+
+
+def test_a_gated_node_fetches_a_large_working_set_that_fits():
+    with Cluster(nodes=2, memory=["90M", "500M"]) as cluster:
+        cluster.workers[1].call(_fill_half)
+        batches = np.random.default_rng(0).integers(120_000, 160_000, (100, 4000))
+        assert cluster.workers[0].call(_read_batches, batches) < 0.7 * batches.size
+
+
+def test_a_gated_node_fetches_only_hot_pages_and_dense_ranges(gated):
+    uniform = np.random.default_rng(0).integers(120_000, 200_000, (100, 4000))
+    assert gated.call(_read_batches, uniform) == uniform.size
+    assert gated.call(_read_batches, [120_000 + ROWS] * 100) <= 64 * len(ROWS)
+    assert gated.call(_read_batches, [np.arange(190_000, 200_000)]) == 0
 
 
 def test_an_update_invalidates_the_copies_of_readers(cluster, user):
@@ -311,5 +334,5 @@ def test_a_store_has_no_effect_after_the_death_of_its_worker_is_reported():
 def test_a_store_fails_if_the_owner_dies():
     with Cluster(nodes=2, workers=2) as cluster, _store_in_flight(cluster) as stored:
         os.kill(cluster.managers[1].pid, signal.SIGKILL)
-        with pytest.raises(PageLostError, match="node 1 has died"):
+        with pytest.raises(PageLostError, match="node 1 died"):
             stored.result()

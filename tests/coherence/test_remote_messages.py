@@ -9,7 +9,7 @@ import pytest
 
 from dsm.coherence.engine import Engine
 from dsm.coherence.messages import RemoteAnswer, RemoteRequest
-from dsm.coherence.remote import SERVED, RemoteAccess, RemoteCall
+from dsm.coherence.remote import SERVED, RemoteAccess, RowCall
 from dsm.errors import Status, WireError
 from dsm.types import RegionInfo, RegionOptions
 
@@ -25,8 +25,8 @@ def access(driver):
     engine = Engine(0)
     engine.nodes = 0, 1, 2
     engine.add_region(RegionInfo(1, RegionOptions(nbytes=8192, page_size=4096), 1 << 40, (1,)))
-    access = RemoteAccess(engine, driver.memory, driver.send, driver.wake)
-    access.begin(RemoteCall(7, 1, True, np.array([0]), np.zeros(1, "V8"), np.zeros(1, np.bool_)), 0)
+    access = RemoteAccess(engine, driver.memory, driver.room, driver.send, driver.wake)
+    access.begin(RowCall(7, 1, True, np.array([0]), np.zeros(1, "V8"), np.zeros(1, np.bool_)), 0)
     return access
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from dsm.coherence.messages import RemoteAnswer, RemoteRequest
-from dsm.coherence.remote import RemoteAccess, RemoteCall
+from dsm.coherence.remote import RemoteAccess, RowCall
 from dsm.errors import Status
 from simulator.cluster import Parts
 from simulator.node import NodeRegion, SimulatedNode
@@ -33,7 +33,7 @@ class Witness:
     """What the owners have done for one call."""
 
     #: A copy that keeps the thread's memory.
-    call: RemoteCall
+    call: RowCall
     #: Offset -> the row that was loaded or stored.
     done: dict[int, bytes] = field(default_factory=dict)
     #: When other threads may assume that the call is over, by its node's clock.
@@ -43,12 +43,12 @@ class Witness:
 class CheckedFrames:
     """The rows of a region's frames.  A page's two words are its first and its last."""
 
-    def __init__(self, node: RemoteNode, home: NodeRegion, size: int) -> None:
+    def __init__(self, node: RemoteAccessNode, home: NodeRegion, size: int) -> None:
         self._node, self._home, self._size = node, home, size
 
     def accessible(self, offsets: Any) -> Any:
         """Pretend that a few frames have no memory."""
-        return np.array([self._node.random.random() < 0.98 for _ in offsets])
+        return np.array([self._node.random.random() < 0.98 for _ in offsets], np.bool_)
 
     def _words(self, offset: int, level: int) -> Iterator[tuple[int, int]]:
         node, home = self._node, self._home
@@ -83,12 +83,12 @@ class CheckedFrames:
                 home.truth.stored(self._node.number, page, word, value)
 
 
-class RemoteNode(ShortNode):
+class RemoteAccessNode(ShortNode):
     """A node that often starts a remote access when one of its threads faults."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.remote = RemoteAccess(self.engine, self._frames, self._send_remote, self._ended)
+        self.remote = RemoteAccess(self.engine, self._frames, lambda: 0, self._send_remote, self._ended)
         self._speed = Random(f"clocks {self.world.seed}").choice((1, 1000, 5000))
         self._boot = self.random.randrange(10**12)
         #: By waiter, and by the number of a request.
@@ -115,7 +115,7 @@ class RemoteNode(ShortNode):
         offsets = np.array(chosen) * page_size - (words - 1) * _WORD
         rows = np.array([self.world.fresh_value() for _ in chosen * words]).view(f"V{words * _WORD}")
         served, waiter = np.zeros(len(chosen), np.bool_), len(self._witnesses)
-        call = RemoteCall(waiter, region, random.random() < 0.6, offsets, rows, served)
+        call = RowCall(waiter, region, random.random() < 0.6, offsets, rows, served)
         self._witnesses.append(Witness(replace(call)))
         self.engine.nodes = tuple(node.number for node in self.network.nodes)
         if random.random() < 0.9 and region in self.remote._histories:  # or few rows would be remote
@@ -181,8 +181,8 @@ class RemoteNode(ShortNode):
         super()._drop(number)
 
 
-class RemoteCluster(ShortCluster):
-    """A cluster of `RemoteNode`."""
+class RemoteAccessCluster(ShortCluster):
+    """A cluster of `RemoteAccessNode`."""
 
     def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:
         """Yield everything that is still in progress on a node."""
@@ -191,4 +191,4 @@ class RemoteCluster(ShortCluster):
             yield 0, f"remote access: {node.remote.calls}, {node.remote.asked}"
 
 
-REMOTE_PARTS = Parts(node=RemoteNode, shape=CalmShape)
+REMOTE_PARTS = Parts(node=RemoteAccessNode, shape=CalmShape)

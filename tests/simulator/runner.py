@@ -43,7 +43,7 @@ from simulator.plans import PLANS_PARTS, SWITCHING_PARTS, SwitchingCluster
 from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
-from simulator.remote import REMOTE_PARTS, RemoteCluster
+from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.savepoints import (
     BOUNDED_SAVEPOINT_PARTS,
     SAVEPOINT_PARTS,
@@ -99,7 +99,7 @@ MODELS = {
     "plans": Model(ShortCluster, PLANS_PARTS, short.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
-    "remote": Model(RemoteCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
+    "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),
     "companies": Model(CompaniesCluster, Parts(), companies.mutant, 1_500, frozenset(TRANSITIONS)),
     "metadata": Model(MetadataCluster, Parts(), metadata.mutant, 1_500, frozenset(TRANSITIONS)),
     "pages": Model(PagesCluster, Parts(style=PageStyle), pages.mutant, 1_000, frozenset(TRANSITIONS)),

@@ -74,7 +74,7 @@ KNOWN_SEEDS = {
     ("short_release", "copy-not-noted"): 26,
     ("plans", "deferred-forever"): 569,
     ("plans", "revocation-overtakes"): 29,
-    ("remote", "timeout-before-expiry"): 12,
+    ("remote", "timeout-before-expiry"): 60,
     ("remote", "pinned-row-served"): 9,
     ("remote", "unanswered-store-repeated"): 73,
     ("metadata", "support-assumed"): 3,
