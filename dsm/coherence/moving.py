@@ -24,6 +24,8 @@ _GROWTH = 4
 _PROPOSALS = 8
 #: The length of a run is the lower median of this many moves, because some skip a row or begin inside one.
 _RECENT_MOVES = 6
+#: The engine may serve the faults of this many moves in a row.
+_NEAR_MOVES = 3
 
 
 class MovingRun:
@@ -59,6 +61,11 @@ class MovingRun:
         count = max(0, min(_GROWTH * covered, length - covered - 1)) if page == self._next else 0
         self._next = page + 1 + count
         return [(page + 1, count, -1)] if count else ()
+
+    def is_near(self, page: int) -> bool:
+        """Return whether a fault from an unknown step is probably in a moving run."""
+        reach = _NEAR_MOVES * max(map(abs, self._recent), default=0) + _SLACK
+        return self._losses >= _FEWEST_LOSSES and abs(page - self._first) < reach
 
     def _move(self, page: int, calls: int) -> None:
         move = page - self._first

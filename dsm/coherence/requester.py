@@ -157,6 +157,8 @@ class Requester:
 
         `is_requested` is True if the page was already in flight when the thread faulted.
         """
+        if not write and self.region.read_ahead.moving_run.is_near(page):
+            return
         runs = self.region.read_ahead.fault(page, worker, write, is_requested)
         if runs:
             self._ask_proposed(runs, write)

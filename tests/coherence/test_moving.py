@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from dsm.coherence.engine import Engine
+from dsm.coherence.messages import Kind
 from dsm.coherence.moving import MovingRun
+from dsm.types import RegionInfo, RegionOptions
 
 
 def follow(pages, wait=1, requested=((0, 10_000, -1),)):
@@ -31,6 +34,16 @@ def test_windows_grow_and_end_with_the_run(move):
 def test_a_skipped_or_partial_row_does_not_change_the_length(pages):
     run, calls = follow(pages)
     assert run.fault(1025, calls, False) == [(1026, 2, -1)]
+
+
+@pytest.mark.parametrize(("page", "reads_ahead"), [(1016, False), (1100, True)])
+def test_the_engine_opens_no_window_for_the_next_row(page, reads_ahead):
+    engine = Engine(0)
+    engine.add_region(RegionInfo(1, RegionOptions(nbytes=2000 * 4096, page_size=4096), 1 << 40, (1,)))
+    engine.regions[1].read_ahead.moving_run, _ = follow([1000, 1004, 1008, 1012])
+    for waiter in range(2):
+        engine.fault(1, page + waiter, False, waiter, 0, 0, 0)
+    assert any(send.message.kind == Kind.AHEAD for send in engine.take()) == reads_ahead
 
 
 def test_a_jump_within_the_run_opens_no_window():
