@@ -110,6 +110,8 @@ PLAN_DEFERRAL_NS = 20_000_000
 MAX_REMOTE_BYTES = 1024 * 1024
 #: An owner declines a remote store that has taken longer than this to arrive.
 REMOTE_STORE_NS = 250_000_000
+#: The same limit by the requester's clock, which may have drifted from the owner's.
+REMOTE_EXPIRY_NS = REMOTE_STORE_NS + 25_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.
 MIN_STALENESS_NS = 5_000_000

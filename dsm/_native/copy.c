@@ -46,7 +46,11 @@ static uint64_t copy_front(uint64_t shared, uint8_t *own, uint64_t bytes, bool i
     case 2: COPY_ITEM(uint16_t, shared, own, is_store); return 2;
     case 4: COPY_ITEM(uint32_t, shared, own, is_store); return 4;
   }
-  for (uint64_t at = 0; at + 8 <= bytes; at += 8) COPY_ITEM(uint64_t, shared + at, own + at, is_store);
+  if (is_store) {
+    dsm_words_store((void *)shared, own, bytes);
+  } else {
+    dsm_words_load(own, (const void *)shared, bytes);
+  }
   return bytes / 8 * 8;
 }
 

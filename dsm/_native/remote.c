@@ -15,7 +15,6 @@
 /* A gated node has no announcements or turns, and must evict a page for each one that it fetches. */
 #define FEWEST_GATED_PAGES 16
 #define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
-#define EXPIRY_NS 275000000  /* how long after its request a store expires (RowCall.expires) */
 #define RECHECK_NS 100000000 /* a thread that waits for the board checks this often whether the worker has stopped */
 
 struct access {
@@ -136,12 +135,12 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
 }
 
 /* The manager can no longer tell when a store in flight is over. */
-static void await_expiry(void) {
-  struct timespec rest = dsm_timespec(EXPIRY_NS);
+static void await_expiry(uint64_t expiry_ns) {
+  struct timespec rest = dsm_timespec(expiry_ns);
   while (nanosleep(&rest, &rest) && errno == EINTR) continue;
 }
 
-static uint32_t access_rows(const struct access *access, uint64_t *node) {
+static uint32_t access_rows(const struct access *access, uint64_t expiry_ns, uint64_t *node) {
   uint32_t status = 0, count;
   for (uint64_t next = 0; next < access->count && !status;) {
     int slot = post_rows(access, &next, &count);
@@ -150,7 +149,7 @@ static uint32_t access_rows(const struct access *access, uint64_t *node) {
     if (!status) take_served(access, count);
     bool is_detached = !is_attached(access); /* a stop replaces the board with zeros */
     if (load_ordered(&dsm_worker.generation) == access->generation) dsm_slot_free((uint32_t)slot);
-    if (is_detached && access->is_store) await_expiry();
+    if (is_detached && access->is_store) await_expiry(expiry_ns);
     if (is_detached && !status) status = load_relaxed(&dsm_worker.status_closed);
     if (!status) store_relaxed(&access->region->idle_subscripts, 0);
   }
@@ -158,7 +157,7 @@ static uint32_t access_rows(const struct access *access, uint64_t *node) {
 }
 
 uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
-                           int is_store, uint64_t *node) {
+                           int is_store, uint64_t expiry_ns, uint64_t *node) {
   uint32_t generation = load_ordered(&dsm_worker.generation);
   const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store, generation};
   if (!access.region || !is_attached(&access)) return DSM_STATUS_CANCELLED;
@@ -167,7 +166,7 @@ uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t byte
     dsm_futex_wait(lock, 1, RECHECK_NS);
     if (!is_attached(&access)) return DSM_STATUS_CANCELLED;
   }
-  uint32_t status = access_rows(&access, node);
+  uint32_t status = access_rows(&access, expiry_ns, node);
   if (load_ordered(&dsm_worker.generation) == generation) store_release(lock, 0);
   dsm_futex_wake(lock);
   return status;

@@ -20,7 +20,7 @@ from dsm.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.states import READABLE, WRITABLE, State
 from dsm.errors import Status, WireError
-from dsm.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_STORE_NS
+from dsm.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_EXPIRY_NS, REMOTE_STORE_NS
 
 Numbers: TypeAlias = npt.NDArray[np.int64]
 
@@ -30,13 +30,14 @@ SERVED, NOWHERE = -1, -2
 _MAX_HOPS = 8
 #: So many remote accesses to a page cost about as much as moving it.
 _USES_BEFORE_MOVE = 18
-#: A gated node cannot keep all pages.  It fetches those with this many uses.  Whenever the average page has
-#: had the second number, it starts counting again unless all used pages would fit.
-_GATED_USES_BEFORE_MOVE, _GATED_MEAN_USES = 32, 4
+#: A move costs more on a gated node, which must also evict a page.
+_GATED_USES_BEFORE_MOVE = 32
+#: A gated node checks its working set whenever the average page has had this many more uses.
+_USES_BETWEEN_CHECKS = 4
 #: A call costs as much as this many rows, so the rows of a small call count several times.
 _CALL_ROWS = 200
-#: A sample of another node's clock is used for this long.  The clocks may drift apart by 0.25 % meanwhile.
-_CLOCK_SAMPLE_NS, _DRIFT_NS = 10_000_000_000, 25_000_000
+#: A sample of another node's clock is used for this long.  `REMOTE_EXPIRY_NS` allows a drift of 0.25 %.
+_CLOCK_SAMPLE_NS = 10_000_000_000
 #: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
 _MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
 _MAY_LOAD = np.array([state in READABLE for state in State])
@@ -70,8 +71,7 @@ class RowCall:
     served: npt.NDArray[np.bool_]
     #: `Engine.ages` at the start.
     began: int = 0
-    #: The number of requests in flight, and the time after which none of them can store anything.
-    pending: int = 0
+    #: The time after which none of its requests can store anything.
     expires: int = 0
     #: A node that has died before it answered a store.
     lost: int | None = None
@@ -98,19 +98,24 @@ class _History:
         self.owners = np.zeros(pages, np.uint16)
         #: The calls that have accessed each page since this count last made it move.
         self.uses = np.zeros(pages, np.uint8)
-        self._total = 0
+        self._uses_since_check = 0
 
     def count_uses(self, pages: Numbers, is_gated: bool) -> npt.NDArray[np.bool_]:
         """Record a call, and return which of its pages should stay where they are."""
         most = _GATED_USES_BEFORE_MOVE if is_gated else _USES_BEFORE_MOVE
-        if self._total > _GATED_MEAN_USES * len(self.uses):
-            self._total = 0
-            if np.count_nonzero(self.uses) * self._page_size > self._room():
-                self.uses[:] = 0
         uses, weight = self.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
         self.uses[pages] = np.where(uses < most, uses + weight, 0)
-        self._total += weight * len(set(pages.tolist())) if is_gated else 0
+        if is_gated:
+            self._check_working_set(weight * len(set(pages.tolist())))
         return uses < most
+
+    def _check_working_set(self, new_uses: int) -> None:
+        """Reset the counts regularly if the used pages would not fit, so that only hot pages move."""
+        self._uses_since_check += new_uses
+        if self._uses_since_check > _USES_BETWEEN_CHECKS * len(self.uses):
+            self._uses_since_check = 0
+            if np.count_nonzero(self.uses) * self._page_size > self._room():
+                self.uses[:] = 0
 
 
 def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
@@ -204,7 +209,7 @@ class RemoteAccess:
         self._end_if_answered(call)
 
     def _end_if_answered(self, call: RowCall) -> None:
-        if not call.pending:
+        if all(each.call is not call for each in self.asked.values()):
             self._end(call, Status.OK if call.lost is None else Status.PAGE_LOST, call.lost or 0)
 
     def _ask(self, asked: _PendingRequest, now: int) -> None:
@@ -214,11 +219,10 @@ class RemoteAccess:
             return
         self._last_number += 1
         self.asked[self._last_number] = asked
-        call.pending += 1
         request = RemoteRequest(self._last_number, call.region, call.rows.itemsize, call.offsets[chosen].data)
         if call.is_store:
             request.rows, request.deadline = call.rows[chosen].data, deadline
-            call.expires = now + REMOTE_STORE_NS + _DRIFT_NS
+            call.expires = now + REMOTE_EXPIRY_NS
         self._send(node, request)
 
     def _deadline(self, node: int, now: int) -> int:
@@ -242,7 +246,6 @@ class RemoteAccess:
         if not call.is_store:
             call.rows[served] = np.frombuffer(answer.rows, call.rows.dtype)
         call.served[served] = True
-        call.pending -= 1
         self.rows_served += len(served)
         self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
 
@@ -321,7 +324,6 @@ class RemoteAccess:
         for number in [number for number, asked in self.asked.items() if asked.node == node]:
             call, *_, deadline = self.asked.pop(number)
             if call in self.calls:
-                call.pending -= 1
                 call.lost = node if deadline else call.lost
                 self._end_if_answered(call)
 

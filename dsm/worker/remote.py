@@ -13,6 +13,7 @@ import numpy as np
 
 from dsm._native import ffi, lib, region_find
 from dsm.errors import PageLostError, PageTimeoutError, Status
+from dsm.limits import REMOTE_EXPIRY_NS
 from dsm.worker import calls, numpyhook, regionlabels
 
 Array: TypeAlias = np.ndarray[Any, Any]
@@ -96,7 +97,7 @@ def _access(table: Array, positions: Array, rows: Array, is_store: bool, fetch: 
     addresses, served = address + positions * table.strides[0], np.zeros(len(positions), np.bool_)
     starts, flags = ffi.from_buffer("uint64_t[]", addresses), ffi.from_buffer("uint8_t[]", served)
     memory, node = ffi.cast("void *", rows.__array_interface__["data"][0]), ffi.new("uint64_t *")
-    status = lib.dsm_access_remote(starts, len(starts), nbytes, memory, flags, is_store, node)
+    status = lib.dsm_access_remote(starts, len(rows), nbytes, memory, flags, is_store, REMOTE_EXPIRY_NS, node)
     if status not in (Status.OK, Status.CANCELLED):
         raise _failure(status, node[0], address, is_store)
     left = np.flatnonzero(~served)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import operator
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import numpy as np
 import pytest
 
 from dsm.config import fast_path
-from dsm.errors import OwnerDiedError, PageLostError, PageTimeoutError
+from dsm.errors import ClosedError, OwnerDiedError, PageLostError, PageTimeoutError
 from dsm.testing import Cluster
 from dsm.worker import indices
 from helpers.waiting import wait_until
@@ -296,7 +297,7 @@ def _bytes_sent(node):
 
 
 @contextlib.contextmanager
-def _store_in_flight(cluster):
+def _store_in_flight(cluster, store=_clear):
     """Stop node 1, and yield the result of a store that the first worker has sent to it under a lock."""
     storer, observer, owner, _ = cluster.workers
     cluster.all(_open_lock)
@@ -306,7 +307,7 @@ def _store_in_flight(cluster):
     before = observer.call(_bytes_sent)
     os.kill(cluster.managers[1].pid, signal.SIGSTOP)
     try:
-        stored = storer.start(_clear)
+        stored = storer.start(store)
         wait_until(lambda: observer.call(_bytes_sent) > before + 10_000)
         yield stored
     finally:
@@ -328,6 +329,22 @@ def test_a_store_has_no_effect_after_the_death_of_its_worker_is_reported():
             cluster.workers[0].kill()
             with pytest.raises(OwnerDiedError):
                 cluster.workers[1].call(_lock)
+        assert cluster.workers[1].call(_added) == {1}
+
+
+def _close_while_clearing(node):
+    table, before = _table(node), _bytes_sent(node)
+    with ThreadPoolExecutor(1) as pool:
+        stored = pool.submit(operator.setitem, table, ROWS, 0)
+        wait_until(lambda: _bytes_sent(node) > before + 10_000)
+        node.close()
+        stored.result()
+
+
+def test_a_store_has_no_effect_after_its_node_is_closed():
+    with Cluster(nodes=2, workers=2) as cluster:
+        with _store_in_flight(cluster, _close_while_clearing) as stored, pytest.raises(ClosedError):
+            stored.result()
         assert cluster.workers[1].call(_added) == {1}
 
 

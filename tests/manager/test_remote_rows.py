@@ -5,6 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from dsm._native import ffi
+from dsm.limits import MAX_REMOTE_BYTES
 from dsm.manager.frames import Frames
 from dsm.manager.hugepages import gets_huge_pages_unasked
 from dsm.manager.remote import _FrameRows
@@ -16,6 +18,10 @@ def frames():
     frames = Frames(RegionInfo(1, RegionOptions(nbytes=3 * 4096, page_size=4096), 1 << 40, (0,)))
     yield frames
     assert frames.close()
+
+
+def test_the_protocol_accepts_a_full_board_of_rows():
+    assert len(ffi.new("struct dsm_remote_area *").rows) == MAX_REMOTE_BYTES
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 8, 13, 38])
