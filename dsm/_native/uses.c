@@ -48,9 +48,12 @@ SIGNAL_SAFE static int32_t count_skipped(struct dsm_region *region, uint64_t low
   return 0;
 }
 
+/* In a random order, two faults are close together only by chance, and the pages between them prove nothing. */
+SIGNAL_SAFE static bool is_random(const sample_t *sample) { return 4 * sample->jumps > 3 * sample->faults; }
+
 /* Unused pages are tolerated among reads, because long runs are cheap.  Among writes, they belong to other nodes. */
 SIGNAL_SAFE static bool is_sparse(const sample_t *sample, uint32_t need) {
-  return sample->faults >= SAMPLED_FAULTS &&
+  return sample->faults >= SAMPLED_FAULTS && !is_random(sample) &&
          2 * sample->skipped > (need == DSM_WRITE ? 1 : 3) * (sample->faults - OPEN_RUN);
 }
 
@@ -63,6 +66,7 @@ SIGNAL_SAFE static void extend(struct dsm_region *region, sample_t *sample, uint
     sample->low = page;
   } else {
     sample->low = sample->high = page;
+    sample->jumps++;
   }
   sample->faults++;
 }

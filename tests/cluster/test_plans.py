@@ -289,14 +289,18 @@ def test_a_bulk_exchange_sends_its_data_once(consistency):
     assert sent <= 1.1 * (exchanged + read_by_the_check)
 
 
-def _scatter_in_turn(node, pages, steps):
-    """Write to all pages in random order, on one node after the other.  Return the faults of each step."""
+def _scatter_in_turn(node, pages, steps, counter="faults_write", first=range(0)):
+    """Write to all pages in random order, on one node after the other.  Return the faults of each step.
+
+    The pages in `first` come before the others.
+    """
     counts, faults = node.array("scattered", (pages, 512), "i8", consistency="sequential"), []
     for step in range(steps):
-        before = node.statistics().faults_write
+        before = getattr(node.statistics(), counter)
         if step % 2 == node.rank:
-            np.add.at(counts[:, 0], np.random.default_rng(step).permutation(pages), 1)
-            faults.append(node.statistics().faults_write - before)
+            others = np.random.default_rng(step).permutation(np.setdiff1d(range(pages), first))
+            np.add.at(counts[:, 0], [*first, *others], 1)
+            faults.append(getattr(node.statistics(), counter) - before)
         node.barrier()
     assert (counts[:, 0] == steps).all()
     return faults
@@ -306,3 +310,9 @@ def test_a_plan_learns_many_pages_that_are_written_in_random_order():
     with Cluster(nodes=2) as cluster:
         for faults in cluster.all(_scatter_in_turn, 3000, 14, timeout=120):
             assert min(faults) < 100
+
+
+def test_random_writes_that_begin_with_gaps_are_not_probed_page_by_page():
+    with Cluster(nodes=2) as cluster:
+        for faults in cluster.all(_scatter_in_turn, 3000, 10, "faults_local", range(0, 480, 60), timeout=120):
+            assert max(faults) < 2000
