@@ -79,6 +79,8 @@ class ThrashingDetector:
         is_repeat = self._arrivals(region, page) > 1 + write or fault in faults
         faults.add(fault)
         if not is_repeat:
+            if write:  # if the log was late, this upgrade made the page's read fault look like a repeat
+                self._repeated.discard(fault - 1)
             return False
         self._repeated.add(fault)
         repeated, sample = len(self._repeated), self._sample

@@ -49,6 +49,20 @@ def test_rare_repeats_are_not_thrashing():
     assert not observe(make_engine(), [page - (page % 20 == 19) for page in range(4000)])
 
 
+def test_a_read_that_is_reported_after_its_upgrade_is_no_repeat():
+    engine = make_engine()
+    region = engine.regions[1]
+    for page in range(200):
+        for write in (False, True):
+            region.requester.ask(page, 1, write)
+            (asked,) = sent(engine)
+            flags = Flag.WRITE if write else Flag.FRESH
+            engine.message(Message(Kind.GRANT, 1, page, 1, asked.request, 1, flags), engine.now)
+        engine.now += 2 * FAULT_NS
+        for write in (False, True):
+            assert not engine.turns.detector.fault(region, page, write, 0, engine.now)
+
+
 def test_pages_that_fault_again_after_a_synchronization_are_not_thrashing():
     engine = make_engine()
     for _ in range(5):
