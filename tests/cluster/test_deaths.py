@@ -322,7 +322,7 @@ def test_a_rank_that_ends_before_it_arrives_breaks_the_job_s_barrier(nodes, work
             kill(victim)
         else:
             victim.call(close)
-        ended = f"rank 2 on node {nodes - 1} has exited or closed its node"
+        ended = f"rank 2 on node {nodes - 1} has exited, died or closed its node"
         assert ended in waiting.result(SOON_S)
         for function in (meet_or_say, reset_and_meet):
             assert ended in survivors[1].call(function)
