@@ -13,6 +13,7 @@ import pytest
 
 from dsm import bench
 from dsm.bench import GROUPS, ROWS, hosts, noise, programs
+from dsm.bench.kernels.rows import find_mpi
 from dsm.bench.rows import BenchRow, combine, format_table
 from dsm.bench.steps import Activity, Moment, divide
 from dsm.errors import UsageError
@@ -178,6 +179,8 @@ def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     assert rows
     assert all(row["value"] > 0 for row in rows)
     assert all(row["floor"] is None or row["floor"] > 0 for row in rows)
+    if name in GROUPS["kernels"] and find_mpi()[0]:
+        assert all(row["floor"] for row in rows), "the MPI version did not run"
 
 
 @pytest.mark.parametrize("name", [".", "missing/rows.json"])
