@@ -189,7 +189,7 @@ _Bool dsm_can_collapse(void);
 /* ---- copies (copy.c) -------------------------------------------------------------------------------- */
 
 /* Copy from or to memory that other processes write or read meanwhile.  Each aligned word of eight bytes is copied
- * whole.  The address of the shared memory and the size must be multiples of eight. */
+ * whole.  The shared address must be a multiple of eight.  An incomplete last word is not copied. */
 void dsm_words_load(void *to, const void *shared, uint64_t bytes);
 void dsm_words_store(void *shared, const void *from, uint64_t bytes);
 /* Copy between packed `rows` and shared ones.  Each aligned item of up to eight bytes is copied whole. */

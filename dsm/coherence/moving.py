@@ -24,7 +24,7 @@ _GROWTH = 4
 _PROPOSALS = 8
 #: The length of a run is the lower median of this many moves, because some skip a row or begin inside one.
 _RECENT_MOVES = 6
-#: The engine may serve the faults of this many moves in a row.
+#: The run may have moved this many times unseen, while the engine served its faults.
 _NEAR_MOVES = 3
 
 
@@ -69,8 +69,8 @@ class MovingRun:
 
     def _move(self, page: int, calls: int) -> None:
         move = page - self._first
-        is_near = 0 < abs(move) <= _LONGEST_MOVE and calls - self._calls <= _LONGEST_WAIT
-        if is_near and move * sum(self._recent) >= 0 and self._moves < _MOST_MOVES:
+        is_short = 0 < abs(move) <= _LONGEST_MOVE and calls - self._calls <= _LONGEST_WAIT
+        if is_short and move * sum(self._recent) >= 0 and self._moves < _MOST_MOVES:
             self._moves += 1
             self._recent.append(move)
             if self._losses < _FEWEST_LOSSES:

@@ -96,7 +96,7 @@ class _History:
         self._page_size, self._room = page_size, room
         #: 1 + the node that was last asked for each page; 0 if none was.
         self.owners = np.zeros(pages, np.uint16)
-        #: The calls that have accessed each page since this count last made it move.
+        #: The weighted uses of each page since it last moved or the counts were reset.
         self.uses = np.zeros(pages, np.uint8)
         self._uses_since_check = 0
 
@@ -135,7 +135,7 @@ class RemoteAccess:
     memory
         ``memory(region, size)`` returns the rows, or None if the frames cannot be accessed directly.
     room
-        Returns the bytes that the node can fetch without evicting others.
+        Returns how many bytes the node can fetch before it must evict pages.
     send, wake
         ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
     """

@@ -90,8 +90,8 @@ class RemoteDriver:
         return _FrameRows(frames.address, size, self._pages.gate is not None)
 
     def _room(self) -> int:
-        """Eviction begins when only the reserve and one batch are free, at most a quarter of the limit."""
-        return self._allowance.limit * 3 // 4 - self._allowance.used()
+        """Return the bytes that fit without eviction, which keeps up to a quarter of the target free."""
+        return self._allowance.target * 3 // 4 - self._allowance.used()
 
     def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
         if link := self._members.reach(node):

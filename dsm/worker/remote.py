@@ -51,7 +51,8 @@ def prepare_store(array: Array, index: object, values: Any, fetch: Fetch) -> Cal
     _, is_read_only = array.__array_interface__["data"]  # `flags.writeable` can warn
     if is_read_only or type(values) not in _VALUE_TYPES:
         return None
-    overlaps = type(values) is np.ndarray and np.may_share_memory(array, values)  # numpy's versions differ
+    # numpy versions treat overlapping values differently.
+    overlaps = type(values) is np.ndarray and np.may_share_memory(array, values)
     if overlaps or not (found := _select(array, index)):
         return None
     table, positions = found

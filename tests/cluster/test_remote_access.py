@@ -239,10 +239,13 @@ def test_a_gated_node_fetches_a_large_working_set_that_fits():
         assert cluster.workers[0].call(_read_batches, batches) < 0.7 * batches.size
 
 
-def test_a_gated_node_fetches_only_hot_pages_and_dense_ranges(gated):
+def test_a_gated_node_fetches_only_hot_pages(gated):
     uniform = np.random.default_rng(0).integers(120_000, 200_000, (100, 4000))
     assert gated.call(_read_batches, uniform) == uniform.size
     assert gated.call(_read_batches, [120_000 + ROWS] * 100) <= 64 * len(ROWS)
+
+
+def test_a_gated_node_fetches_a_dense_range(gated):
     assert gated.call(_read_batches, [np.arange(190_000, 200_000)]) == 0
 
 
