@@ -51,9 +51,14 @@ _GRANTED = (Status.OK, Status.OWNER_DIED)
 
 
 class _Pins(threading.local):
-    """For each thread, the number of pins that it holds with ``consistency="release"``."""
+    """For each thread, the pins that it holds with ``consistency="release"``.
 
-    held = 0
+    While a thread holds such a pin, it must not acquire anything.  The acquire would have to invalidate the
+    pinned pages, so it would wait forever.
+    """
+
+    def __init__(self) -> None:
+        self.held: set[object] = set()
 
 
 pins = _Pins()
@@ -189,15 +194,6 @@ def check_unpinned(what: str) -> None:
             f'{what}: this thread has pinned pages with consistency="release", which cannot be updated '
             "while they are pinned. Leave the `with node.pin(...)` block first"
         )
-
-
-def count_release_pins(more: int) -> None:
-    """Add `more` to the number of pins that the calling thread holds with ``consistency="release"``.
-
-    While a thread holds such a pin, it must not acquire anything.  The acquire would have to invalidate the
-    pinned pages, so it would wait forever.
-    """
-    pins.held += more
 
 
 def post(op: Op, number: int, a: int = 0, b: int = 0, *, what: str) -> None:

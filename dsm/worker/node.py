@@ -764,8 +764,9 @@ class Node(DepotCalls):
             the barrier died.  The barrier works again after every thread has received this error.  A barrier
             for all workers of a job stays broken until every rank has a running process.
         """
-        seconds = None if timeout is None else arguments.check_timeout(timeout)
-        return wait_at_barrier(self._objects, self._attachment, name, parties, seconds)
+        if timeout is not None:
+            timeout = arguments.check_timeout(timeout)
+        return wait_at_barrier(self._objects, self._attachment, name, parties, timeout)
 
     async def barrier_async(
         self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None

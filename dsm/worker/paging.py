@@ -293,13 +293,17 @@ class Pin:
         self._pages = pages
         self._write = write
         self._holding = False
+        #: The pins of the thread that entered the block.  In a generator, another thread may leave it.
+        self._thread_pins: set[object] = set()
 
     def __enter__(self) -> Any:
         if self._holding:
             raise UsageError("cannot enter the same pin twice. Call node.pin() again to create another one")
         if self._pages is not None:
             self._table.hold(self._pages, self._write)
-        calls.count_release_pins(int(self._forbids_acquire))
+        if self._forbids_acquire:
+            self._thread_pins = calls.pins.held
+            self._thread_pins.add(self)
         self._holding = True
         return self._array
 
@@ -307,6 +311,6 @@ class Pin:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._holding = False
-        calls.count_release_pins(-int(self._forbids_acquire))
+        self._thread_pins.discard(self)
         if self._pages is not None:
             self._table.release(self._pages, self._write)

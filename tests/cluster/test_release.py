@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
@@ -68,6 +69,23 @@ def test_homes_move_only_under_release(four):
 def test_a_thread_that_holds_a_pin_cannot_acquire(four):
     said = four.workers[0].call(programs.acquires_in_a_pin)
     assert "has pinned pages" in said and "Leave the `with node.pin(...)` block" in said
+
+
+def _pin_between_barriers(node):
+    pin = node.pin(node.array(None, 10, consistency="release"))
+    barrier = partial(node.barrier, "around a pin", 1)
+    for _ in range(10):
+        barrier()
+    pin.__enter__()
+    with pytest.raises(UsageError, match="has pinned pages"):
+        barrier()
+    with ThreadPoolExecutor(1) as other:
+        other.submit(pin.__exit__, None, None, None).result()
+        return barrier(), other.submit(barrier).result()
+
+
+def test_a_pin_forbids_a_repeated_barrier_until_any_thread_ends_it(four):
+    assert four.workers[0].call(_pin_between_barriers) == (0, 0)
 
 
 def _destroy(node, name):

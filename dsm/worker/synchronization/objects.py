@@ -481,15 +481,11 @@ def wait_at_barrier(
     Python takes several times as long as usual.
     """
     try:
-        last_parties, barrier, party = objects.of_thread.barriers[name]
+        last_parties, barrier, party, pins = objects.of_thread.barriers[name]
     except (KeyError, TypeError):
         pass
     else:
-        if (
-            parties is last_parties
-            and (timeout is None or timeout >= _LONG_TIMEOUT_S)
-            and not calls.pins.held
-        ):
+        if parties is last_parties and (timeout is None or timeout >= _LONG_TIMEOUT_S) and not pins:
             try:
                 index: int = _party_meet(party)
                 if index >= 0:
@@ -505,7 +501,7 @@ def wait_at_barrier(
     party = opened.new_party()
     index = opened.wait(timeout)
     if type(parties) is int or (parties is None and attachment.job_size):  # other counts can change
-        objects.of_thread.barriers[name] = parties, opened, party
+        objects.of_thread.barriers[name] = parties, opened, party, calls.pins.held
     return index
 
 
