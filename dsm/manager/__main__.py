@@ -45,7 +45,12 @@ _PRIVATE_WAIT_S = 10.0
 
 
 def _arguments(argv: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m dsm.manager", description="The manager of one dsm node.")
+    parser = argparse.ArgumentParser(
+        prog="python -m dsm.manager",
+        description="The manager of one dsm node.",
+        # Without a width, argparse imports shutil and three compression libraries.
+        formatter_class=lambda prog: argparse.HelpFormatter(prog, width=80),
+    )
     parser.add_argument("--name", help="hexadecimal name of the local socket (default: random)")
     parser.add_argument(
         "--listen", metavar="HOST:PORT", help="accept other nodes at this address (port 0: any free port)"

@@ -335,7 +335,6 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 _encoder = msgspec.msgpack.Encoder()
-_call_decoder = msgspec.msgpack.Decoder(Call)
 _answer_decoder = msgspec.msgpack.Decoder(Answer)
 
 
@@ -347,7 +346,7 @@ def encode(message: Any) -> bytes:
 def decode_call(data: bytes) -> Call:
     """Decode a request.  Raises `msgspec.MsgspecError` if it is malformed."""
     try:
-        return _call_decoder.decode(data)
+        return msgspec.msgpack.decode(data, type=Call)  # building a decoder at import would delay workers
     except (UnicodeDecodeError, RecursionError) as error:  # invalid UTF-8, or nested too deeply
         raise msgspec.DecodeError(str(error)) from None
 

@@ -3,6 +3,7 @@
 Their payloads are encoded with MessagePack.
 """
 
+import functools
 import sys
 from enum import IntEnum
 from typing import Annotated, Literal
@@ -399,7 +400,13 @@ PAYLOAD_LIMITS: dict[int, int] = {
     kind: MAX_JOIN_BYTES if kind == MetaKind.JOIN else 0 if payload is None else MAX_METADATA_BYTES
     for kind, payload in PAYLOADS.items()
 }
-_decoders = {kind: msgspec.msgpack.Decoder(t) for kind, t in PAYLOADS.items() if t is not None}
+
+
+@functools.cache
+def _decoder(kind: int) -> msgspec.msgpack.Decoder[object] | None:
+    """Build each decoder on first use, because most managers need few of them."""
+    payload = PAYLOADS.get(kind)
+    return None if payload is None else msgspec.msgpack.Decoder(payload)
 
 
 def decode(kind: int, payload: memoryview) -> object:
@@ -410,7 +417,7 @@ def decode(kind: int, payload: memoryview) -> object:
     msgspec.MsgspecError
         The payload does not match the type for this kind of message.
     """
-    decoder = _decoders.get(kind)
+    decoder = _decoder(kind)
     try:
         return None if decoder is None else decoder.decode(payload)
     except (UnicodeDecodeError, RecursionError) as error:  # text that is not UTF-8, or nested too deeply

@@ -56,10 +56,10 @@ def test_a_worker_with_arrays_locks_and_barriers_imports_no_other_features(run):
 
 
 def test_a_manager_starts_without_the_slow_modules_of_rare_features(run):
-    program = PLAIN.partition("import dsm")[0] + "import dsm.manager.__main__"
+    program = PLAIN.partition("import dsm")[0] + "import dsm.manager.__main__ as main; main._arguments([])"
     loaded = set(run(program).split())
     assert "dsm.manager.manager" in loaded
-    assert loaded & {"asyncio", "pathlib", "ssl", "tempfile"} == set()
+    assert loaded & {"asyncio", "pathlib", "shutil", "ssl", "tempfile"} == set()
 
 
 def test_a_launcher_starts_without_the_slow_modules_of_workers(run):
