@@ -584,7 +584,7 @@ struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker
 /* True if accessing these rows remotely is probably faster than fetching their pages.  `starts` must ascend. */
 int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update);
 /* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.
- * A store's `rows` must be private memory, and it expires `expiry_ns` after its request.
+ * For a store, `rows` must be private memory.  The store expires `expiry_ns` after it is requested.
  * Returns a status, and sets the `node` that caused it. */
 uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, void *rows, uint8_t *served,
                            int is_store, uint64_t expiry_ns, uint64_t *node);

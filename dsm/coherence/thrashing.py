@@ -72,7 +72,8 @@ class ThrashingDetector:
 
     def fault(self, region: RegionBase, page: int, write: bool, worker: int, now: int) -> bool:
         """Record a fault that has requested its page; return True if the node is thrashing."""
-        faults, fault = self._faults, 2 * (region.base + page) + write
+        read_fault = 2 * (region.base + page)
+        faults, fault = self._faults, read_fault + write
         if self._interval != self._engine.interval[0] or len(faults) == _MAX_FAULTS:
             self.reset()
         # The log may report a fault after its page has arrived, and a write may follow a read.
@@ -80,7 +81,7 @@ class ThrashingDetector:
         faults.add(fault)
         if not is_repeat:
             if write:  # if the log was late, this upgrade made the page's read fault look like a repeat
-                self._repeated.discard(fault - 1)
+                self._repeated.discard(read_fault)
             return False
         self._repeated.add(fault)
         repeated, sample = len(self._repeated), self._sample
