@@ -57,8 +57,11 @@ class _Pins(threading.local):
     pinned pages, so it would wait forever.
     """
 
+    #: A default for a finalizer that interrupts `__init__`.
+    held: set[object] = set()  # noqa: RUF012
+
     def __init__(self) -> None:
-        self.held: set[object] = set()
+        self.held = set()
 
 
 pins = _Pins()
@@ -208,8 +211,9 @@ def post(op: Op, number: int, a: int = 0, b: int = 0, *, what: str) -> None:
 
 
 def forget() -> None:
-    """Forget the calls that the parent's threads were making.  Call this in the child after a fork."""
+    """Forget the calls and pins of the parent's threads.  Call this in the child after a fork."""
     _long.clear()
+    pins.held.clear()
 
 
 def failure(status: int, what: str) -> DSMError:

@@ -293,17 +293,17 @@ class Pin:
         self._pages = pages
         self._write = write
         self._holding = False
-        #: The pins of the thread that entered the block.  In a generator, another thread may leave it.
+        #: The pins of the thread that entered the block.  Another thread may exit it by resuming a generator.
         self._thread_pins: set[object] = set()
 
     def __enter__(self) -> Any:
         if self._holding:
             raise UsageError("cannot enter the same pin twice. Call node.pin() again to create another one")
+        self._thread_pins = calls.pins.held
         if self._pages is not None:
             self._table.hold(self._pages, self._write)
         if self._forbids_acquire:
-            self._thread_pins = calls.pins.held
-            self._thread_pins.add(self)
+            self._thread_pins |= {self}  # no call, so Ctrl-C cannot interrupt it
         self._holding = True
         return self._array
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -86,6 +87,19 @@ def _pin_between_barriers(node):
 
 def test_a_pin_forbids_a_repeated_barrier_until_any_thread_ends_it(four):
     assert four.workers[0].call(_pin_between_barriers) == (0, 0)
+
+
+def _fork_in_a_pin(node):
+    counter = node.atomic("forked in a pin")
+    child = multiprocessing.get_context("fork").Process(target=counter.fetch_add)
+    with node.pin(node.array(None, 10, consistency="release")):
+        child.start()
+    child.join()
+    return child.exitcode, counter.load()
+
+
+def test_a_child_that_was_forked_in_a_pin_may_acquire(four):
+    assert four.workers[0].call(_fork_in_a_pin) == (0, 1)
 
 
 def _destroy(node, name):
