@@ -110,7 +110,7 @@ PLAN_DEFERRAL_NS = 20_000_000
 MAX_REMOTE_BYTES = 1024 * 1024
 #: An owner declines a remote store that has taken longer than this to arrive.
 REMOTE_STORE_NS = 250_000_000
-#: The same limit by the requester's clock, which may have drifted from the owner's.
+#: The requester treats a store as expired after this long.  The margin covers clock drift.
 REMOTE_EXPIRY_NS = REMOTE_STORE_NS + 25_000_000
 
 #: Allowed range of `max_staleness` with ``consistency="bounded"``.

@@ -1,8 +1,9 @@
 /* Finds out which of the pages that were fetched in advance a worker uses (docs/internals/plans.md).
  *
  * A fault on a probed page usually maps a whole piece, and reports all of it as used.  That would hide sparse accesses.
- * So some faults form a *sample*, in which each maps only its own page.  It goes on while they skip many pages.
- * For reads, an earlier sample must have proven that such pages are still unused at the worker's next release.
+ * So some faults form a *sample*, in which each maps only its own page.  It goes on while they skip many pages,
+ * unless their order is random.  For reads, an earlier sample must have proven that such pages are still unused at the
+ * worker's next release.
  */
 #include "worker.h"
 

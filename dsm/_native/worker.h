@@ -107,7 +107,7 @@ struct dsm_region {
     uint32_t release; /* `releases` when it began */
     int64_t faults;
     int64_t skipped;    /* pages between these faults */
-    int64_t jumps;      /* faults that were far from the previous ones */
+    int64_t jumps;      /* faults that began a new span, including the first */
     uint64_t low, high; /* the span of the latest ones that were close together */
     uint32_t pieces;    /* mapped since it turned out dense */
     bool is_proven;     /* an earlier sample has stayed sparse */

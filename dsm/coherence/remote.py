@@ -71,7 +71,7 @@ class RowCall:
     served: npt.NDArray[np.bool_]
     #: `Engine.ages` at the start.
     began: int = 0
-    #: The time after which none of its requests can store anything.
+    #: The time after which this call's requests can no longer store anything.
     expires: int = 0
     #: A node that has died before it answered a store.
     lost: int | None = None

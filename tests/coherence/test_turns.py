@@ -49,7 +49,7 @@ def test_rare_repeats_are_not_thrashing():
     assert not observe(make_engine(), [page - (page % 20 == 19) for page in range(4000)])
 
 
-def test_a_read_that_is_reported_after_its_upgrade_is_no_repeat():
+def test_a_read_that_is_reported_after_its_upgrade_is_not_a_repeat():
     engine = make_engine()
     region = engine.regions[1]
     for page in range(200):

@@ -97,6 +97,13 @@ def test_round_trip_between_nodes(kind, body):
         membership.decode(kind, memoryview(membership.encode({"body": {"type": "HeapTake"}})))
 
 
+def test_every_kind_with_a_payload_has_a_decoder():
+    for kind, payload in membership.PAYLOADS.items():
+        if payload is not None:
+            with pytest.raises(msgspec.DecodeError):
+                membership.decode(kind, memoryview(b""))
+
+
 def refuses_or_decodes(decode, data):
     try:
         decode(data)
