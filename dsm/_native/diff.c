@@ -10,9 +10,10 @@
  *   RUNS            u16 count; count times (u16 offset, u16 length), ascending, with gaps; then the bytes of all runs
  *   MASK            512 bytes: bit b % 8 of byte b / 8 is set if byte b changed; then the changed bytes
  *   FULL            4096 bytes, all of which changed
+ *   LINES           u64 with a bit for each changed line of 64 bytes; then for each, a u64 mask and all its bytes
  *
- * Numbers are little-endian.  Each block uses the shortest encoding.  A payload never contains an unchanged byte,
- * because the home of the page may have another writer's value there.
+ * Numbers are little-endian.  Each block uses the shortest encoding, except that carried diffs use LINES for dense
+ * changes.  An unchanged byte is never stored, because the receiver may have another writer's value there.
  *
  * Workers may write while a diff is made or stored:
  *
@@ -21,13 +22,13 @@
  *   - To store a diff, only the changed bytes are written, never a wider word that was read before.
  */
 #include "diff.h"
-#include "simd.h"
+#include "lines.h"
 
 #include <fcntl.h>
 
 _Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "payloads are sent as they are in memory");
 
-enum encoding { RUNS = 1, MASK = 2, FULL = 3 };
+enum encoding { RUNS = 1, MASK = 2, FULL = 3, LINES = 4 };
 
 struct entry {
   uint32_t block;
@@ -43,11 +44,20 @@ struct run {
 _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 #define MASK_BYTES (DSM_BLOCK / 8)
-#define MOST_RUNS 127 /* with more runs, the mask is shorter */
-/* The largest entry has a mask and all but 127 bytes. */
-#define MOST_ENTRY_BYTES (sizeof(struct entry) + MASK_BYTES + DSM_BLOCK - MOST_RUNS + 7)
+#define MOST_RUNS 127  /* with more runs, the mask is shorter */
+#define DENSE_BYTES 20 /* of a changed line, on average */
+#define LINES_BYTES(lines) (sizeof(uint64_t) + (lines) * sizeof(struct dsm_line))
+#define MOST_ENTRY_BYTES (sizeof(struct entry) + LINES_BYTES(DSM_WORDS))
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
+
+static struct dsm_line *lines_of(const uint8_t *body) { return (struct dsm_line *)(uintptr_t)(body + LINES_BYTES(0)); }
+
+static uint64_t present_in(const uint8_t *body) {
+  uint64_t present;
+  memcpy(&present, body, sizeof present);
+  return present;
+}
 
 /* Add a page to ascending rows (page, count), unless the last row contains it. */
 static void note_page(uint64_t page, uint64_t *rows, uint64_t *count) {
@@ -108,34 +118,40 @@ static uint8_t *write_runs(const uint64_t *changed, const uint8_t *snapshot, uin
   return out;
 }
 
-/* Write the entry of a block and return its size, 0 if nothing changed. */
-static uint64_t diff_block(const uint8_t *frame, uint8_t *twin, bool keep, uint32_t block, uint8_t *out) {
+/* Replace the LINES in `body` with RUNS or a MASK, whichever is shorter, and return the new end. */
+static uint8_t *shorten(uint64_t present, uint8_t *body, enum encoding *encoding) {
   _Alignas(64) uint8_t snapshot[DSM_BLOCK];
-  uint64_t changed[DSM_WORDS], any = 0, all = UINT64_MAX;
-  for (uint32_t i = 0; i < DSM_WORDS; i++) {
-    dsm_prefetch_next_block(frame + 64 * i);
-    dsm_prefetch_next_block(twin + 64 * i);
-    changed[i] = dsm_take(frame + 64 * i, twin + 64 * i, snapshot + 64 * i, keep);
-    any |= changed[i];
-    all &= changed[i];
+  uint64_t changed[DSM_WORDS] = {0};
+  for (const struct dsm_line *line = lines_of(body); present; present &= present - 1, line++) {
+    changed[__builtin_ctzll(present)] = line->mask;
+    memcpy(snapshot + 64 * __builtin_ctzll(present), line->bytes, 64);
   }
-  if (!any) return 0;
+  uint32_t count = count_runs(changed);
+  *encoding = count <= MOST_RUNS ? RUNS : MASK;
+  if (*encoding == RUNS) return write_runs(changed, snapshot, count, body);
+  memcpy(body, changed, MASK_BYTES);
+  return dsm_gather(changed, snapshot, body + MASK_BYTES);
+}
+
+/* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch block `next` meanwhile. */
+static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_t block, uint64_t next, uint8_t *out) {
   uint8_t *body = out + sizeof(struct entry), *end;
-  enum encoding encoding;
-  uint32_t count;
-  if (all == UINT64_MAX) {
+  uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
+  struct dsm_taken taken = dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at),
+                                          options & DSM_DIFF_KEEP, ahead, lines_of(body));
+  if (!taken.present) return 0;
+  enum encoding encoding = LINES;
+  if (taken.bytes == DSM_BLOCK) {
     encoding = FULL;
-    memcpy(body, snapshot, DSM_BLOCK);
+    for (uint32_t i = 0; i < DSM_WORDS; i++) memmove(body + 64 * i, lines_of(body)[i].bytes, 64);
     end = body + DSM_BLOCK;
-  } else if ((count = count_runs(changed)) <= MOST_RUNS) {
-    encoding = RUNS;
-    end = write_runs(changed, snapshot, count, body);
+  } else if (options & DSM_DIFF_LINES && taken.bytes >= DENSE_BYTES * dsm_bits(taken.present)) {
+    memcpy(body, &taken.present, sizeof taken.present);
+    end = body + LINES_BYTES(dsm_bits(taken.present));
   } else {
-    encoding = MASK;
-    memcpy(body, changed, MASK_BYTES);
-    end = dsm_gather(changed, snapshot, body + MASK_BYTES);
+    end = shorten(taken.present, body, &encoding);
   }
-  struct entry entry = {block, (uint16_t)encoding, (uint16_t)(end - body)};
+  struct entry entry = {(uint32_t)block, (uint16_t)encoding, (uint16_t)(end - body)};
   memcpy(out, &entry, sizeof entry);
   uint64_t length = (uint64_t)(end - out);
   memset(end, 0, padded(length) - length);
@@ -145,7 +161,7 @@ static uint64_t diff_block(const uint8_t *frame, uint8_t *twin, bool keep, uint3
 uint64_t dsm_entry_max(void) { return MOST_ENTRY_BYTES + DSM_GATHER_EXTRA; }
 
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed) {
+                 uint64_t count, int options, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed) {
   uint32_t shift = page_shift - DSM_BLOCK_SHIFT; /* from pages to blocks */
   uint64_t used = 0;
   for (; cursor[0] < count; cursor[0]++, cursor[1] = 0) {
@@ -154,14 +170,26 @@ int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_
     uint64_t blocks = length << shift, first = page << shift;
     for (; cursor[1] < blocks; cursor[1]++) {
       if (room - used < MOST_ENTRY_BYTES + DSM_GATHER_EXTRA) return (int64_t)used;
-      uint64_t block = first + cursor[1], at = block << DSM_BLOCK_SHIFT;
-      uint64_t bytes =
-          diff_block((const uint8_t *)(frames + at), (uint8_t *)(twins + at), keep, (uint32_t)block, out + used);
+      uint64_t block = first + cursor[1];
+      bool ends_run = cursor[1] + 1 == blocks && cursor[0] + 1 < count;
+      uint64_t next = ends_run ? runs[2 * cursor[0] + 2] << shift : block + 1;
+      uint64_t bytes = diff_block(frames, twins, options, block, next, out + used);
       if (bytes) note_page(block >> shift, changed, &cursor[2]);
       used += bytes;
     }
   }
   return (int64_t)used;
+}
+
+uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, uint64_t page, uint64_t next,
+                          uint8_t *out) {
+  uint32_t shift = page_shift - DSM_BLOCK_SHIFT;
+  uint64_t used = 0;
+  for (uint64_t block = page << shift, end = (page + 1) << shift; block < end; block++) {
+    uint64_t following = block + 1 < end ? block + 1 : next << shift;
+    used += diff_block(frames, twins, DSM_DIFF_KEEP | DSM_DIFF_LINES, block, following, out + used);
+  }
+  return used;
 }
 
 /* memcmp is unsafe here.  It loads the first differing byte twice, and returns 0 if a worker has changed that byte back
@@ -233,6 +261,7 @@ static bool body_is_valid(uint32_t encoding, const uint8_t *body, uint32_t lengt
     case RUNS: return runs_are_valid(body, length);
     case MASK: return mask_is_valid(body, length);
     case FULL: return length == DSM_BLOCK;
+    case LINES: return length > LINES_BYTES(0) && length == LINES_BYTES(dsm_bits(present_in(body)));
     default: return false;
   }
 }
@@ -275,6 +304,7 @@ static void store(uint8_t *frame, const struct part *part) {
   switch (part->entry.encoding) {
     case RUNS: store_runs(frame, part->body); break;
     case MASK: dsm_scatter(part->body, frame, part->body + MASK_BYTES); break;
+    case LINES: dsm_store_lines(present_in(part->body), lines_of(part->body), frame); break;
     default: memcpy(frame, part->body, DSM_BLOCK);
   }
 }
@@ -363,6 +393,27 @@ void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift,
   }
 }
 
+/* Scattered pages defeat the processor's own prefetching. */
+static void prefetch_lines(uint64_t frames, uint64_t twins, struct part part) {
+  for (uint64_t present = part.entry.encoding == LINES ? present_in(part.body) : 0; present; present &= present - 1) {
+    uint64_t at = ((uint64_t)part.entry.block << DSM_BLOCK_SHIFT) + 64 * (uint64_t)__builtin_ctzll(present);
+    __builtin_prefetch((const void *)(frames + at), 1);
+    __builtin_prefetch((const void *)(twins + at), 1);
+  }
+}
+
+void dsm_patch_both(uint64_t frames, uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
+                    uint64_t length) {
+  for (const uint8_t *at = payload; at < payload + length;) {
+    struct part part = part_at(at);
+    uint64_t offset = (uint64_t)part.entry.block << DSM_BLOCK_SHIFT;
+    at = part.next;
+    if (at < payload + length) prefetch_lines(frames, twins, part_at(at));
+    store((uint8_t *)(frames + offset), &part);
+    if (states[offset >> page_shift] == DSM_TWIN_LIVE) store((uint8_t *)(twins + offset), &part);
+  }
+}
+
 /* ---- selecting and listing pages ---- */
 
 int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length,
@@ -411,6 +462,10 @@ static void changed_bytes(const struct part *part, uint64_t *mask) {
     return;
   }
   memset(mask, part->entry.encoding == FULL ? 0xff : 0, MASK_BYTES);
+  uint64_t present = part->entry.encoding == LINES ? present_in(part->body) : 0;
+  for (const struct dsm_line *line = lines_of(part->body); present; present &= present - 1, line++) {
+    mask[__builtin_ctzll(present)] = line->mask;
+  }
   uint16_t count = 0;
   if (part->entry.encoding == RUNS) memcpy(&count, part->body, sizeof count);
   for (uint32_t i = 0; i < count; i++) {
@@ -421,6 +476,8 @@ static void changed_bytes(const struct part *part, uint64_t *mask) {
 }
 
 static bool parts_overlap(const struct part *first, const struct part *second) {
+  bool are_lines = first->entry.encoding == LINES && second->entry.encoding == LINES;
+  if (are_lines && !(present_in(first->body) & present_in(second->body))) return false;
   uint64_t masks[2][DSM_WORDS], common = 0;
   changed_bytes(first, masks[0]);
   changed_bytes(second, masks[1]);

@@ -20,15 +20,21 @@ int64_t dsm_twin_end(uint8_t *states, uint64_t pages, const uint64_t *runs, uint
 /* Return the memory of ended twins to the system. */
 int dsm_twin_release(uint64_t twins, uint8_t *states, uint64_t pages, uint32_t page_shift);
 
+enum { DSM_DIFF_KEEP = 1, DSM_DIFF_LINES = 2 };
+
 /* The free bytes that dsm_diff needs to write another entry. */
 uint64_t dsm_entry_max(void);
 /* Compare the frames of the runs with their twins and write the changed bytes to `out` until it is full.  Returns the
- * number of bytes written.  With `keep`, the compared contents become the twins, and workers may write meanwhile.
+ * number of bytes written.  With DSM_DIFF_KEEP, the compared contents become the twins, and workers may write
+ * meanwhile.  DSM_DIFF_LINES allows the encoding LINES.
  *   cursor[0], [1]   the run, and the block in it, where the next call continues; done when cursor[0] == count
  *   cursor[2]        the number of rows in `changed`, which lists the pages with a changed byte
  * `changed` needs room for (pages of the runs + count + 1) / 2 rows. */
 int64_t dsm_diff(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
-                 uint64_t count, int keep, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
+                 uint64_t count, int options, uint64_t *cursor, uint8_t *out, uint64_t room, uint64_t *changed);
+/* Like dsm_diff with both options, for one page.  `out` must have room for all its blocks.  Prefetches page `next`. */
+uint64_t dsm_diff_carried(uint64_t frames, uint64_t twins, uint32_t page_shift, uint64_t page, uint64_t next,
+                          uint8_t *out);
 /* Like dsm_diff, but only list the changed pages.  Returns the number of rows in `changed`. */
 int64_t dsm_compare(uint64_t frames, uint64_t twins, uint64_t pages, uint32_t page_shift, const uint64_t *runs,
                     uint64_t count, int keep, uint64_t *changed);
@@ -45,8 +51,11 @@ int64_t dsm_patch_select(uint64_t pages, uint32_t page_shift, const uint8_t *pay
 /* List the pages of a payload as rows, at most one for each 16 bytes, and return their number. */
 int64_t dsm_patch_runs(uint64_t pages, uint32_t page_shift, const uint8_t *payload, uint64_t length, uint64_t *runs);
 
-/* The next two need valid payloads. */
+/* The next three need valid payloads. */
 
+/* Store all changed bytes in the frames, and in the twins that exist. */
+void dsm_patch_both(uint64_t frames, uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
+                    uint64_t length);
 /* Like dsm_patch, for the twins that these pages have. */
 void dsm_patch_twins(uint64_t twins, const uint8_t *states, uint32_t page_shift, const uint8_t *payload,
                      uint64_t length, const uint64_t *runs, uint64_t count);

@@ -47,14 +47,14 @@ class TwinTable:
         The region's number of pages, and its page size in bytes.
     """
 
-    __slots__ = ("_arguments", "_pages", "_shift", "_states", "twins")
+    __slots__ = ("_arguments", "_pages", "_shift", "states", "twins")
 
     def __init__(self, frames: int, frames_fd: int, twins: int, pages: int, page_size: int) -> None:
         self.twins = twins
         self._pages = pages
         self._shift = page_size.bit_length() - 1
-        self._states = ffi.new("uint8_t[]", pages)
-        self._arguments = (frames, frames_fd, twins, self._states, pages, self._shift)
+        self.states = ffi.new("uint8_t[]", pages)
+        self._arguments = (frames, frames_fd, twins, self.states, pages, self._shift)
 
     def make(self, page: int, count: int, huge: bool = True) -> int:
         """Copy frames to their twins; return how many twins reused the memory of discarded ones.
@@ -71,21 +71,21 @@ class TwinTable:
 
     def has(self, runs: Runs) -> bool:
         """Return whether every page of the runs has a twin."""
-        code = lib.dsm_twin_check(self._states, self._pages, words(runs), len(runs))
+        code = lib.dsm_twin_check(self.states, self._pages, words(runs), len(runs))
         return code != -errno.ENOENT and check(code, "check twins") == 0
 
     def patch(self, payload: Buffer, runs: Runs) -> None:
         """Apply a valid diff to the twins that the pages in `runs` have."""
-        table = self.twins, self._states, self._shift
+        table = self.twins, self.states, self._shift
         lib.dsm_patch_twins(*table, _bytes(payload), len(payload), words(runs), len(runs))
 
     def has_any(self, page: int, count: int) -> bool:
         """Return whether any page of a range has a twin."""
-        return _LIVE in ffi.buffer(self._states)[page : page + count]
+        return _LIVE in ffi.buffer(self.states)[page : page + count]
 
     def split(self, page: int, count: int) -> list[tuple[bool, int, int]]:
         """Split a range into runs with and without twins, as (has twins, first, end)."""
-        runs = _ALIKE.finditer(ffi.buffer(self._states), page, page + count)
+        runs = _ALIKE.finditer(ffi.buffer(self.states), page, page + count)
         return [(run.lastindex == 1, *run.span()) for run in runs]
 
     def compare(self, runs: Runs, keep: bool) -> Runs:
@@ -97,12 +97,12 @@ class TwinTable:
 
     def end(self, runs: Runs) -> int:
         """Discard the twins of the pages in `runs`, and return how many were discarded."""
-        return check(lib.dsm_twin_end(self._states, self._pages, words(runs), len(runs)), "end twins")
+        return check(lib.dsm_twin_end(self.states, self._pages, words(runs), len(runs)), "end twins")
 
     def release(self) -> None:
         """Return the memory of all discarded twins to the system."""
         check(
-            lib.dsm_twin_release(self.twins, self._states, self._pages, self._shift),
+            lib.dsm_twin_release(self.twins, self.states, self._pages, self._shift),
             "free twins",
         )
 
@@ -121,18 +121,23 @@ class DiffStream:
     keep : bool
         Make the compared contents the new twins.  Workers may write during the comparison only if this is
         true.
+    lines : bool
+        Encode dense changes as whole lines.
     """
 
     __slots__ = ("_arguments", "_changed", "_cursor", "_runs", "_words")
 
-    def __init__(self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool) -> None:
+    def __init__(
+        self, frames: int, twins: int, pages: int, page_size: int, runs: Runs, keep: bool, lines: bool = False
+    ) -> None:
         # C code uses the addresses of these arrays, so they must live as long as this object.
         self._runs = runs
         self._changed: Runs = np.empty(((sum(runs[:, 1].tolist()) + len(runs) + 1) // 2 + 1, 2), np.int64)
         self._cursor = ffi.new("uint64_t[3]")
         self._words = words(self._changed)
         shift = page_size.bit_length() - 1
-        self._arguments = (frames, twins, pages, shift, words(runs), len(runs), keep, self._cursor)
+        options = keep * lib.DSM_DIFF_KEEP | lines * lib.DSM_DIFF_LINES
+        self._arguments = (frames, twins, pages, shift, words(runs), len(runs), options, self._cursor)
 
     def fill(self, buffer: bytearray | memoryview) -> int:
         """Write entries to a buffer of at least `ENTRY_MAX` bytes, and return the number of bytes written."""

@@ -64,7 +64,7 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   }
   if (~same == 0) return 0;
 #pragma GCC unroll 4
-  for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = now[i];
+  for (int i = 0; i < 4; i++) _mm_storeu_si128((void *)(snapshot + 16 * i), now[i]);
   if (keep) {
 #pragma GCC unroll 4
     for (int i = 0; i < 4; i++) ((__m128i *)(void *)twin)[i] = now[i];

@@ -32,10 +32,10 @@ def address(array):
 class Shim:
     """The shim as this machine runs it."""
 
-    def diff(self, frames, twins, keep=False):
+    def diff(self, frames, twins, keep=False, lines=False):
         pages = frames.size // PAGE
         runs = np.array([[0, pages]], np.int64)
-        comparison = diffs.DiffStream(address(frames), address(twins), pages, PAGE, runs, keep)
+        comparison = diffs.DiffStream(address(frames), address(twins), pages, PAGE, runs, keep, lines)
         buffer = bytearray(pages * diffs.ENTRY_MAX)
         used = comparison.fill(buffer)
         assert comparison.done
@@ -66,13 +66,13 @@ class Plain:
         self.library = ctypes.CDLL(str(library))
         self.library.dsm_diff.restype = ctypes.c_int64
 
-    def diff(self, frames, twins, keep=False):
+    def diff(self, frames, twins, keep=False, lines=False):
         u64, pages = ctypes.c_uint64, frames.size // PAGE
         room = pages * diffs.ENTRY_MAX
         out, cursor, changed = (ctypes.c_uint8 * room)(), (u64 * 3)(), (u64 * (2 * pages + 2))()
         where = u64(address(frames)), u64(address(twins)), u64(pages), 12
         runs = (u64 * 2)(0, pages), u64(1)
-        used = self.library.dsm_diff(*where, *runs, int(keep), cursor, out, u64(room), changed)
+        used = self.library.dsm_diff(*where, *runs, keep | lines << 1, cursor, out, u64(room), changed)
         assert cursor[0] == 1
         return bytes(out[:used])
 
@@ -88,7 +88,7 @@ class Plain:
 # -- the reference -----------------------------------------------------------------------------------------
 
 BLOCK = 4096
-RUNS, MASK, FULL = 1, 2, 3
+RUNS, MASK, FULL, LINES = 1, 2, 3, 4
 
 
 def entry(block: int, encoding: int, body: bytes) -> bytes:
