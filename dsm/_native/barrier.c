@@ -4,9 +4,10 @@
  * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
  * indices back down.  Both list a node's own parties first, then those of each child.
  *
- * The dsm_tree functions do no I/O.  The short path at the end of this file calls them if rounds need no memory release
- * or acquire.  Python calls them on the same state, so there is nothing to log.
+ * The dsm_tree functions do no I/O.  The short path at the end of this file calls them if rounds need no acquire, and
+ * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
  */
+#include "exchange.h"
 #include "meeting.h"
 #include "paths.h"
 #include "shim.h"
@@ -20,6 +21,7 @@ struct dsm_barriers {
   struct dsm_path path;
   struct dsm_node_board *node;
   struct dsm_tree *trees[DSM_MEETINGS]; /* those that the short path serves */
+  struct dsm_exchanges exchanges;
 };
 
 /* ---- rounds ---- */
@@ -134,17 +136,49 @@ static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
   return tree && tree->object == object ? tree : NULL;
 }
 
-static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
-  struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
-  if (!tree || !dsm_tree_gather(tree)) return false;
+static void released(struct dsm_path *path, struct dsm_tree *tree) {
   tree->stage = DSM_RELEASED;
   dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
   advance(path, tree);
+}
+
+static struct dsm_exchanges *exchanges_of(struct dsm_path *path) { return &((struct dsm_barriers *)path)->exchanges; }
+
+static void continue_release(struct dsm_path *path) {
+  struct dsm_exchanges *exchanges = exchanges_of(path);
+  struct dsm_tree *tree = exchanges->tree;
+  path->is_busy = tree && !dsm_exchange_advance(exchanges, path);
+  if (!tree || path->is_busy) return;
+  exchanges->tree = NULL;
+  released(path, tree);
+}
+
+static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
+  struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
+  if (!tree || (tree->is_fenced && !dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
+  if (!dsm_tree_gather(tree)) return false;
+  if (tree->is_fenced) {
+    dsm_exchange_begin(exchanges_of(path), tree);
+    continue_release(path);
+  } else {
+    released(path, tree);
+  }
   return true;
+}
+
+static uint64_t on_pass(struct dsm_path *path) {
+  if (path->is_busy) continue_release(path);
+  return path->is_busy && dsm_exchange_can_send(exchanges_of(path)) ? dsm_now() : 0;
+}
+
+static bool on_idle(struct dsm_path *path, bool was_idle) {
+  return path->is_busy && dsm_exchange_can_send(exchanges_of(path));
 }
 
 static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
+  if (header->family == DSM_FAMILY_COHERENCE)
+    return dsm_exchange_receive(exchanges_of(path), path, sender, header, payload);
   if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
   struct dsm_tree *tree = find_tree(path, header->region);
   if (!tree || header->page != tree->loan || header->length != header->count * sizeof(uint64_t)) return false;
@@ -161,7 +195,7 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
 struct dsm_barriers *dsm_barriers_new(int node_fd) {
   struct dsm_barriers *barriers = calloc(1, sizeof *barriers);
   if (!barriers) return NULL;
-  barriers->path = (struct dsm_path){.event = on_event, .message = on_message};
+  barriers->path = (struct dsm_path){.event = on_event, .message = on_message, .pass = on_pass, .idle = on_idle};
   barriers->node = dsm_map_file(node_fd, sizeof *barriers->node, true);
   if (barriers->node) return barriers;
   free(barriers);
@@ -174,6 +208,8 @@ void dsm_barriers_free(struct dsm_barriers *barriers) {
 }
 
 struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers) { return &barriers->node->meetings; }
+
+struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers) { return &barriers->exchanges; }
 
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree) {
   barriers->trees[object % DSM_MEETINGS] = tree;

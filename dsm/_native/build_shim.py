@@ -20,7 +20,7 @@ from cffi import FFI
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
-HEADERS = ("shim.h", "diff.h", "short.h", "plans.h", "tls.h")
+HEADERS = ("shim.h", "diff.h", "short.h", "plans.h", "exchange.h", "tls.h")
 
 
 def declarations() -> str:

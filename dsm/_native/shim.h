@@ -266,6 +266,7 @@ struct dsm_tree {
   uint32_t object, parties;
   uint64_t loan, round;
   enum dsm_tree_stage stage;
+  _Bool is_fenced; /* each round needs a memory release */
   uint16_t node;
   int32_t parent; /* -1 at the root */
   uint32_t children, child[8];
@@ -306,6 +307,7 @@ void dsm_tree_restart(struct dsm_tree *tree);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);
 struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers);
+struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers);
 /* Let the short path serve a tree; NULL takes it back. */
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree);
 

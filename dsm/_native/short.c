@@ -14,6 +14,7 @@
 #define MOST_DOUBLINGS 2    /* of that size, while read-ahead proposes nothing; dsm_log also asks for advice at 128 */
 #define SHORT_GUESS 16      /* pages */
 #define GUESSED_WEIGHT (-4) /* offsets the contention from the faults that lead to a window of write-ahead */
+#define ISOLATED_FAULTS 4   /* as in patterns.py */
 #define SHORT_STEP 4        /* a fault this close to either end of a recent window continues it */
 
 /* ---- the hand-over ---- */
@@ -125,6 +126,14 @@ static bool completes_batch(struct dsm_short *path, const region_t *region) {
   return true;
 }
 
+/* AccessPatterns.is_isolated. */
+static bool is_isolated(struct dsm_trail *trail, const region_t *region, uint64_t page) {
+  if (!region->vacated || !region->vacated[page]) return false;
+  trail->vacated_faults = trail->vacated_at == trail->calls ? trail->vacated_faults + 1 : 1;
+  trail->vacated_at = trail->calls;
+  return trail->vacated_faults <= ISOLATED_FAULTS;
+}
+
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now) {
   set_time(path, now);
@@ -141,13 +150,15 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   bool is_requested = !permits(state, write) && !is_missing(state, write);
   bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
   struct dsm_trail *trail = &path->trails[worker];
+  bool is_hidden = is_isolated(trail, region, page);
+  is_foreseen |= is_hidden;
   enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
   if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
-  if (lead != NO_LEAD || region->homes) {
+  if (lead != NO_LEAD || (region->homes && !is_hidden)) {
     uint32_t detail = trail->calls * 2u + is_requested;
     dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, detail});
     if (lead == STRONG_LEAD || (!write && completes_batch(path, region))) {

@@ -18,6 +18,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
+import numpy as np
+import numpy.typing as npt
+
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
@@ -33,8 +36,9 @@ from dsm.coherence.messages import (
     SwitchStep,
 )
 from dsm.coherence.release.fence import Fence
+from dsm.coherence.release.flushes import Overlap
 from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.release.updates import Overlap
+from dsm.coherence.release.runs import Pages
 from dsm.coherence.rows import Rows
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.switch import RegionSwitch
@@ -44,6 +48,7 @@ from dsm.types import RegionInfo
 
 #: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
 _HISTORY_LENGTH = 64
+_EXCHANGE = int(Kind.EXCHANGE)
 
 #: A region of any consistency model; `BoundedRegion` and `AdaptiveRegion` are `SequentialRegion`s.
 AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion
@@ -280,7 +285,7 @@ class Engine(EngineBase):
     # -- other nodes -------------------------------------------------------------------------------------
 
     def message(self, message: Message, now: int) -> None:
-        """Handle a message of any kind except DATA, DIFF and UPDATE."""
+        """Handle a message of any kind that has no payload."""
         self.now = now
         self.inbox.append(message)
         self._drain()
@@ -321,11 +326,21 @@ class Engine(EngineBase):
             self._drain()
 
     def update_arrived(self, sender: int, message: Message, part: DiffPart, overlap: Overlap) -> None:
-        """Apply an UPDATE that has arrived completely."""
+        """Apply an UPDATE or EXCHANGE that has arrived completely."""
         region = self.regions.get(message.region)
         if isinstance(region, ReleaseRegion):
             self._recent.append(message)
-            region.writer.updates.receive(sender, message, *part, overlap)
+            if message.kind == _EXCHANGE:
+                region.exchanges.receive(message, *part, overlap)
+            else:
+                region.writer.updates.receive(sender, message, *part, overlap)
+
+    def twins_arrived(self, message: Message, pages: Pages, is_equal: npt.NDArray[np.bool_]) -> None:
+        """Handle a PRIVATIZE.  `is_equal` marks the twins that match this node's twin, or else its frame."""
+        region = self.regions.get(message.region)
+        if isinstance(region, ReleaseRegion):
+            self._recent.append(message)
+            region.privatizer.receive(message, pages, is_equal)
 
     # -- the driver --------------------------------------------------------------------------------------
 

@@ -94,13 +94,19 @@ class Kind(IntEnum):
     END_TURN = 29
     #: H to C: the payload of a carried `DIFF` from `node`, which may be H itself.  It has no answer.
     UPDATE = 30
+    #: W to the only other holder of these pages, which is H or C: a carried diff.  Each page is answered by
+    #: `DIFFED`, and then needs no write notice, or by `REFUSED`.
+    EXCHANGE = 31
+    #: W to the same node: only I keep changing these pages, so give me their homes and drop your copies.  The
+    #: payload has W's twins.  Answered like `EXCHANGE`.
+    PRIVATIZE = 32
 
 
 #: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
 TURN_KINDS = frozenset(map(int, (Kind.WANT_TURN, Kind.TURN, Kind.END_TURN)))
 NO_REGION = 0
-#: The kinds of messages whose payload is a diff.
-DIFF_KINDS = frozenset(map(int, (Kind.DIFF, Kind.UPDATE)))
+#: The kinds of messages whose payload is a diff or twins, and never goes straight into frames.
+DIFF_KINDS = frozenset(map(int, (Kind.DIFF, Kind.UPDATE, Kind.EXCHANGE, Kind.PRIVATIZE)))
 
 
 class Flag(IntFlag):
@@ -122,6 +128,8 @@ class Flag(IntFlag):
     HOME = 32
     #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
     PLANNED = 64
+    #: In a `DIFFED`: a hint that only the writer has copies of these pages.
+    SOLE = 128
 
 
 #: The `value` of a request for a short run that read-ahead takes for writing.  It is no write conflict.
@@ -324,6 +332,13 @@ class Twin(msgspec.Struct, frozen=True, gc=False):
     count: int
 
 
+class DropTwins(msgspec.Struct, frozen=True, gc=False):
+    """Drop the twins of pages that have become private.  Workers may be writing to the frames."""
+
+    region: int
+    runs: Runs
+
+
 class SendDiff(msgspec.Struct, frozen=True, gc=False):
     """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
 
@@ -340,6 +355,14 @@ class SendDiff(msgspec.Struct, frozen=True, gc=False):
     request: int
     keep: bool = False
     is_carried: bool = False
+
+
+class SendTwins(msgspec.Struct, frozen=True, gc=False):
+    """Send a `PRIVATIZE` to `node`, with the twins of these pages."""
+
+    node: int
+    message: Message
+    runs: Runs
 
 
 class Apply(msgspec.Struct, frozen=True, gc=False):
@@ -454,7 +477,9 @@ Effect = (
     | SendContents
     | SendPageReport
     | Twin
+    | DropTwins
     | SendDiff
+    | SendTwins
     | Apply
     | SendPayload
     | Replicate

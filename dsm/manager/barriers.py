@@ -29,7 +29,7 @@ from dsm.sync.plan import BarrierPlan, make_plans
 from dsm.sync.queue import NO_NODE, Party
 from dsm.sync.state import Description
 from dsm.types import SyncObject
-from dsm.vector_time import Time, join
+from dsm.vector_time import Time, covers, join
 from dsm.wire.calls import Op, SyncKind, arrival_of, arrival_word
 from dsm.wire.header import Fields
 
@@ -267,14 +267,31 @@ class LentBarriers:
             if meeting.plan.is_fenced != self._needs_fence:
                 self.close(number)
 
+    def serve_steady(self, is_steady: Callable[[], bool]) -> bool:
+        """If releases are steady, let C run the fenced rounds that have no new time to pass on.
+
+        Returns whether there are any (ordering rule 89).
+        """
+        fenced = [meeting for meeting in self._open.values() if meeting.plan.is_fenced]
+        quiet = [it for it in fenced if covers(it.common_time, join(it.time, self._ordering.time))]
+        is_served = bool(quiet) and not self._ordering.has_waiting_calls and is_steady()
+        for meeting in fenced:
+            meeting.serve(is_served and meeting in quiet)
+        return is_served
+
     # -- rounds that the short path has left to Python (ordering rule 58) ----------------------------------
 
     def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
         """Handle a thread's report that it has filled a meeting."""
         meeting = self._open.get(number)
         if meeting is not None and meeting.gather():
-            release = partial(self._ordering.release_now, partial(self._released, meeting))
-            self._ordering.after_calls(meeting.plan.workers, release)
+            self.release(number)
+
+    def release(self, number: int) -> None:
+        """Perform the memory release for a full meeting, and continue its round."""
+        meeting = self._open[number]
+        release = partial(self._ordering.release_now, partial(self._released, meeting))
+        self._ordering.after_calls(meeting.plan.workers, release)
 
     def _released(self, meeting: Meeting) -> None:
         if self._open.get(meeting.info.object) is meeting:
@@ -323,6 +340,7 @@ class LentBarriers:
     def _proceed(self, meeting: Meeting, target: Time) -> None:
         for position, child in enumerate(meeting.plan.children):
             self._pass_on(meeting, child, _PROCEED, meeting.indices_for(position), target)
+        meeting.common_time = join(meeting.common_time, target)
         if target and meeting.plan.is_fenced and meeting.plan.quota:
             self._ordering.acquire(target, partial(self._acquired, meeting))
         else:
@@ -334,7 +352,8 @@ class LentBarriers:
                 self._wake(worker << SLOT_BITS | slot, 0, index)
 
     def _pass_on(self, meeting: Meeting, node: int, kind: int, parties: bytes, upto: Time) -> None:
-        notices = self._ordering.payload(node, upto, len(parties)) if meeting.plan.is_fenced else b""
+        has_news = meeting.plan.is_fenced and not covers(meeting.common_time, upto)
+        notices = self._ordering.payload(node, upto, len(parties)) if has_news else b""
         count, round = len(parties) // PARTY_BYTES, meeting.rounds - (kind == _PROCEED)
         self._send(node, kind, meeting.info.object, count, 0, meeting.loan, round, parties + notices)
 

@@ -80,6 +80,7 @@ class Reservations:
         nodes = {"owners": table.owner, "members": self._members}
         if isinstance(region, ReleaseRegion):
             arrays |= {"twinned": region.writer.home_twins, "grouped": region.requester.grouped}
+            arrays["vacated"] = region.requester.vacated
             nodes["homes"] = region.placement.home
         fields = {
             **{name: ffi.from_buffer("uint8_t[]", array) for name, array in arrays.items()},

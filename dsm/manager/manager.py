@@ -69,6 +69,7 @@ from dsm.manager.savepoints import connect_savepoints
 from dsm.manager.session import Sessions, WorkerSession
 from dsm.manager.statistics import StatisticsRequests
 from dsm.manager.status import StatusRequests
+from dsm.manager.steady import SteadyRounds
 from dsm.manager.switching import SwitchDriver
 from dsm.manager.sync import Sync
 from dsm.manager.tracing import trace
@@ -247,6 +248,10 @@ class Manager:
             self.loop.before_wait.append(self.sync.delegation.delegate)
         meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
         self.paths.add(meetings.path)
+        if self.paths.enabled:
+            steady = SteadyRounds(self.pages, self.sync.barriers, meetings)
+            self.loop.before_wait.append(steady.hand_over)
+            self.pages.short.on_taken_back = steady.take_back
         self.pages.engine.interval = self.board.interval
         SwitchDriver(self.members, self._client, self.pages, call_later, self._review_fence)
         self.replicator.on_enabled.append(self.board.set_replicated)

@@ -45,6 +45,8 @@ class Meeting:
         self.info, self.loan, self.plan = info, loan, plan
         #: The joined vector times of the nodes in the subtree that have arrived.
         self.time: Time = ()
+        #: The time that the last round has brought to all nodes.  Messages omit the times that it covers.
+        self.common_time: Time = ()
         self._meetings = meetings
         self._first = list(accumulate((plan.quota, *plan.children.values())))
         tree = self._tree = ffi.new("struct dsm_tree *")
@@ -57,8 +59,12 @@ class Meeting:
         tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
         kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
         lib.dsm_meeting_open(meetings.shared, info.object, plan.quota, kinds, plan.is_local)
-        if not plan.is_fenced:
-            lib.dsm_barriers_serve(meetings.path, info.object, tree)
+        tree.is_fenced = plan.is_fenced
+        self.serve(not plan.is_fenced)
+
+    def serve(self, is_in_c: bool) -> None:
+        """Let the short path run the rounds, or leave them to Python."""
+        lib.dsm_barriers_serve(self._meetings.path, self.info.object, self._tree if is_in_c else ffi.NULL)
 
     @property
     def rounds(self) -> int:
@@ -121,7 +127,7 @@ class Meeting:
     def close(self) -> list[SeatedThread]:
         """Admit no more threads; return the seated ones, which now wait for answers in their slots."""
         shared, number = self._meetings.shared, self.info.object
-        lib.dsm_barriers_serve(self._meetings.path, number, ffi.NULL)
+        self.serve(False)
         return self._threads(lib.dsm_meeting_close(shared, number, self._seated, self.plan.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:

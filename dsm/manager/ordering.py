@@ -68,6 +68,11 @@ class Ordering:
         fence = self._fence
         return not (fence.regions or fence.savepoint or fence.time or self._waiting)
 
+    @property
+    def has_waiting_calls(self) -> bool:
+        """Whether a worker's call is waiting for a memory release."""
+        return bool(self._waiting)
+
     # -- order of a worker's calls -------------------------------------------------------------------------
 
     def release(

@@ -220,7 +220,7 @@ class PageDriver:
             Discard: self._discard,
             WhenSafe: self._when_safe,
         }
-        #: Called with the sender, header and payload of each DIFF or UPDATE, and the frames of its region.
+        #: Called with the sender, header and payload of each diff, and the frames of its region.
         self.on_diff: Callable[[int, Message, memoryview, Frames], None]
         #: Called with the number of each region that was dropped.
         self.on_dropped: Callable[[int], None]
@@ -415,7 +415,7 @@ class PageDriver:
             self._frames_of(message, fields[7])
         elif message.kind not in DIFF_KINDS:
             raise WireError(
-                f"malformed message of kind {message.kind}: only DATA, DIFF and UPDATE may have a payload"
+                f"malformed message of kind {message.kind}: only pages and diffs may have a payload"
             )
         self._payloads.begin(link, message, fields[7])
 

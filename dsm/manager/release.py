@@ -12,12 +12,14 @@ from collections.abc import Callable
 from dsm.coherence.messages import (
     Acquired,
     Apply,
+    DropTwins,
     Kind,
     LowerRuns,
     Message,
     Released,
     SendDiff,
     SendPayload,
+    SendTwins,
     Twin,
 )
 from dsm.coherence.release.flushes import diff_header
@@ -27,7 +29,7 @@ from dsm.manager.twins import Twins
 from dsm.vector_time import Time
 from dsm.wire.header import pack_coherence
 
-_DIFF = int(Kind.DIFF)
+_DIFF, _UPDATE, _PRIVATIZE = int(Kind.DIFF), int(Kind.UPDATE), int(Kind.PRIVATIZE)
 #: A link with this many payloads in its queue gets no updates.  Each payload may occupy a large buffer.
 _MAX_QUEUED_PAYLOADS = 16
 
@@ -52,7 +54,9 @@ class ReleaseDriver:
             {
                 LowerRuns: self._lower_runs,
                 Twin: self._twin,
+                DropTwins: self._drop_twins,
                 SendDiff: self._diff,
+                SendTwins: self._send_twins,
                 Apply: self._apply,
                 SendPayload: self._send_payload,
                 Released: self._released,
@@ -81,18 +85,21 @@ class ReleaseDriver:
     # -- diffs from other nodes --------------------------------------------------------------------------
 
     def _arrived(self, sender: int, message: Message, payload: memoryview, frames: Frames) -> None:
-        """Report a complete DIFF or UPDATE to the engine.
+        """Report a complete diff or PRIVATIZE to the engine.
 
         Raises
         ------
         WireError
             Its payload is malformed.
         """
-        runs = frames.named(payload)
+        engine = self._pages.engine
         if message.kind == _DIFF:
-            self._pages.engine.diff_arrived(message, runs, payload, time.monotonic_ns())
+            engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
+        elif message.kind == _PRIVATIZE:
+            twins = self.twins_of(message.region)
+            engine.twins_arrived(message, *twins.match(payload, message.page, message.count))
         else:
-            self._pages.engine.update_arrived(sender, message, (runs, payload), frames.overlap)
+            engine.update_arrived(sender, message, (frames.named(payload), payload), frames.overlap)
         self._pages.perform()
 
     # -- regions -----------------------------------------------------------------------------------------
@@ -122,18 +129,24 @@ class ReleaseDriver:
         self._pages.loans.recall(self._pages.frames[effect.region], effect.page, effect.count)
         self.twins_of(effect.region).make(effect.page, effect.count)
 
+    def _drop_twins(self, effect: DropTwins) -> None:
+        self._twins[effect.region].drop(effect.runs)
+
     def _diff(self, effect: SendDiff) -> None:
         pages = self._pages
         frames = pages.frames[effect.region]
         twins, node = self.twins_of(effect.region), pages.engine.node
         if effect.node != node or effect.is_carried or frames.region.options.replicas:
-            payloads, changed = twins.diff(effect.runs, effect.keep)
+            payloads, changed = twins.diff(effect.runs, effect.keep, effect.is_carried)
         else:
             payloads, changed = [], twins.compare(effect.runs, effect.keep)
         parts = [(changed if len(payloads) == 1 else frames.named(payload), payload) for payload in payloads]
         for runs, payload in parts if effect.node != node else ():
             self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
         pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
+
+    def _send_twins(self, effect: SendTwins) -> None:
+        self.send(effect.node, effect.message, self._twins[effect.message.region].pack(effect.runs))
 
     def _apply(self, effect: Apply) -> None:
         assert isinstance(effect.payload, memoryview)
@@ -145,7 +158,7 @@ class ReleaseDriver:
         assert isinstance(effect.payload, memoryview)
         message, payload = effect.message, effect.payload
         link = self._pages.links.get(effect.node)
-        if message.kind != _DIFF and link and link.queued_payloads >= _MAX_QUEUED_PAYLOADS:
+        if message.kind == _UPDATE and link and link.queued_payloads >= _MAX_QUEUED_PAYLOADS:
             return
         if effect.runs is not None:
             payload = memoryview(self._pages.frames[message.region].forwarded(payload, effect.runs))

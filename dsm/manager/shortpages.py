@@ -48,6 +48,8 @@ class ShortPages(Handover):
         self._perform = perform
         self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
         self._hooks: Any = None
+        #: Called after the engine has adopted the unfinished work on pages.
+        self.on_taken_back: Callable[[], None] = lambda: None
         #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
         self._conditions = False, False, 0
 
@@ -115,6 +117,7 @@ class ShortPages(Handover):
         discards.count = 0
         self.take_back(time.monotonic_ns(), self._adopt_payloads if has_payloads else None)
         self._perform()
+        self.on_taken_back()
 
     def _adopt_payloads(self) -> None:
         for link in self._links.values():

@@ -19,8 +19,8 @@ import numpy.typing as npt
 
 from dsm._native import diffs
 from dsm.coherence.messages import Runs
-from dsm.coherence.release.runs import count_of
-from dsm.errors import InternalError, LimitError
+from dsm.coherence.release.runs import Pages, count_of, pages_of
+from dsm.errors import InternalError, LimitError, WireError
 from dsm.limits import MAX_DIFF_BYTES, OS_PAGE_BYTES
 from dsm.manager.frames import Frames
 
@@ -35,6 +35,7 @@ _SPARE_BUFFERS = 4
 #: `mmap` lacks this constant before Python 3.13.  Its value is the same on every architecture that the shim
 #: supports.
 _MAP_NORESERVE = 0x4000
+_PAGE_NUMBER_BYTES = 8
 
 
 class Twins:
@@ -64,6 +65,11 @@ class Twins:
         """The memory of twins and diffs, including the memory that is kept for reuse."""
         return self._live + self._kept + self._buffered + len(self._spares) * MAX_DIFF_BYTES
 
+    @property
+    def table(self) -> diffs.TwinTable:
+        """The twins' memory and states, which the first use creates."""
+        return self._table or self._open()
+
     def trim(self) -> None:
         """Free the memory that is only kept for reuse."""
         table, size = self._table, self._frames.page_size
@@ -91,7 +97,7 @@ class Twins:
             The system refuses to provide the memory.
         """
         self._frames.restore(page, count)
-        table = self._table or self._open()
+        table = self.table
         try:
             reused = table.make(page, count, huge=not self._is_frugal)
         except FileExistsError:
@@ -101,7 +107,7 @@ class Twins:
         self._live += count * self._frames.page_size
         self._kept -= reused * self._frames.page_size
 
-    def diff(self, runs: Runs, keep: bool = False) -> tuple[list[memoryview], Runs]:
+    def diff(self, runs: Runs, keep: bool = False, lines: bool = False) -> tuple[list[memoryview], Runs]:
         """Compare frames with their twins.
 
         Parameters
@@ -111,6 +117,8 @@ class Twins:
         keep
             True if workers may still be writing to these pages.  The compared contents then become the new
             twins.  Otherwise, the twins are dropped.
+        lines
+            True to send dense changes as whole lines, which are longer but faster.
 
         Returns
         -------
@@ -131,7 +139,7 @@ class Twins:
         pages = count_of(runs)
         most = pages * (frames.page_size // OS_PAGE_BYTES) * diffs.ENTRY_MAX
         comparison = diffs.DiffStream(
-            frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep
+            frames.address, table.twins, frames.region.pages, frames.page_size, runs, keep, lines
         )
         payloads = []
         while not comparison.done:
@@ -171,6 +179,34 @@ class Twins:
     def settled(self, page: int, count: int) -> bytearray:
         """Return a copy of pages without their unflushed writes."""
         return bytearray().join(twin or self._frames.view(*run) for run, twin in self._split(page, count))
+
+    def pack(self, runs: Runs) -> memoryview:
+        """Return the payload of a `PRIVATIZE`: the numbers of the pages, and then their twins."""
+        return memoryview(
+            bytearray().join([pages_of(runs).data, *(self.settled(*run) for run in runs.tolist())])
+        )
+
+    def match(self, payload: memoryview, first: int, count: int) -> tuple[Pages, npt.NDArray[np.bool_]]:
+        """Return the pages of a payload from `pack`, and whether each has the same `settled` contents here.
+
+        Raises
+        ------
+        WireError
+            The payload is malformed, or has pages outside the given range.
+        """
+        size = self._frames.page_size
+        number, rest = divmod(len(payload), _PAGE_NUMBER_BYTES + size)
+        pages = np.frombuffer(payload, np.int64, number).copy()
+        if (
+            rest
+            or not number
+            or pages[0] < first
+            or pages[-1] >= first + count
+            or (pages[1:] <= pages[:-1]).any()
+        ):
+            raise WireError(f"malformed twins of {self._which(first, count)}")
+        twins = (payload[at : at + size] for at in range(pages.nbytes, len(payload), size))
+        return pages, np.array([self.settled(page, 1) == next(twins) for page in pages.tolist()])
 
     def merge(self, page: int, data: bytes) -> None:
         """Replace the contents of pages, except for their unflushed writes.  Workers may have access."""

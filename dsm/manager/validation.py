@@ -33,6 +33,7 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
 )
 _HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER, _UPDATE = int(Kind.EVICT), int(Kind.KEEPER), int(Kind.UPDATE)
+_FROM_PARTNER = int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
@@ -68,6 +69,8 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
     if kind in (_DIFF, _DROP) or kind in _ABOUT_MOVES[region.replica is not None]:
+        return None if node == sender else f"node {sender} sent it on behalf of node {node}"
+    if kind in _FROM_PARTNER and not region.replica:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind == _UPDATE and not region.replica:
         return "it returns this node's own diff" if node == region.node else None

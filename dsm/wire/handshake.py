@@ -34,7 +34,7 @@ from dsm.limits import MAX_NODES
 from dsm.wire import leaseservice
 
 #: Version of all messages between nodes; increment it whenever their format or meaning changes.
-VERSION: Final = 10
+VERSION: Final = 11
 
 NONCE_BYTES: Final = 32
 CLUSTER_BYTES: Final = 16

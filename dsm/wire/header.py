@@ -20,7 +20,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import TypeAlias
 
-from dsm.coherence.messages import Kind, Message
+from dsm.coherence.messages import DIFF_KINDS, Kind, Message
 from dsm.errors import WireError
 from dsm.limits import MAX_CHANGE_BYTES, MAX_DATA_BYTES, MAX_DIFF_BYTES, MAX_NODES, MAX_NOTICE_BYTES
 from dsm.wire.calls import Op, SyncKind
@@ -62,8 +62,7 @@ LOCAL_OPS = (Op.PREFETCH, Op.PIN, Op.UNPIN, Op.REHOME)
 LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
     Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
-    Family.COHERENCE << 8 | Kind.DIFF: MAX_DIFF_BYTES,
-    Family.COHERENCE << 8 | Kind.UPDATE: MAX_DIFF_BYTES,
+    **{Family.COHERENCE << 8 | kind: MAX_DIFF_BYTES for kind in DIFF_KINDS},
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
     **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},

@@ -30,6 +30,13 @@ def woken_before_acquire(proceed, barriers, meeting, target):
     proceed(barriers, meeting, ())
 
 
+@mutant(89, breaks=LentBarriers._released)
+def own_time_taken_as_common(released, barriers, meeting):
+    """A node omits a time that only it has reached."""
+    meeting.common_time = barriers._ordering.time
+    released(barriers, meeting)
+
+
 @mutant(58, breaks=Sync._resubmit)
 def resubmitted_before_release(resubmit, sync, call, is_released):
     """A resubmitted call skips the memory release."""

@@ -123,8 +123,10 @@ class BarrierThread:
         if not self.is_waiting:
             self.rounds -= 1
             self.is_waiting = True
-            node.written = at(node.time, node.number) + 1 if cluster.is_fenced else 0
-            self.writes.append(node.written)
+            writes = cluster.is_fenced and cluster.rng.random() < cluster.write_chance
+            if writes:
+                node.written = at(node.time, node.number) + 1
+            self.writes.append(node.written if writes else 0)
             seated = lib.dsm_meeting_arrive(
                 node.meetings.shared, self.seat, BARRIER, self.slot, 0, cluster.now
             )
@@ -162,6 +164,8 @@ class BarrierCluster:
         rng = self.rng = random.Random(seed)
         self.now, self.is_fenced = 10**9, rng.random() < 0.5
         self.queues, self.sent, self.dead = defaultdict(deque), Counter(), None
+        #: A round without writes passes on no vector time.
+        self.write_chance = 0.15 if seed % 2 else 1
         self.stopped, self.timers = None, []
         self.speeds = defaultdict(lambda: rng.choice((1, 20, 400)))
         count = rng.choice((1, 2, 3, 5, 8))

@@ -43,6 +43,7 @@ from simulator.plans import PLANS_PARTS, SWITCHING_PARTS, SwitchingCluster
 from simulator.release.adaptive import ADAPTIVE_PARTS, AdaptiveCluster
 from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
+from simulator.release.exchanges import EXCHANGE_PARTS
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
 from simulator.savepoints import (
     BOUNDED_SAVEPOINT_PARTS,
@@ -75,6 +76,7 @@ class Model(NamedTuple):
 MODELS = {
     "sequential": Model(SimulatedCluster, Parts(), sequential.mutant, 3_000, RELEASE_ONLY | BOUNDED_ONLY),
     "release": Model(ReleaseCluster, RELEASE_PARTS, release.mutant, 2_000, BOUNDED_ONLY),
+    "exchanges": Model(ReleaseCluster, EXCHANGE_PARTS, Mutants(), 2_000, frozenset(TRANSITIONS)),
     "release_eviction": Model(ReleaseCluster, CRAMPED_PARTS, release_eviction.mutant, 2_000, BOUNDED_ONLY),
     "adaptive": Model(AdaptiveCluster, ADAPTIVE_PARTS, adaptive.mutant, 3_000, BOUNDED_ONLY),
     "bounded": Model(

@@ -131,6 +131,11 @@ class Acquirer:
         self._noticed[pages] = False
         self._lower(pages)
 
+    def vacate(self, pages: Pages) -> None:
+        """Evict copies, and then leave their copysets."""
+        self._patterns.vacated[pages] = True
+        self.evict(pages)
+
     def _bridged(self, pages: Pages) -> Pages:
         """Add the clean or write-shared copies in short gaps, so that workers unmap and refetch long runs."""
         region = self.region
@@ -197,6 +202,9 @@ class Acquirer:
             region.effects.append(Discard(region.number, page, count))
         self._requester.serve_pages(pages)
         if is_eviction:
+            self._leave_copysets(
+                pages[self._patterns.vacated[pages] & (region.table.states[pages] == _INVALID)]
+            )
             return
         for page, count in self._patterns.refetch(pages):
             self._requester.post(_AHEAD, "ask-ahead", page, count, 0)

@@ -1,35 +1,60 @@
 """Carried diffs: write-shared pages stay writable, and each round sends their changes.
 
-The carrier takes such pages from the writer, and returns them when they no longer qualify.  Their homes pass
-the diffs on as `updates` (docs/internals/carried-diffs.md).
+The carrier takes such pages from the writer, and returns them when they no longer qualify.  If only one other
+node has a page, its diffs go there as `exchanges`.  Otherwise, its home passes them on as `updates`
+(docs/internals/carried-diffs.md).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
-from dsm.coherence.messages import DiffPart, Runs, SendDiff, SendPayload
+from dsm.coherence.copysets import nodes_in
+from dsm.coherence.messages import (
+    DiffPart,
+    DropTwins,
+    Kind,
+    Runs,
+    SendDiff,
+    SendPayload,
+    SendTwins,
+)
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.flushes import Flush, Flushes, diff_header
 from dsm.coherence.release.runs import NO_PAGES, NONE, Pages, pages_of, runs_of, union
+from dsm.coherence.release.solewriters import SoleWriters
 from dsm.coherence.release.updates import Updates
 from dsm.coherence.states import State
-from dsm.limits import MAX_DIFF_BYTES
+from dsm.limits import MAX_DIFF_BYTES, MAX_UPDATED_COPIES
 
 _EXCLUSIVE = int(State.EXCLUSIVE)
+_DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
 #: A diff can be up to an eighth longer than its pages, and should fit into one message.
 _FLUSH_BYTES = MAX_DIFF_BYTES // 8 * 7
-#: Rounds after which the pages are selected again, even if none has become writable.
-_REVIEW_ROUNDS = 8
+_NO_PARTNER = -1
+#: The number of copies that a home has reported for a page.
+_UNKNOWN, _ONE_COPY, _MORE_COPIES = range(3)
+
+
+class Group(NamedTuple):
+    """The pages of one flush in each round."""
+
+    receiver: int
+    pages: Pages
+    runs: Runs
+    #: `DIFF` or `EXCHANGE`.
+    kind: int
 
 
 class Carrier:
     """The carried pages of one region.  `twinned` marks the pages that have a twin at their home."""
 
-    __slots__ = ("_changes", "_flushes", "_groups", "_pages", "_twinned", "_updates", "region")
+    #: Rounds after which the pages are selected again, even if none has become writable.
+    review_rounds = 8
 
     def __init__(
         self, region: ReleaseBase, flushes: Flushes, updates: Updates, twinned: npt.NDArray[np.bool_]
@@ -38,11 +63,15 @@ class Carrier:
         self._flushes = flushes
         self._updates = updates
         self._twinned = twinned
-        #: The pages that the last round has left writable.
+        self.sole = SoleWriters(region.table.pages)
+        self._copies = np.zeros(region.table.pages, np.uint8)
+        #: The pages that the last round has left writable, and their `_conditions` when they were selected.
         self._pages = NO_PAGES
-        #: The same pages as (home, pages, runs), one group for each flush; empty if they need a review.
-        self._groups: list[tuple[int, Pages, Runs]] = []
-        #: The carried pages that the current round has found changed.
+        self._selected_under = b""
+        self._selected_at = 0
+        #: The same pages in groups; empty if they need a review.
+        self.groups: list[Group] = []
+        #: The carried pages for which the current round must issue write notices.
         self._changes: list[Runs] = []
 
     @property
@@ -50,51 +79,41 @@ class Carrier:
         """True if the last round has left pages writable."""
         return len(self._pages) > 0
 
+    @property
+    def only_exchanges(self) -> bool:
+        """True if `groups` is up to date, and none of them needs write notices."""
+        return all(group.kind == _EXCHANGE for group in self.groups) and self._is_unchanged()
+
     def request_review(self) -> None:
         """Select the pages again in the next round, because some may have lost their twins or homes."""
-        self._groups = []
+        self.groups = []
+
+    # -- a round -------------------------------------------------------------------------------------------
 
     def begin_round(self, written: Runs, interval: int, is_allowed: bool) -> Runs:
         """Flush the carried pages, including new ones among `written`; return the other tracked pages."""
         region, others = self.region, NONE
         if not len(self._pages) and not (is_allowed and len(written)):
             return written
-        if len(written) or not is_allowed or not self._is_steady():
+        if len(written):
             others = self._select(pages_of(union([written, runs_of(self._pages)])), is_allowed)
-        for home, pages, runs in self._groups:
+        elif not is_allowed or self._is_review_due() or not self._is_unchanged():
+            others = self._select(self._pages, is_allowed)
+        for receiver, pages, runs, kind in self.groups:
             number = region.engine.next_request()
-            self._flushes[number] = Flush(home, pages, True, interval)
+            self._flushes[number] = Flush(receiver, pages, True, interval, kind)
             region.effects.append(
                 SendDiff(region.node, region.number, runs, number, keep=True, is_carried=True)
             )
+        self.note_rounds(1)
         return others
-
-    def _is_steady(self) -> bool:
-        if not self._groups or self.region.sharing.round % _REVIEW_ROUNDS == 0:
-            return False
-        return not np.count_nonzero(self.region.table.states[self._pages] != _EXCLUSIVE)
-
-    def _select(self, pages: Pages, is_allowed: bool) -> Runs:
-        """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""
-        region = self.region
-        chosen = region.sharing.shared(pages) & (region.table.states[pages] == _EXCLUSIVE) & is_allowed
-        self._pages, self._groups = NO_PAGES, []
-        if not chosen.any():
-            return runs_of(pages)
-        # A home's page without copies must become private again.
-        is_watched = self._twinned[pages] & (region.table.copysets.words[pages] != 0)
-        chosen &= is_watched | ~region.placement.mine(pages)
-        self._pages = pages[chosen]
-        most = _FLUSH_BYTES // region.page_size
-        for home, runs in region.placement.split(runs_of(self._pages)):
-            group = pages_of(runs)
-            parts = (group[low : low + most] for low in range(0, len(group), most))
-            self._groups += [(home, part, runs_of(part)) for part in parts]
-        return runs_of(pages[~chosen])
 
     def diffed(self, number: int, changed: Runs, pages: Pages, parts: Sequence[DiffPart]) -> None:
         """Send the payloads of a flush that has changed `pages`."""
         region, flush = self.region, self._flushes[number]
+        if flush.kind == _EXCHANGE:
+            self._exchange(number, flush, pages, parts)
+            return
         self._changes.append(changed)
         interval = flush.interval if len(parts) == 1 else 0  # ordering rule 81
         for runs, payload in parts:
@@ -104,9 +123,119 @@ class Carrier:
             elif interval:
                 self._updates.send(region.node, interval, pages, (runs, payload))
 
+    def _exchange(self, number: int, flush: Flush, pages: Pages, parts: Sequence[DiffPart]) -> None:
+        region = self.region
+        for runs, payload in parts:
+            header = diff_header(region.number, runs, number, region.node, kind=_EXCHANGE)
+            region.effects.append(SendPayload(flush.home, header, None, payload))
+        self.sole.note_own(pages)
+
+    def note_copies(self, pages: Pages, is_sole: bool) -> None:
+        """Record whether the home of some pages has reported that only this node has copies."""
+        self._copies[pages] = _ONE_COPY if is_sole else _MORE_COPIES
+
+    def note_rounds(self, rounds: int) -> None:
+        """Count rounds, which may have run in C."""
+        self.sole.age += rounds
+
     def end_round(self) -> Runs:
         """Return the write notices for the carried diffs of this round."""
         if not self._changes:
             return NONE
         changes, self._changes = self._changes, []
         return changes[0] if len(changes) == 1 else union(changes)
+
+    # -- selecting the pages -------------------------------------------------------------------------------
+
+    def _conditions(self) -> bytes:
+        """Return the states and copysets of the carried pages (ordering rule 86)."""
+        table = self.region.table
+        return table.states[self._pages].tobytes() + table.copysets.words[self._pages].tobytes()
+
+    def _is_unchanged(self) -> bool:
+        return bool(self.groups) and self._conditions() == self._selected_under
+
+    def _is_review_due(self) -> bool:
+        rounds = self.sole.age - self._selected_at
+        is_batch_due = 2 * rounds >= self.sole.period and any(it.kind == _EXCHANGE for it in self.groups)
+        return is_batch_due or rounds >= self.review_rounds
+
+    def _select(self, pages: Pages, is_allowed: bool) -> Runs:
+        """Choose the carried pages among the tracked ones, and return those that need an ordinary flush."""
+        region = self.region
+        region.sharing.prolong(self.sole.candidates(pages))
+        is_writable = region.table.states[pages] == _EXCLUSIVE
+        has_copies = region.table.copysets.words[pages] != 0
+        is_twinned_master = self._twinned[pages] & is_writable
+        is_private = is_twinned_master & ~has_copies
+        if len(private := pages[is_private]):
+            self._twinned[private] = False
+            self.sole.note_private(private)
+            region.effects.append(DropTwins(region.number, runs_of(private)))
+        chosen = region.sharing.shared(pages) & is_writable & is_allowed
+        chosen &= (is_twinned_master & has_copies) | ~region.placement.mine(pages)
+        self.groups = []
+        if np.count_nonzero(chosen):
+            self._make_groups(pages[chosen])
+        else:
+            self.sole.reset()
+        self._pages = pages[chosen]
+        self._selected_under, self._selected_at = self._conditions(), self.sole.age
+        return runs_of(pages[~(chosen | is_private)])
+
+    def _make_groups(self, pages: Pages) -> None:
+        """Group pages by their receiver, and ask the partners for the pages that should become private."""
+        homes = self.region.placement.directories(pages)
+        partners = np.empty_like(homes)
+        for home in _distinct(homes):
+            is_there = homes == home
+            found = self._partners(home, pages[is_there])
+            partners[is_there] = _NO_PARTNER if found is None else found
+            if found is None:
+                self.groups += self._split(home, pages[is_there], _DIFF)
+        is_exchanged = partners != _NO_PARTNER
+        self.sole.streaks[pages[~is_exchanged]] = 0
+        batch = self.sole.choose(pages)
+        for partner in _distinct(partners[is_exchanged]):
+            self.groups += self._split(partner, pages[partners == partner], _EXCHANGE)
+            if len(batch):
+                self._privatize(partner, batch[partners[pages.searchsorted(batch)] == partner])
+
+    def _privatize(self, partner: int, pages: Pages) -> None:
+        region = self.region
+        region.sources[pages] = 0  # no update may change these twins now (ordering rule 88)
+        for group in self._split(partner, pages, _PRIVATIZE):
+            number = region.engine.next_request()
+            self._flushes[number] = Flush(partner, group.pages, True, kind=_PRIVATIZE)
+            header = diff_header(region.number, group.runs, number, region.node, kind=_PRIVATIZE)
+            region.effects.append(SendTwins(partner, header, group.runs))
+
+    def _partners(self, home: int, pages: Pages) -> Pages | int | None:
+        """Return the only other holder of each of a home's pages, or None unless all have one."""
+        region = self.region
+        if home != region.node:
+            is_sole = len(region.engine.nodes) == 2 or self._copies[pages].max() == _ONE_COPY
+            if not is_sole or home in region.engine.dead:
+                return None
+            self._flushes.distrust_other_homes(home, pages)
+            return home
+        copysets = region.table.copysets
+        partners = np.full_like(pages, _NO_PARTNER)
+        for _ in range(MAX_UPDATED_COPIES):
+            node, *others = nodes_in(copysets.of(pages.item(partners.argmin())))
+            if others or node in region.engine.dead:
+                break
+            partners[copysets.is_only(pages, node)] = node
+            if partners.min() != _NO_PARTNER:
+                return partners
+        return None
+
+    def _split(self, receiver: int, pages: Pages, kind: int) -> list[Group]:
+        most = _FLUSH_BYTES // self.region.page_size
+        parts = (pages[low : low + most] for low in range(0, len(pages), most))
+        return [Group(receiver, part, runs_of(part), kind) for part in parts]
+
+
+def _distinct(nodes: Pages) -> list[int]:
+    found: list[int] = np.bincount(nodes).nonzero()[0].tolist()
+    return found

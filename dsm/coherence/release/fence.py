@@ -58,6 +58,8 @@ class Fence:
         #: The tickets that the current round or acquire will complete.
         self._current: list[Ticket] = []
         self._target: Time = ()
+        #: The number of calls to `release`.
+        self.releases = 0
         self._is_advancing = False
         #: ``savepoint(then)`` saves the dirty pages of replicated `sequential` and `bounded` regions.
         self.savepoint: Callable[[Callable[[], None]], None] | None = None
@@ -124,8 +126,13 @@ class Fence:
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""
         self._engine.now = now
+        self.releases += 1
         self._queue.append(Ticket(ticket, None))
         self._run()
+
+    def adopt_round(self) -> None:
+        """Let the next release wait for the flushes of a round that C has begun.  The fence must be idle."""
+        self._current.append(Ticket(_INTERNAL, None))
 
     def acquire(self, ticket: int, time: Time, now: int) -> None:
         """Invalidate all copies that are stale at `time`; ends with `Acquired`.
@@ -144,7 +151,8 @@ class Fence:
         if self.evictions:
             self.evictions.advance()
 
-    def _active(self) -> list[ReleaseRegion]:
+    def active(self) -> list[ReleaseRegion]:
+        """Return the regions that take part in the next round."""
         return [region for region in self.regions.values() if region.is_active]
 
     def _run(self) -> None:
@@ -154,7 +162,7 @@ class Fence:
         try:
             while True:
                 if self._current:
-                    if self._is_saving or any(region.is_busy for region in self._active()):
+                    if self._is_saving or any(region.is_busy for region in self.active()):
                         return
                     self._finish()
                 if not self._queue:
@@ -171,7 +179,7 @@ class Fence:
             self._current.append(queue.popleft())
         if is_release:
             interval = at(self.time, self._engine.node) + 1
-            for region in self._active():
+            for region in self.active():
                 region.begin_round(interval)
             if self.savepoint:  # ordering rule 36
                 self._is_saving = True
@@ -201,11 +209,13 @@ class Fence:
         current, self._current = self._current, []
         effects = self._engine.effects
         if current[0].time is None:
-            regions = self._active()
+            regions = self.active()
             # Carried diffs have an interval of their own (ordering rule 81).
             self._close_interval({it.number: it.writer.carrier.end_round() for it in regions})
             self._close_interval({it.number: it.end_round() for it in regions})
-            effects += [Released(ticket.number, self.time) for ticket in current]
+            effects += [
+                Released(ticket.number, self.time) for ticket in current if ticket.number != _INTERNAL
+            ]
         else:
             self.time = join(self.time, self._target)
             effects += [Acquired(ticket.number) for ticket in current if ticket.number != _INTERNAL]

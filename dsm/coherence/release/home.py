@@ -51,7 +51,7 @@ _HOME, _FRESH, _WRITE = int(Flag.HOME), int(Flag.FRESH), int(Flag.WRITE)
 _GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
     int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
 )
-_HOLDERS = int(Kind.HOLDERS)
+_HOLDERS, _SOLE = int(Kind.HOLDERS), int(Flag.SOLE)
 _READ_LEVEL = int(Level.READ)
 
 
@@ -134,6 +134,9 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
+        if message.flags & _HOME and self.writer.flushes.awaits_partner:  # ordering rule 87
+            self._enqueue(message, page, count)
+            return
         replica = self.region.replica
         if replica:
             replica.restore(np.arange(page, page + count))
@@ -226,8 +229,8 @@ class Home:
                 for message in self.queue.pop(page):
                     self.request(message)
 
-    def unpinned(self) -> None:
-        """Serve the rehoming requests that were waiting for a pin to end."""
+    def resume_all(self) -> None:
+        """Serve the rehoming requests that were waiting for a pin or an exchange to end."""
         if self.queue:
             self.resume(np.array([min(self.queue), max(self.queue)]))
 
@@ -290,6 +293,10 @@ class Home:
     def drop(self, message: Message) -> None:
         """Remove a node from copysets.  A former home can safely ignore the message."""
         table = self.region.table
+        if message.count == 1:  # several times faster
+            if self.region.placement.is_mine(message.page):
+                table.copysets.assign(message.page, 1, table.copysets.of(message.page) & ~(1 << message.node))
+            return
         pages = np.arange(message.page, message.page + message.count)
         pages = pages[self.region.placement.mine(pages)]
         table.copysets.remove(pages, 1 << message.node)
@@ -323,7 +330,8 @@ class Home:
             self.writer.updates.add_credit(message.node, len(pages))
             if message.value:
                 self.writer.updates.send(message.node, message.value, pages, (mine, payload))
-            self._acknowledge(message, count_of(mine))
+            is_sole = message.value and region.has_sole_copy(message.node, pages).all()
+            self._acknowledge(message, count_of(mine), _SOLE if is_sole else 0)
 
     def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:
         """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
@@ -344,10 +352,10 @@ class Home:
             refusal = Message(_REFUSED, diff.region, page, count, diff.request, diff.node, flags, home)
             self.region.send(diff.node, refusal)
 
-    def _acknowledge(self, diff: Message, pages: int) -> None:
+    def _acknowledge(self, diff: Message, pages: int, flags: int = 0) -> None:
         """Tell the writer how many of its pages are stored."""
         writer = diff.node
-        done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, 0, pages)
+        done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, flags, pages)
         self.region.send(writer, done)
 
     # -- when a node dies ----------------------------------------------------------------------------------

@@ -30,6 +30,8 @@ _INVALID = int(State.INVALID)
 _PIECE = 4
 #: The longest gap that is bridged.
 _GAP_BYTES = 32 * 1024
+#: In each step, read-ahead ignores this many faults on vacated pages, such as those of a pivot row.
+_ISOLATED_FAULTS = 4
 #: Maximum number of write streams in a region.
 _STREAMS = 32
 #: Number of invalidations after which a write is forgotten.
@@ -66,9 +68,11 @@ class AccessPatterns:
         "_stamp",
         "_stamps",
         "_streams",
+        "_vacated_faults",
         "gap",
         "region",
         "unused",
+        "vacated",
         "written",
     )
 
@@ -83,6 +87,10 @@ class AccessPatterns:
         self.written = np.zeros(region.table.pages, np.uint8)
         #: The same for the time since each page became writable, which may span several comparisons.
         self._since_opened = np.zeros(region.table.pages, np.uint8)
+        #: True for pages that this node has dropped because only another node kept changing them.
+        self.vacated = np.zeros(region.table.pages, np.bool_)
+        #: The engine's interval at the latest fault on such a page, and the number of such faults in it.
+        self._vacated_faults = 0, 0
         #: The open interval, counted from 1 to 255, and the interval in which each page last became writable.
         self._stamp = 1
         self._stamps = np.zeros(region.table.pages, np.uint8)
@@ -111,6 +119,16 @@ class AccessPatterns:
             if (found := flags[page + 1 : end].tobytes().find(stop)) >= 0:
                 end = page + 1 + found
         self.unused[low + start if start >= 0 else page : end] = False
+
+    def is_isolated(self, page: int) -> bool:
+        """Record a read fault; return True if read-ahead would probably fetch vacated pages in vain."""
+        if not self.vacated[page]:
+            return False
+        interval, faults = self._vacated_faults
+        now = self.region.engine.interval[0]
+        faults = faults + 1 if interval == now else 1
+        self._vacated_faults = now, faults
+        return faults <= _ISOLATED_FAULTS
 
     def refetch(self, pages: Pages) -> Iterator[tuple[int, int]]:
         """Yield the runs (page, count) to refetch among the newly invalidated `pages` (ascending)."""

@@ -20,9 +20,11 @@ from dsm.coherence.messages import DIFF_KINDS, Flag, Kind, Message, Runs
 from dsm.coherence.release.acquirer import Acquirer
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.eviction import ReleaseEviction, ReleaseEvictions, ReleaseEvictor
+from dsm.coherence.release.exchanges import Exchanges
 from dsm.coherence.release.home import Home
 from dsm.coherence.release.homes import Homes, Phase
 from dsm.coherence.release.patterns import AccessPatterns
+from dsm.coherence.release.privatizer import Privatizer
 from dsm.coherence.release.replica import RegionReplica
 from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import runs_of
@@ -33,7 +35,8 @@ from dsm.coherence.states import READABLE, State
 from dsm.coherence.table import PageTable
 from dsm.types import RegionInfo
 
-_KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME)
+_DIFF, _PRIVATIZE, _SOLE = int(Kind.DIFF), int(Kind.PRIVATIZE), int(Flag.SOLE)
+_KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME | Flag.SOLE)
 #: Kinds of messages that may cover any number of pages.
 _UNLIMITED = frozenset(map(int, (Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED))) | DIFF_KINDS
 #: Answers of the single-writer protocol that can arrive after the switch, because their request was void.
@@ -63,9 +66,11 @@ class ReleaseRegion(ReleaseBase):
         "_evictor",
         "_page_size",
         "acquirer",
+        "exchanges",
         "home",
         "is_paused",
         "is_switched",
+        "privatizer",
         "requester",
         "writer",
     )
@@ -91,13 +96,15 @@ class ReleaseRegion(ReleaseBase):
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
+        self.exchanges = Exchanges(self.writer, self.requester.in_copyset)
+        self.privatizer = Privatizer(self.requester, self.acquirer, self._evictor)
         self._page_size = info.options.page_size
         #: True while a round must not start another batch.
         self.is_paused = False
         #: True if the region has used the single-writer protocol.
         self.is_switched = table is not None
         self.handlers = self.requester.handlers() | self.home.handlers()
-        self.handlers[Kind.DIFFED] = self.writer.flushes.acknowledged
+        self.handlers[Kind.DIFFED] = self._acknowledged
         self.handlers[Kind.REFUSED] = self.writer.refused
         if self.replica:
             self.placement.reset(engine.leader, engine.dead, engine.is_lost)
@@ -134,6 +141,11 @@ class ReleaseRegion(ReleaseBase):
             return True
         return self.writer.is_busy or self.writer.has_backlog or self.acquirer.is_busy
 
+    @property
+    def is_steady(self) -> bool:
+        """True if the region's next round, and the exchanges that it receives, can run in C."""
+        return not (self.is_busy or self.pins) and self.writer.is_steady
+
     def lowered(self, token: int) -> None:
         """Continue after every worker has acknowledged a `Lower` or `LowerRuns` of this region."""
         if token in self.writer.lowering:
@@ -151,8 +163,18 @@ class ReleaseRegion(ReleaseBase):
         if self.placement.phase is not Phase.COLLECTING:  # ordering rule 34
             handler(message)
 
+    def _acknowledged(self, message: Message) -> None:
+        flush = self.writer.flushes.get(message.request)
+        if flush and flush.kind == _PRIVATIZE:
+            self.privatizer.accepted(flush)
+        elif flush and flush.kind == _DIFF and flush.interval:
+            self.writer.carrier.note_copies(flush.pages, bool(message.flags & _SOLE))
+        self.writer.flushes.acknowledged(message)
+
     def _diff_stored(self, request: int) -> None:
         self.acquirer.flushed(request)
+        if self.home.queue and not self.replica:
+            self.engine.resume_later(self)  # ordering rule 87
         self.requester.rehomings.advance()
         self.continue_round()
         self._advance_fence()
@@ -160,7 +182,7 @@ class ReleaseRegion(ReleaseBase):
     def resume(self) -> None:
         """Retry the operations that were waiting for a pin."""
         self.acquirer.unpinned()
-        self.home.unpinned()
+        self.home.resume_all()
         self._advance_fence()
 
     @property
@@ -174,6 +196,7 @@ class ReleaseRegion(ReleaseBase):
     def node_lost(self, node: int) -> None:
         """Recover from the death of a node.  With replicas, the census does most of this."""
         if not self.replica:
+            self.writer.carrier.request_review()
             self.requester.announce_homes()
             self.requester.directory_lost(node)
             self.writer.flushes.repeat(node)

@@ -23,7 +23,7 @@ from dsm.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.rehoming import RehomeRequests
-from dsm.coherence.release.runs import Pages, run_around, runs_of
+from dsm.coherence.release.runs import Pages, equal_runs, run_around, runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.requester import Request, Requester
 from dsm.coherence.states import State
@@ -108,7 +108,7 @@ class ReleaseRequester(Requester):
                 self.ask_ahead(first, end - first, True)
         elif self._unpredicted:
             self._unpredicted -= 1
-        else:
+        elif write or not patterns.is_isolated(page):
             super().look_ahead(page, worker, write, is_requested)
 
     def ask(self, page: int, count: int, write: bool) -> None:
@@ -295,6 +295,17 @@ class ReleaseRequester(Requester):
         region.table.copysets.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
         region.table.copysets.add(pages, copyset & ~absent)
 
+    def take_homes(self, pages: Pages, partner: int) -> None:
+        """Become the home of pages that only this node and their old home, `partner`, have."""
+        region = self.region
+        region.placement.set_each(pages, region.node)
+        region.table.copysets.add(pages, 1 << partner)
+        self._pulled[pages], self.in_copyset[pages] = True, False
+        founders = region.placement.founders.directories(pages)
+        is_unaware = (founders != partner) & (founders != region.node)
+        for founder, page, count in equal_runs(pages[is_unaware], founders[is_unaware]):
+            self._announce(founder, page, count)
+
     def _announce(self, node: int, page: int, count: int) -> None:
         region = self.region
         if node != region.node and node not in region.engine.dead:
@@ -356,10 +367,15 @@ class ReleaseRequester(Requester):
         """One byte for each page, nonzero if a fault on it must fetch its write group immediately."""
         return self._patterns.written.data
 
+    @property
+    def vacated(self) -> memoryview:
+        """One byte for each page; see `AccessPatterns.is_isolated`."""
+        return self._patterns.vacated.data
+
     def note_copy(self, page: int) -> None:
         """Do the bookkeeping of `install`."""
         self.in_copyset[page] = True
-        self.region.sources[page] = 0
+        self.region.sources[page] = self.region.placement.home[page]
 
     def note_fault(self, page: int, worker: int, write: bool) -> None:
         """Do the bookkeeping of `fault`, and read ahead."""

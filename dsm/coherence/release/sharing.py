@@ -14,7 +14,7 @@ from dsm.coherence.release.runs import Pages
 
 _BLOCK_BYTES = 64 * 1024
 #: A change is recent for this many rounds: enough for two arrays, and two barriers in each step.
-_RECENT_ROUNDS = 4
+RECENT_ROUNDS = 4
 #: A page with two writers counts for this many rounds, because moving scattered homes is slow.
 _CONFLICT_ROUNDS = 512
 
@@ -60,9 +60,23 @@ class WriteSharing:
         """True if this node has recently changed a page."""
         return self._last_own >= self.round
 
-    def begin_round(self) -> None:
-        """Count a round of this node."""
-        self.round += 1
+    @property
+    def idle_rounds(self) -> int:
+        """The number of rounds since this node last changed a page."""
+        return self.round + RECENT_ROUNDS - self._last_own
+
+    def catch_up(self, rounds: int, idle_rounds: int, own: Pages, others: Pages) -> None:
+        """Count rounds that have run in C.  All their changes count as recent, before the `idle_rounds`."""
+        idle_rounds = min(idle_rounds, rounds)
+        if len(own):
+            self.begin_round(rounds - idle_rounds)
+            self.note_own(own)
+        self.round += idle_rounds
+        self.note_others(others)
+
+    def begin_round(self, rounds: int = 1) -> None:
+        """Count rounds of this node."""
+        self.round += rounds
         while self._changed:
             self._is_changed[self._changed.pop()] = False
 
@@ -72,16 +86,20 @@ class WriteSharing:
 
     def note_own(self, pages: Pages) -> None:
         """Record that the current round has found pages changed."""
-        self._own[pages >> self._shift] = self._last_own = self.round + _RECENT_ROUNDS
+        self._own[pages >> self._shift] = self._last_own = self.round + RECENT_ROUNDS
         self._is_changed[pages] = True
         self._changed.append(pages)
 
     def note_others(self, pages: Pages) -> None:
         """Record that other nodes have changed pages."""
         blocks = pages >> self._shift
-        self._others[blocks] = self.round + _RECENT_ROUNDS
+        self._others[blocks] = self.round + RECENT_ROUNDS
         if len(conflicts := blocks[self._is_changed[pages]]):
             self._conflicts[conflicts] = self._last_conflict = self.round + _CONFLICT_ROUNDS
+
+    def prolong(self, pages: Pages) -> None:
+        """Keep the blocks of these pages write-shared, even if other nodes have stopped changing them."""
+        self._others[pages >> self._shift] = self.round + RECENT_ROUNDS
 
     def written_here(self, pages: Pages) -> npt.NDArray[np.bool_]:
         """Return whether this node has recently changed the block of each page."""

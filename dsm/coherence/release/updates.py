@@ -7,22 +7,16 @@ the copy as usual (docs/internals/carried-diffs.md).
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TypeAlias
-
 import numpy as np
 
 from dsm.coherence.copysets import nodes_in
 from dsm.coherence.messages import Apply, DiffPart, Kind, Message, Runs, SendPayload
 from dsm.coherence.release.base import ReleaseBase
-from dsm.coherence.release.flushes import Flushes, diff_header
+from dsm.coherence.release.flushes import Flushes, Overlap, diff_header
 from dsm.coherence.release.intervals import Interval
 from dsm.coherence.release.runs import Pages, pages_of, runs_of
 from dsm.coherence.states import State
 from dsm.limits import MAX_UPDATE_BYTES, MAX_UPDATED_COPIES
-
-#: Returns the pages in which two payloads change the same byte.
-Overlap: TypeAlias = Callable[[object, object], Runs]
 
 _UPDATE = int(Kind.UPDATE)
 _PATCHABLE = np.array([state in (State.SHARED, State.EXCLUSIVE, State.DOWNGRADING) for state in State])
@@ -89,7 +83,7 @@ class Updates:
         usable &= region.sources[offered] == home + 1  # ordering rule 82
         if region.pins:
             usable &= ~region.pinned(offered)
-        pages = self._without(offered[usable], self._crossed(message, payload, overlap))
+        pages = self._without(offered[usable], self._flushes.crossed(message, payload, overlap))
         if not len(pages):
             return
         patched = runs if len(pages) == len(offered) else runs_of(pages)
@@ -98,15 +92,6 @@ class Updates:
         self._patched.setdefault((message.node, message.value), []).append(pages)
         if len(self._patched) > _MAX_INTERVALS:
             del self._patched[next(iter(self._patched))]
-
-    def _crossed(self, update: Message, payload: object, overlap: Overlap) -> list[Pages]:
-        """Return the pages in which an update would undo a diff in flight (ordering rule 83)."""
-        return [
-            pages_of(overlap(payload, own))
-            for flush in self._flushes.values()
-            for runs, own in flush.parts
-            if runs.item(0) < update.page + update.count and update.page < runs.item(-2) + runs.item(-1)
-        ]
 
     def unpatched(self, interval: Interval, pages: Pages) -> Pages:
         """Return the `pages` of an interval that no update has covered, and forget the others."""

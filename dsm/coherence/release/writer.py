@@ -129,6 +129,11 @@ class Writer:
         return bool(self._written) or self.carrier.has_pages
 
     @property
+    def is_steady(self) -> bool:
+        """True if the next round would only exchange the same pages as the last one."""
+        return not (self._written or self._changed) and self._may_carry and self.carrier.only_exchanges
+
+    @property
     def has_backlog(self) -> bool:
         """True until the last batch of a round has begun."""
         return len(self._backlog) > 0
@@ -339,6 +344,7 @@ class Writer:
             return []
         if not keep:
             self._twinned[pages] = False
+        if not in_round:
             self.carrier.request_review()
         parts = self.region.placement.split(runs_of(pages))
         return [self._send_diff(home, runs, in_round, keep) for home, runs in parts]
@@ -374,10 +380,10 @@ class Writer:
     def end_round(self) -> Runs:
         """Return the pages that changed during the interval that has just closed."""
         # An eviction or a move may have flushed pages of this interval during the round (ordering rule 65).
-        closing = self._closing + self._changed
+        closing = self._closing + self._changed + self.flushes.unexchanged
         if not closing:
             return NONE
-        self._closing, self._changed = [], []
+        self._closing, self._changed, self.flushes.unexchanged = [], [], []
         return union(closing)
 
     # -- other nodes ---------------------------------------------------------------------------------------

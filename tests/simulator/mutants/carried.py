@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.carrier import Carrier
+from dsm.coherence.release.exchanges import Exchanges
+from dsm.coherence.release.flushes import Flushes
+from dsm.coherence.release.privatizer import Privatizer
 from dsm.coherence.release.runs import NO_PAGES, pages_of, union
 from dsm.coherence.release.updates import Updates
 from dsm.coherence.release.writer import Writer
 from simulator.mutants.release import Crowded, Locking, mutant
 from simulator.release.cluster import OnePage, ReleaseShape
+from simulator.release.exchanges import EXCHANGING
 from simulator.release.program import ReleaseStyle
 from simulator.world import SlowPages
 
@@ -88,7 +93,67 @@ def update_from_old_home(receive, updates, home, *arguments):
 # -- rule 83: ignore an update that crosses a diff of the same bytes ---------------------------------------
 
 
-@mutant(83, breaks=Updates._crossed, style=SameBytes, shape=OnePage)
-def crossed_update_applied(crossed, updates, *arguments):
+@mutant(83, breaks=Flushes.crossed, style=SameBytes, shape=OnePage)
+def crossed_update_applied(crossed, flushes, *arguments):
     """Two nodes write the same byte, and each keeps the other's value."""
     return []
+
+
+@mutant(83, breaks=Exchanges._patchable, **EXCHANGING)
+def crossed_exchange_applied(patchable, exchanges, pages, is_copy, *arguments):
+    """Two partners write the same byte, and each keeps the other's value."""
+    return is_copy & ~exchanges.region.pinned(pages)
+
+
+# -- rule 86: omit a notice only if the page's only other holder has applied the diff -----------------------
+
+
+@mutant(86, breaks=ReleaseBase.has_sole_copy, **EXCHANGING)
+def third_copy_ignored(has_sole_copy, region, node, pages):
+    """A home accepts an exchange although another node has a copy too."""
+    return region.placement.mine(pages)
+
+
+@mutant(86, breaks=Carrier._conditions, **EXCHANGING)
+def new_reader_ignored(conditions, carrier):
+    """A home keeps exchanging a page that a third node has fetched."""
+    return carrier.region.table.states[carrier._pages].tobytes()
+
+
+@mutant(86, breaks=Flushes._end_exchange, **EXCHANGING)
+def refusal_unnoticed(end_exchange, flushes, flush):
+    """Refused pages get no write notice."""
+    end_exchange(flushes, flush)
+    flushes.unexchanged.clear()
+
+
+# -- rule 87: keep a home while an exchange is in flight ----------------------------------------------------
+
+
+@mutant(87, breaks=Flushes.awaits_partner, timing=SlowPages, **EXCHANGING)
+def home_overtakes_exchange(awaits_partner, flushes):
+    """A home moves while its exchange is in flight."""
+    return False
+
+
+# -- rule 88: swap homes only between equal copies ----------------------------------------------------------
+
+
+@mutant(88, breaks=Privatizer.receive, **EXCHANGING)
+def stale_copy_becomes_home(receive, privatizer, message, pages, is_equal):
+    """A home hands over a page without comparing it."""
+    receive(privatizer, message, pages, is_equal | True)
+
+
+@mutant(88, breaks=Privatizer.accepted, **EXCHANGING)
+def refused_home_taken(accepted, privatizer, flush):
+    """A writer takes a home that its partner has kept."""
+    flush.detours.clear()
+    accepted(privatizer, flush)
+
+
+@mutant(breaks=Flushes.repeat, **EXCHANGING)
+def dead_partner_awaited(repeat, flushes, node=None):
+    """A release keeps waiting for a partner that has died."""
+    if not flushes.awaits_partner:
+        repeat(flushes, node)

@@ -300,6 +300,8 @@ class ReleaseCluster(SimulatedCluster):
         self._barriers = _BARRIERS
         #: Whether homes move as often as possible.
         self.homes_move = random.random() < 0.3
+        #: Whether exchanged pages become private after a single change.
+        self.privatizes = seed % 2 == 1
         self.log_bounds = random.choice(((2, 10), (5, 1000), (1000, 40), (1000, 100_000)))
         super().__init__(seed, shape or parts.shape.draw(random), parts, keep=keep)
         self.losses.membership = self.membership
@@ -353,6 +355,10 @@ class ReleaseCluster(SimulatedCluster):
             joined.writer.batch_pages = 1
         if self.homes_move and joined is not None:
             joined.writer.__class__ = EagerWriter
+        if self.privatizes and joined is not None:
+            carrier = joined.writer.carrier
+            carrier.review_rounds = 2
+            carrier.sole.min_streak, carrier.sole.max_period = 1, 4
 
     # -- objects ----------------------------------------------------------------------------------
 
@@ -393,9 +399,8 @@ class ReleaseCluster(SimulatedCluster):
         self._barriers += 1
         self.add_object(self._barriers, "barrier", len(numbers), random)
         if self._plan is None or self.style.barriers:
-            self._plan = Plan(
+            self._plan = self.style.plan(
                 random,
-                self.style,
                 regions,
                 numbers,
                 self._of_kind(_LOCKS, _FLAGS),

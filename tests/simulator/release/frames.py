@@ -16,6 +16,7 @@ from dsm.coherence.messages import (
     Apply,
     DiffPart,
     Discard,
+    DropTwins,
     Fill,
     Kind,
     LowerRuns,
@@ -23,6 +24,7 @@ from dsm.coherence.messages import (
     Runs,
     SendDiff,
     SendPayload,
+    SendTwins,
     Twin,
 )
 from dsm.types import RegionInfo
@@ -154,6 +156,8 @@ class TwinningNode(SyncNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.actions[Twin] = self.do_twin
+        self.actions[DropTwins] = self.do_drop_twins
+        self.actions[SendTwins] = self.do_send_twins
         self.actions[SendPayload] = self.do_send_payload
         self.halves[LowerRuns] = self.begin_lower_runs, self.finish_lower_runs
         self.halves[SendDiff] = self.begin_diff, self.finish_diff
@@ -201,6 +205,11 @@ class TwinningNode(SyncNode):
             home.twins[page] = list(home.frames[page])
             for transfer in home.sending.get(page, ()):
                 transfer.copied.add(page)
+
+    def do_drop_twins(self, effect: DropTwins) -> None:
+        """Drop twins without comparing them."""
+        for page in pages_of(effect.runs):
+            del self.frames_of(effect.region, effect).twins[page]
 
     def begin_diff(self, effect: SendDiff) -> None:
         """Copy the first half of each frame."""
@@ -267,6 +276,12 @@ class TwinningNode(SyncNode):
             self.losses.tally["diffs repeated after a death"] += 1
         changes = effect.payload if effect.runs is None else changes_of(effect.payload, effect.runs)
         self.send_diff(effect.node, effect.message, home, changes)
+
+    def do_send_twins(self, effect: SendTwins) -> None:
+        """Send all bytes of some twins."""
+        home = self.frames_of(effect.message.region, effect)
+        contents = [(page, *byte) for page in pages_of(effect.runs) for byte in enumerate(home.twins[page])]
+        self.send_diff(effect.node, effect.message, home, contents)
 
     def begin_apply(self, effect: Apply) -> None:
         """Store the first half of the changed bytes."""
@@ -341,5 +356,12 @@ class TwinningNode(SyncNode):
             runs = runs_of(touched_pages(transfer.changes))
             if message.kind == Kind.DIFF:
                 self.engine.diff_arrived(message, runs, transfer.changes, self.world.now)
+            elif message.kind == Kind.PRIVATIZE:
+                self._match_twins(message, transfer.changes)
             else:
                 self.engine.update_arrived(sender, message, (runs, transfer.changes), overlap)
+
+    def _match_twins(self, message: Message, contents: list[Byte]) -> None:
+        home, pages = self.regions[message.region], touched_pages(contents)
+        unequal = {page for page, at, byte in contents if home.twins.get(page, home.frames[page])[at] != byte}
+        self.engine.twins_arrived(message, np.array(pages), np.array([page not in unequal for page in pages]))

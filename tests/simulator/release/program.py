@@ -164,6 +164,10 @@ class ReleaseStyle:
             relaxed_flags=random.random() < 0.5,
         )
 
+    def plan(self, random: Random, *arguments) -> Plan:
+        """Draw the plan of a round."""
+        return Plan(random, self, *arguments)
+
 
 class Plan:
     """The cells of one round, and their rules."""

@@ -1,0 +1,86 @@
+"""Exchanges: carried diffs of pages that only two nodes have.
+
+Each node sends its changes to its *partner*, whichever of them is the home, and waits for the answer.
+No copy is stale then, so the changes need no write notices.  The nodes keep no agreement about these pages:
+the receiver checks each page, and refuses those that need an ordinary diff or a notice
+(docs/internals/carried-diffs.md).
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.coherence.messages import Apply, Kind, Message, Runs
+from dsm.coherence.release.base import ReleaseBase
+from dsm.coherence.release.flushes import Overlap
+from dsm.coherence.release.runs import NO_PAGES, Pages, equal_runs, pages_of, runs_of
+from dsm.coherence.release.writer import Writer
+from dsm.coherence.states import State
+
+_DIFFED, _REFUSED = int(Kind.DIFFED), int(Kind.REFUSED)
+_INVALID = int(State.INVALID)
+_HAS_FRAME = np.isin(list(State), (State.SHARED, State.EXCLUSIVE, State.DOWNGRADING, State.INVALIDATING))
+
+
+class Exchanges:
+    """Receives the exchanges of one region.  `in_copyset` marks the pages whose home may list this node."""
+
+    __slots__ = ("_in_copyset", "_writer", "region")
+
+    def __init__(self, writer: Writer, in_copyset: npt.NDArray[np.bool_]) -> None:
+        self.region = writer.region
+        self._writer = writer
+        self._in_copyset = in_copyset
+
+    def receive(self, message: Message, runs: Runs, payload: object, overlap: Overlap) -> None:
+        """Apply a partner's changes as far as that is safe, and answer for each page."""
+        region, partner = self.region, message.node
+        pages = pages_of(runs)
+        states = region.table.states[pages]
+        is_copy = region.placement.directories(pages) == partner
+        is_usable = region.has_sole_copy(partner, pages)  # ordering rule 86
+        is_usable |= self._patchable(pages, is_copy, message, payload, overlap)
+        is_usable &= _HAS_FRAME.take(states)
+        usable, refused = pages[is_usable], NO_PAGES
+        if len(usable) < len(pages):
+            has_left = is_copy & (states == _INVALID) & ~self._in_copyset[pages]  # its DROP is in flight
+            runs, refused = runs_of(usable), pages[~(is_usable | has_left)]
+        if len(usable):
+            self._apply(partner, usable, runs, payload)
+        answer(region, message, len(pages), refused)
+
+    def _patchable(
+        self,
+        pages: Pages,
+        is_copy: npt.NDArray[np.bool_],
+        message: Message,
+        payload: object,
+        overlap: Overlap,
+    ) -> npt.NDArray[np.bool_]:
+        """Return `is_copy` without the pinned pages, and those with a crossing diff (ordering rule 83)."""
+        if self.region.pins:
+            is_copy = is_copy & ~self.region.pinned(pages)
+        for crossed in filter(len, self._writer.flushes.crossed(message, payload, overlap)):
+            is_copy = is_copy & ~np.isin(pages, crossed, assume_unique=True)
+        return is_copy
+
+    def _apply(self, partner: int, pages: Pages, runs: Runs, payload: object) -> None:
+        region = self.region
+        region.effects.append(Apply(region.number, runs, payload))
+        region.sources[pages] = partner + 1  # ordering rule 82
+        region.table.versions.each(pages)
+        region.sharing.note_others(pages)
+        self._writer.carrier.sole.streaks[pages] = 0
+        self._writer.updates.add_credit(partner, len(pages))
+
+
+def answer(region: ReleaseBase, message: Message, pages: int, refused: Pages) -> None:
+    """Refuse some of the `pages` of a partner's message, and then acknowledge the others."""
+    request, partner = message.request, message.node
+    if len(refused):
+        for home, page, count in equal_runs(refused, region.placement.directories(refused)):
+            region.send(partner, Message(_REFUSED, region.number, page, count, request, partner, 0, home))
+    if accepted := pages - len(refused):
+        done = Message(_DIFFED, region.number, message.page, message.count, request, partner, 0, accepted)
+        region.send(partner, done)

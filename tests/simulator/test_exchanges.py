@@ -1,0 +1,23 @@
+"""Memory stays correct and every node makes progress while partners exchange diffs and swap homes."""
+
+from unittest import mock
+
+import pytest
+
+from dsm.coherence.release.flushes import Flushes
+from dsm.coherence.release.privatizer import Privatizer
+from helpers.matrix import repeats
+from simulator import report, run_seed
+
+
+def _spy(owner, name):
+    return mock.patch.object(owner, name, autospec=True, side_effect=getattr(owner, name))
+
+
+@pytest.mark.parametrize("faults", ["none", "all"])
+def test_all_programs_end_despite_refusals_and_moving_homes(faults):
+    with _spy(Flushes, "_end_exchange") as refused, _spy(Privatizer, "accepted") as privatized:
+        for seed in range(max(12, repeats(40))):
+            outcome = run_seed(seed, model="exchanges", faults=faults)
+            assert outcome.ok, report(outcome)
+    assert refused.called and privatized.called
