@@ -14,7 +14,7 @@ the same run.
 `locks`       a lock handed between nodes; a lock within a node, against multiprocessing
 `files`       system calls on shared memory
 `release`     release consistency: false sharing, releases of many pages, filling a remote array
-`kernels`     nine patterns of sharing as whole programs, against MPI
+`kernels`     ten patterns of sharing as whole programs, against MPI
 `columns`     workers that write their own columns of one matrix, two nodes against one
 `turns`       workers that update the same pages at the same time, two nodes against one
 `replicas`    releases and Jacobi's method with one backup, against none
@@ -51,7 +51,18 @@ from pathlib import Path
 
 __all__ = ["add_arguments", "run"]
 
-_KERNELS = ["stencil", "cg", "pagerank", "gradient", "pipeline", "transpose", "buckets", "tasks", "embedding"]
+_KERNELS = [
+    "stencil",
+    "cg",
+    "pagerank",
+    "gradient",
+    "pipeline",
+    "transpose",
+    "buckets",
+    "tasks",
+    "embedding",
+    "lu",
+]
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {
     **dict.fromkeys(("hit", "scan", "contended", "barrier", "atomic", "metadata"), "basic"),

@@ -1,4 +1,4 @@
-"""The group `kernels`: nine common patterns of sharing, each written with dsm and with mpi4py.
+"""The group `kernels`: ten common patterns of sharing, each written with dsm and with mpi4py.
 
 ===========  ==========================================================================================
 `trial`      one run of a program in one process: its size, its steps and its clock

@@ -438,6 +438,51 @@ def _embedding_numpy(trial: Trial) -> Any:
     return table[:, -1]
 
 
+# -- lu: Gaussian elimination of a `size` x `size` matrix whose rows are assigned round-robin --------------
+
+
+def _dominant_matrix(size: int) -> Any:
+    return _noise(0, size, size) + size * np.eye(size)
+
+
+def _eliminate(own: Any, pivot: Any, step: int, rank: int, ranks: int) -> None:
+    """Subtract the pivot row from those of a rank's rows that lie below it."""
+    rows = own[(step - rank) // ranks + 1 :, step:]
+    rows -= np.outer(rows[:, 0] / pivot[0], pivot)
+
+
+def _lu(trial: Trial, shared: Shared) -> Any:
+    matrix = shared.array("matrix", (trial.size, trial.size))
+    own = matrix[trial.rank :: trial.ranks]
+    own[:] = _dominant_matrix(trial.size)[trial.rank :: trial.ranks]
+    with trial.timed():
+        for step in trial.each_step():
+            _eliminate(own, matrix[step, step:], step, trial.rank, trial.ranks)
+            trial.barrier()
+    return matrix
+
+
+def _lu_mpi(trial: Trial, world: Any) -> Any:
+    matrix = _dominant_matrix(trial.size)
+    own = matrix[trial.rank :: trial.ranks].copy()
+    with trial.timed():
+        for step in trial.each_step():
+            row, owner = divmod(step, trial.ranks)
+            pivot = own[row, step:].copy() if owner == trial.rank else np.empty(trial.size - step)
+            world.Bcast(pivot, owner)
+            _eliminate(own, pivot, step, trial.rank, trial.ranks)
+    for rank, rows in enumerate(world.gather(own) or ()):
+        matrix[rank :: trial.ranks] = rows
+    return matrix
+
+
+def _lu_numpy(trial: Trial) -> Any:
+    matrix = _dominant_matrix(trial.size)
+    for step in trial.each_step():
+        _eliminate(matrix, matrix[step, step:], step, 0, 1)
+    return matrix
+
+
 class Kernel(NamedTuple):
     """The versions of a kernel, its default size and number of steps, and its goals."""
 
@@ -460,4 +505,5 @@ KERNELS = {
     "buckets": Kernel(_buckets, _buckets_mpi, _buckets_numpy, 8_000_000, 1, (1.5, 1.5)),
     "tasks": Kernel(_tasks, _tasks_mpi, _tasks_numpy, 100, 3000, (1.5, 2.0)),
     "embedding": Kernel(_embedding, _embedding_mpi, _embedding_numpy, 500_000, 40, (3.0, 3.0)),
+    "lu": Kernel(_lu, _lu_mpi, _lu_numpy, 900, 899, (20.0, 4.0)),
 }
