@@ -51,7 +51,7 @@ _Static_assert(sizeof(struct run) == 4, "the format of a payload");
 
 static uint64_t padded(uint64_t length) { return (length + 7) & ~UINT64_C(7); }
 
-static struct dsm_line *lines_of(const uint8_t *body) { return (struct dsm_line *)(uintptr_t)(body + LINES_BYTES(0)); }
+static const struct dsm_line *lines_of(const uint8_t *body) { return (const void *)(body + LINES_BYTES(0)); }
 
 static uint64_t present_in(const uint8_t *body) {
   uint64_t present;
@@ -118,38 +118,40 @@ static uint8_t *write_runs(const uint64_t *changed, const uint8_t *snapshot, uin
   return out;
 }
 
-/* Replace the LINES in `body` with RUNS or a MASK, whichever is shorter, and return the new end. */
-static uint8_t *shorten(uint64_t present, uint8_t *body, enum encoding *encoding) {
-  _Alignas(64) uint8_t snapshot[DSM_BLOCK];
-  uint64_t changed[DSM_WORDS] = {0};
-  for (const struct dsm_line *line = lines_of(body); present; present &= present - 1, line++) {
-    changed[__builtin_ctzll(present)] = line->mask;
-    memcpy(snapshot + 64 * __builtin_ctzll(present), line->bytes, 64);
+/* Write the body of a LINES entry and return its end. */
+static uint8_t *write_lines(const struct dsm_changes *changes, uint8_t *body) {
+  memcpy(body, &changes->present, sizeof changes->present);
+  struct dsm_line *line = (void *)(body + LINES_BYTES(0));
+  for (uint64_t left = changes->present; left; left &= left - 1, line++) {
+    line->mask = changes->masks[__builtin_ctzll(left)];
+    memcpy(line->bytes, changes->snapshot + 64 * __builtin_ctzll(left), 64);
   }
-  uint32_t count = count_runs(changed);
-  *encoding = count <= MOST_RUNS ? RUNS : MASK;
-  if (*encoding == RUNS) return write_runs(changed, snapshot, count, body);
-  memcpy(body, changed, MASK_BYTES);
-  return dsm_gather(changed, snapshot, body + MASK_BYTES);
+  return (uint8_t *)line;
 }
 
 /* Write the entry of a block and return its size, 0 if nothing changed.  Prefetch block `next` meanwhile. */
 static uint64_t diff_block(uint64_t frames, uint64_t twins, int options, uint64_t block, uint64_t next, uint8_t *out) {
-  uint8_t *body = out + sizeof(struct entry), *end;
   uint64_t at = block << DSM_BLOCK_SHIFT, ahead = (next - block) << DSM_BLOCK_SHIFT;
-  struct dsm_taken taken = dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at),
-                                          options & DSM_DIFF_KEEP, ahead, lines_of(body));
-  if (!taken.present) return 0;
-  enum encoding encoding = LINES;
-  if (taken.bytes == DSM_BLOCK) {
+  struct dsm_changes changes;
+  dsm_take_lines((const uint8_t *)(frames + at), (uint8_t *)(twins + at), options & DSM_DIFF_KEEP, ahead, &changes);
+  if (!changes.present) return 0;
+  uint8_t *body = out + sizeof(struct entry), *end;
+  enum encoding encoding;
+  uint32_t count;
+  if (changes.bytes == DSM_BLOCK) {
     encoding = FULL;
-    for (uint32_t i = 0; i < DSM_WORDS; i++) memmove(body + 64 * i, lines_of(body)[i].bytes, 64);
+    memcpy(body, changes.snapshot, DSM_BLOCK);
     end = body + DSM_BLOCK;
-  } else if (options & DSM_DIFF_LINES && taken.bytes >= DENSE_BYTES * dsm_bits(taken.present)) {
-    memcpy(body, &taken.present, sizeof taken.present);
-    end = body + LINES_BYTES(dsm_bits(taken.present));
+  } else if (options & DSM_DIFF_LINES && changes.bytes >= DENSE_BYTES * dsm_bits(changes.present)) {
+    encoding = LINES;
+    end = write_lines(&changes, body);
+  } else if ((count = count_runs(changes.masks)) <= MOST_RUNS) {
+    encoding = RUNS;
+    end = write_runs(changes.masks, changes.snapshot, count, body);
   } else {
-    end = shorten(taken.present, body, &encoding);
+    encoding = MASK;
+    memcpy(body, changes.masks, MASK_BYTES);
+    end = dsm_gather(changes.masks, changes.snapshot, body + MASK_BYTES);
   }
   struct entry entry = {(uint32_t)block, (uint16_t)encoding, (uint16_t)(end - body)};
   memcpy(out, &entry, sizeof entry);

@@ -4,6 +4,9 @@
 
 #include <stdint.h>
 
+#define DSM_BLOCK_SHIFT 12
+#define DSM_BLOCK 4096u /* bytes compared and encoded together */
+
 /* `frames` and `twins` are the addresses of two maps for a region with `pages` pages of 1 << page_shift bytes.  Runs
  * are `count` rows (page, pages), ascending, with gaps.  `states` has one byte for each page, initially zero. */
 

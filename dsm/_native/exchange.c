@@ -13,10 +13,13 @@
 
 enum { DIFFED = 16, EXCHANGE = 31 }; /* dsm/coherence/messages.py */
 
-#define BLOCK_BYTES 4096
-#define MOST_RUNS (DSM_INLINE_BYTES / 16) /* in one payload; see dsm_patch_runs */
+#define PAYLOAD_RUNS (DSM_INLINE_BYTES / 16) /* at most; see dsm_patch_runs */
+
+_Static_assert(sizeof((struct dsm_exchanges *)0)->payloads == 32 * DSM_INLINE_BYTES, "one for each bit of in_flight");
 
 static uint32_t shift_of(const region_t *table) { return (uint32_t)__builtin_ctz(table->page_size); }
+
+static uint64_t longest_diff(const region_t *table) { return table->page_size / DSM_BLOCK * dsm_entry_max(); }
 
 static void log_change(struct dsm_carried_region *region, uint8_t *counts, uint64_t page) {
   if (!region->sent[page] && !region->received[page]) region->changed[region->changed_count++] = page;
@@ -28,6 +31,7 @@ static void log_change(struct dsm_carried_region *region, uint8_t *counts, uint6
 bool dsm_exchange_is_ready(const struct dsm_exchanges *all, uint64_t round) {
   for (const struct dsm_exchange_group *group = all->groups; group < all->groups + all->group_count; group++) {
     if (group->region->idle_rounds >= group->region->max_idle_rounds) return false;
+    if (longest_diff(group->region->table) > DSM_INLINE_BYTES) return false;
   }
   return !all->tree && (!all->review_period || round % all->review_period);
 }
@@ -52,7 +56,7 @@ static struct dsm_exchange compare_pages(struct dsm_exchanges *all, const struct
                                          uint8_t *payload) {
   struct dsm_carried_region *region = group->region;
   const region_t *table = region->table;
-  uint64_t most = table->page_size / BLOCK_BYTES * dsm_entry_max();
+  uint64_t most = longest_diff(table);
   struct dsm_exchange made = {.region = region, .partner = group->partner};
   while (all->next_index < group->count && made.length + most <= DSM_INLINE_BYTES) {
     uint64_t page = group->pages[all->next_index++], next = group->pages[MIN(all->next_index, group->count - 1)];
@@ -77,12 +81,12 @@ static void send_next(struct dsm_exchanges *all, struct dsm_path *path) {
     all->next_index = 0;
   }
   if (!made.length) return;
-  made.request = ++all->pages->last_request;
+  made.request = ++all->short_path->last_request;
   all->window[slot] = made;
   all->in_flight |= 1u << slot;
   const struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                                     .kind = EXCHANGE,
-                                    .node = (uint16_t)all->pages->node,
+                                    .node = (uint16_t)all->short_path->node,
                                     .length = made.length,
                                     .region = made.region->table->number,
                                     .count = (uint32_t)(made.end - made.first),
@@ -132,7 +136,7 @@ static bool are_usable(const region_t *table, uint32_t node, uint32_t partner, c
 /* Ordering rule 83.  The payload changes pages in [first, end). */
 static bool crosses_own(const struct dsm_exchanges *all, const struct dsm_carried_region *region, uint64_t first,
                         uint64_t end, const uint8_t *payload, uint32_t length) {
-  uint64_t runs[2 * MOST_RUNS];
+  uint64_t runs[2 * PAYLOAD_RUNS];
   for (uint32_t slots = all->in_flight; slots; slots &= slots - 1) {
     int slot = __builtin_ctz(slots);
     const struct dsm_exchange *own = &all->window[slot];
@@ -143,7 +147,7 @@ static bool crosses_own(const struct dsm_exchanges *all, const struct dsm_carrie
   return false;
 }
 
-/* Do the bookkeeping of Exchanges._apply, and return the number of pages. */
+/* Do the bookkeeping of Exchanges._apply, except for the credit for updates, and return the number of pages. */
 static uint64_t note_received(struct dsm_carried_region *region, uint32_t partner, const uint64_t *runs,
                               int64_t count) {
   uint64_t pages = 0;
@@ -160,13 +164,13 @@ static uint64_t note_received(struct dsm_carried_region *region, uint32_t partne
 static bool take_exchange(struct dsm_exchanges *all, struct dsm_path *path, uint32_t sender,
                           const struct dsm_header *header, const uint8_t *payload) {
   struct dsm_carried_region *region = find_carried(all, header->region);
-  if (!region || header->node != sender || !is_peer(all->pages, sender)) return false;
+  if (!region || header->node != sender || !is_peer(all->short_path, sender)) return false;
   if (header->flags || header->length > DSM_INLINE_BYTES) return false;
   const region_t *table = region->table;
-  uint64_t runs[2 * MOST_RUNS], first = header->page, end = first + header->count;
+  uint64_t runs[2 * PAYLOAD_RUNS], first = header->page, end = first + header->count;
   int64_t count = dsm_patch_runs(table->pages, shift_of(table), payload, header->length, runs);
   if (count <= 0 || first != runs[0] || end != runs[2 * count - 2] + runs[2 * count - 1]) return false;
-  if (!are_usable(table, all->pages->node, sender, runs, count)) return false;
+  if (!are_usable(table, all->short_path->node, sender, runs, count)) return false;
   if (crosses_own(all, region, first, end, payload, header->length)) return false;
 
   dsm_patch_both(table->frames, region->twins, region->twin_states, shift_of(table), payload, header->length);

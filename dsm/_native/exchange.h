@@ -43,7 +43,7 @@ struct dsm_exchange {
 /* Starts as zeros. */
 struct dsm_exchanges {
   /* Set by Python: */
-  struct dsm_short *pages;
+  struct dsm_short *short_path;
   uint32_t group_count;
   struct dsm_exchange_group *groups; /* those of one region are adjacent */
   uint64_t review_period;            /* Python runs the rounds whose numbers are multiples of this; 0: none */

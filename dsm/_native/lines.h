@@ -10,28 +10,31 @@ struct __attribute__((packed, may_alias)) dsm_line {
   uint8_t bytes[64];
 };
 
-struct dsm_taken {
+/* The changes of a block. */
+struct dsm_changes {
+  _Alignas(64) uint8_t snapshot[DSM_BLOCK]; /* valid only in the changed lines */
+  uint64_t masks[DSM_WORDS];
   uint64_t present; /* a bit for each changed line */
   uint32_t bytes;   /* the number of changed bytes */
 };
 
 typedef uint64_t dsm_take_t(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep);
 
-__attribute__((always_inline)) static inline struct dsm_taken dsm_take_lines_with(dsm_take_t *take,
-                                                                                  const uint8_t *frame, uint8_t *twin,
-                                                                                  bool keep, uintptr_t ahead,
-                                                                                  struct dsm_line *out) {
-  struct dsm_taken taken = {0, 0};
+__attribute__((always_inline)) static inline void dsm_take_lines_with(dsm_take_t *take, const uint8_t *frame,
+                                                                      uint8_t *twin, bool keep, uintptr_t ahead,
+                                                                      struct dsm_changes *out) {
+  uint64_t present = 0;
+  uint32_t bytes = 0;
   for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64, twin += 64) {
     __builtin_prefetch((const void *)((uintptr_t)frame + ahead), 0, 2);
     __builtin_prefetch((const void *)((uintptr_t)twin + ahead), 0, 2);
-    uint64_t mask = take(frame, twin, out->bytes, keep);
+    uint64_t mask = out->masks[i] = take(frame, twin, out->snapshot + 64 * i, keep);
     if (!mask) continue;
-    (out++)->mask = mask;
-    taken.present |= UINT64_C(1) << i;
-    taken.bytes += (uint32_t)__builtin_popcountll(mask);
+    present |= UINT64_C(1) << i;
+    bytes += (uint32_t)__builtin_popcountll(mask);
   }
-  return taken;
+  out->present = present;
+  out->bytes = bytes;
 }
 
 #ifdef DSM_X86
@@ -52,9 +55,9 @@ DSM_AVX2 static inline uint64_t dsm_take_avx2(const uint8_t *frame, uint8_t *twi
   return ~same;
 }
 
-DSM_AVX2 static struct dsm_taken dsm_take_lines_avx2(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
-                                                     struct dsm_line *out) {
-  return dsm_take_lines_with(dsm_take_avx2, frame, twin, keep, ahead, out);
+DSM_AVX2 static void dsm_take_lines_avx2(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
+                                         struct dsm_changes *out) {
+  dsm_take_lines_with(dsm_take_avx2, frame, twin, keep, ahead, out);
 }
 
 DSM_BYTE_MASKS static void dsm_store_lines_masked(uint64_t present, const struct dsm_line *line, uint8_t *frame) {
@@ -67,14 +70,16 @@ DSM_BYTE_MASKS static void dsm_store_lines_masked(uint64_t present, const struct
 }
 #endif
 
-/* Apply dsm_take to a block, and write its changed lines to `out`.  Prefetch the block that is `ahead` bytes further.
- */
-static inline struct dsm_taken dsm_take_lines(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
-                                              struct dsm_line *out) {
+/* Apply dsm_take to each line of a block.  Prefetch the block that is `ahead` bytes further. */
+static inline void dsm_take_lines(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
+                                  struct dsm_changes *out) {
 #ifdef DSM_X86
-  if (__builtin_cpu_supports("avx2")) return dsm_take_lines_avx2(frame, twin, keep, ahead, out);
+  if (__builtin_cpu_supports("avx2")) {
+    dsm_take_lines_avx2(frame, twin, keep, ahead, out);
+    return;
+  }
 #endif
-  return dsm_take_lines_with(dsm_take, frame, twin, keep, ahead, out);
+  dsm_take_lines_with(dsm_take, frame, twin, keep, ahead, out);
 }
 
 /* Store only the changed bytes of the lines in a block. */

@@ -5,8 +5,9 @@
  * returns to Python.  So a hook never overtakes an item that was left for Python.  Only `grant` runs while Python does.
  * Python must be able to handle every item, because any item may come after one that was left.
  *
- * The path for pages may have unfinished work when the wait returns.  Python adopts it before it does anything else
- * (shortpages.py).  The exception is *advice*: Python then only predicts accesses, and continues the same wait.
+ * The paths for pages and barriers may have unfinished work when the wait returns.  Python adopts it before it does
+ * anything else (shortpages.py, steady.py).  The exception is *advice*: Python then only predicts accesses, and
+ * continues the same wait.
  */
 #ifndef DSM_PATHS_H
 #define DSM_PATHS_H

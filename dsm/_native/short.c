@@ -126,8 +126,8 @@ static bool completes_batch(struct dsm_short *path, const region_t *region) {
   return true;
 }
 
-/* AccessPatterns.is_isolated. */
-static bool is_isolated(struct dsm_trail *trail, const region_t *region, uint64_t page) {
+/* AccessPatterns.note_vacated_fault.  Returns true if read-ahead should not see the fault. */
+static bool note_vacated_fault(struct dsm_trail *trail, const region_t *region, uint64_t page) {
   if (!region->vacated || !region->vacated[page]) return false;
   trail->vacated_faults = trail->vacated_at == trail->calls ? trail->vacated_faults + 1 : 1;
   trail->vacated_at = trail->calls;
@@ -150,7 +150,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   bool is_requested = !permits(state, write) && !is_missing(state, write);
   bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
   struct dsm_trail *trail = &path->trails[worker];
-  bool is_hidden = is_isolated(trail, region, page);
+  bool is_hidden = note_vacated_fault(trail, region, page);
   is_foreseen |= is_hidden;
   enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
   if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);

@@ -6,10 +6,9 @@
 #ifndef DSM_SIMD_H
 #define DSM_SIMD_H
 
+#include "diff.h"
 #include "os.h"
 
-#define DSM_BLOCK_SHIFT 12
-#define DSM_BLOCK 4096u            /* bytes compared and encoded together */
 #define DSM_WORDS (DSM_BLOCK / 64) /* 64-bit words in a block's mask */
 
 #if defined(__x86_64__) && !defined(DSM_PLAIN)
@@ -64,7 +63,7 @@ static inline uint64_t dsm_take(const uint8_t *frame, uint8_t *twin, uint8_t *sn
   }
   if (~same == 0) return 0;
 #pragma GCC unroll 4
-  for (int i = 0; i < 4; i++) _mm_storeu_si128((void *)(snapshot + 16 * i), now[i]);
+  for (int i = 0; i < 4; i++) ((__m128i *)(void *)snapshot)[i] = now[i];
   if (keep) {
 #pragma GCC unroll 4
     for (int i = 0; i < 4; i++) ((__m128i *)(void *)twin)[i] = now[i];

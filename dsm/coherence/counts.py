@@ -15,6 +15,8 @@ import numpy.typing as npt
 _FULL: Final = 255
 #: A `bytes.translate` table that adds 1 to each byte.
 _NEXT: Final = bytes((byte + 1) % 256 for byte in range(256))
+#: Maps a byte to the next one, but 255 to itself.
+INCREMENTED: Final = np.array([*range(1, 256), 255], np.uint8)
 #: Number of pages of a region whose counters can go beyond 255.
 MAX_HOT: Final = 1 << 13
 #: Counts are capped at this value so that they fit in 32 bits.

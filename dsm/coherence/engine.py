@@ -18,9 +18,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-import numpy as np
-import numpy.typing as npt
-
 from dsm.coherence.adaptive import AdaptiveRegion
 from dsm.coherence.base import EngineBase, RegionBase
 from dsm.coherence.bounded import BoundedRegion
@@ -335,8 +332,8 @@ class Engine(EngineBase):
             else:
                 region.writer.updates.receive(sender, message, *part, overlap)
 
-    def twins_arrived(self, message: Message, pages: Pages, is_equal: npt.NDArray[np.bool_]) -> None:
-        """Handle a PRIVATIZE.  `is_equal` marks the twins that match this node's twin, or else its frame."""
+    def twins_arrived(self, message: Message, pages: Pages, is_equal: Callable[[int], bool]) -> None:
+        """Handle a PRIVATIZE.  `is_equal` compares a page in it with this node's twin, or else its frame."""
         region = self.regions.get(message.region)
         if isinstance(region, ReleaseRegion):
             self._recent.append(message)

@@ -62,14 +62,14 @@ class Kind(IntEnum):
     LOST = 14
     #: W to H: the bytes of these pages that W has changed, as payload (`release`).  Answered by `DIFFED`.
     DIFF = 15
-    #: H to W: the bytes are stored at the home.
+    #: H or a partner to W: the bytes are stored.
     DIFFED = 16
     #: R to H: I no longer have a copy of these pages.
     DROP = 17
     #: Old H or arbiter to a requester: the home of these pages is node `value`.
     MOVED = 18
     #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
-    #: requested their home.
+    #: requested their home.  A partner also refuses pages in this way.
     REFUSED = 19
     #: New H to other nodes, without replicas: I am the home of these pages.
     REHOMED = 20
@@ -128,7 +128,7 @@ class Flag(IntFlag):
     HOME = 32
     #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
     PLANNED = 64
-    #: In a `DIFFED`: a hint that only the writer has copies of these pages.
+    #: In the answer to a carried `DIFF`: a hint that only the writer has copies of these pages.
     SOLE = 128
 
 

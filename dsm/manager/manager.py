@@ -251,7 +251,8 @@ class Manager:
         if self.paths.enabled:
             steady = SteadyRounds(self.pages, self.sync.barriers, meetings)
             self.loop.before_wait.append(steady.hand_over)
-            self.pages.short.on_taken_back = steady.take_back
+            self.pages.short.before_take_back = steady.take_back
+            self.pages.short.after_take_back = steady.resume
         self.pages.engine.interval = self.board.interval
         SwitchDriver(self.members, self._client, self.pages, call_later, self._review_fence)
         self.replicator.on_enabled.append(self.board.set_replicated)

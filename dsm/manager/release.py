@@ -23,6 +23,7 @@ from dsm.coherence.messages import (
     Twin,
 )
 from dsm.coherence.release.flushes import diff_header
+from dsm.errors import WireError
 from dsm.manager.frames import Frames
 from dsm.manager.pages import PageDriver
 from dsm.manager.twins import Twins
@@ -99,7 +100,10 @@ class ReleaseDriver:
             twins = self.twins_of(message.region)
             engine.twins_arrived(message, *twins.match(payload, message.page, message.count))
         else:
-            engine.update_arrived(sender, message, (frames.named(payload), payload), frames.overlap)
+            runs = frames.named(payload)
+            if runs.item(0) < message.page or runs.item(-2) + runs.item(-1) > message.page + message.count:
+                raise WireError(f"malformed diff: it has pages outside {message.page}+{message.count}")
+            engine.update_arrived(sender, message, (runs, payload), frames.overlap)
         self._pages.perform()
 
     # -- regions -----------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from dsm.manager.meetings import Meetings
 from dsm.manager.pages import PageDriver
 
 #: The diff of a page of this size fits into one of C's messages.
-_MAX_PAGE_BYTES = 32 * 1024
+_MAX_STEADY_PAGE_BYTES = 32 * 1024
 #: An adopted release costs more than one in Python.  After this many in a row, Python runs the next releases.
 _MAX_ADOPTIONS, _PAUSED_RELEASES = 3, 64
 
@@ -70,12 +70,14 @@ class SteadyRounds:
         self._fence = pages.engine.fence
         self._barriers = barriers
         self._native = lib.dsm_barriers_exchanges(meetings.path)
-        self._native.pages = pages.short.native
+        self._native.short_path = pages.short.native
         self._regions: dict[int, _CarriedRegion] = {}
         #: The carriers' lists of groups that C was last given, and the same groups as a C array.
         self._lists: list[list[Group]] = []
         self._groups: Any = ()
         self._is_on = False
+        #: The barrier whose release has just been adopted.
+        self._adopted: int | None = None
         self._adoptions = 0
         #: The value of `Fence.releases` at which a pause ends.
         self._paused_until = 0
@@ -105,7 +107,7 @@ class SteadyRounds:
         frames = self._pages.frames[number]
         if self._pages.gate or frames.on_disk or frames.sheddings or frames.failed:
             return False
-        return number in self._pages.short.regions and frames.page_size <= _MAX_PAGE_BYTES
+        return number in self._pages.short.regions and frames.page_size <= _MAX_STEADY_PAGE_BYTES
 
     def _set_groups(self, active: list[ReleaseRegion]) -> None:
         for region in active:
@@ -129,7 +131,7 @@ class SteadyRounds:
     # -- from C to the engine ----------------------------------------------------------------------------
 
     def take_back(self) -> None:
-        """Bring the engine up to date, after the short path for pages has done the same."""
+        """Bring the engine up to date.  Call `resume` once it has also adopted the work on pages."""
         if not self._is_on:
             return
         tree = self._native.tree
@@ -140,8 +142,14 @@ class SteadyRounds:
         if tree:
             self._adopt_release(tree.object)
 
+    def resume(self) -> None:
+        """Repeat an adopted release."""
+        barrier, self._adopted = self._adopted, None
+        if barrier is not None:
+            self._barriers.release(barrier)
+
     def _adopt_release(self, barrier: int) -> None:
-        """Wait for the answers to C's exchanges, and then release again (ordering rule 89)."""
+        """Let the engine wait for the answers to C's exchanges (ordering rule 89)."""
         native = self._native
         for slot, sent in enumerate(native.window):
             if native.in_flight >> slot & 1:
@@ -154,4 +162,4 @@ class SteadyRounds:
         if self._adoptions >= _MAX_ADOPTIONS:
             self._paused_until = self._fence.releases + _PAUSED_RELEASES
         self._fence.adopt_round()
-        self._barriers.release(barrier)
+        self._adopted = barrier

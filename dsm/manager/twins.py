@@ -13,6 +13,7 @@ import contextlib
 import mmap
 import weakref
 from collections import deque
+from collections.abc import Callable
 
 import numpy as np
 import numpy.typing as npt
@@ -186,8 +187,8 @@ class Twins:
             bytearray().join([pages_of(runs).data, *(self.settled(*run) for run in runs.tolist())])
         )
 
-    def match(self, payload: memoryview, first: int, count: int) -> tuple[Pages, npt.NDArray[np.bool_]]:
-        """Return the pages of a payload from `pack`, and whether each has the same `settled` contents here.
+    def match(self, payload: memoryview, first: int, count: int) -> tuple[Pages, Callable[[int], bool]]:
+        """Return the pages of a payload from `pack`, and a function that compares one with `settled`.
 
         Raises
         ------
@@ -205,8 +206,8 @@ class Twins:
             or (pages[1:] <= pages[:-1]).any()
         ):
             raise WireError(f"malformed twins of {self._which(first, count)}")
-        twins = (payload[at : at + size] for at in range(pages.nbytes, len(payload), size))
-        return pages, np.array([self.settled(page, 1) == next(twins) for page in pages.tolist()])
+        offsets = dict(zip(pages.tolist(), range(pages.nbytes, len(payload), size), strict=True))
+        return pages, lambda page: self.settled(page, 1) == payload[offsets[page] :][:size]
 
     def merge(self, page: int, data: bytes) -> None:
         """Replace the contents of pages, except for their unflushed writes.  Workers may have access."""

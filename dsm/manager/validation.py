@@ -33,7 +33,7 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
 )
 _HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER, _UPDATE = int(Kind.EVICT), int(Kind.KEEPER), int(Kind.UPDATE)
-_FROM_PARTNER = int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
+_PRIVATIZE = int(Kind.PRIVATIZE)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
@@ -43,8 +43,8 @@ _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
 #: Answers from a home under release consistency.
 _FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED))
-#: Messages about moved homes, in regions without and with replicas.
-_ABOUT_MOVES = (int(Kind.REHOMED),), (int(Kind.TITLE), int(Kind.TAKEN))
+#: Messages that only regions without replicas use, and only those with replicas.  They name their sender.
+_BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.TITLE), int(Kind.TAKEN))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
@@ -68,9 +68,7 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
-    if kind in (_DIFF, _DROP) or kind in _ABOUT_MOVES[region.replica is not None]:
-        return None if node == sender else f"node {sender} sent it on behalf of node {node}"
-    if kind in _FROM_PARTNER and not region.replica:
+    if kind in (_DIFF, _DROP) or kind in _BY_REPLICATION[region.replica is not None]:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind == _UPDATE and not region.replica:
         return "it returns this node's own diff" if node == region.node else None
@@ -81,7 +79,9 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names node {message.value - 1} as the home of page {page}"
         if kind in (_MOVED, _REFUSED) and message.value >= MAX_NODES:
             return f"it names node {message.value} as the home of page {page}"
-        if kind in (_DIFFED, _REFUSED) or (kind == _MOVED and message.value == region.node):
+        if kind in (_DIFFED, _REFUSED):
+            return _answer_of_partner(region, message, sender)
+        if kind == _MOVED and message.value == region.node:
             return None
         return _answer_to_request(region, message)
     if kind == _HOLDERS:
@@ -89,6 +89,18 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names impossible holders of pages {page}+{count}"
         return _answer_to_request(region, message)
     return "the region's consistency model does not use such messages"
+
+
+def _answer_of_partner(region: ReleaseRegion, message: Message, sender: int) -> str | None:
+    """Check a DIFFED or REFUSED if it answers an EXCHANGE or PRIVATIZE."""
+    flush = region.writer.flushes.get(message.request)
+    if flush is None or flush.kind == _DIFF:
+        return None
+    if sender != flush.home:
+        return f"node {sender} answered a message to node {flush.home}"
+    pages = message.value if message.kind == _DIFFED else message.count
+    fewest = flush.left if message.kind == _DIFFED and flush.kind == _PRIVATIZE else 1
+    return None if fewest <= pages <= flush.left else f"it answers {pages} pages, but {flush.left} are open"
 
 
 def _sequential(region: SequentialRegion, message: Message, sender: int) -> str | None:

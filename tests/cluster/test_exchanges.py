@@ -10,6 +10,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
+from helpers.waiting import wait_until
 
 #: Each row has about four pages to itself, and shares one with the next row.
 SHAPE = (60, 2500)
@@ -127,6 +128,25 @@ def test_adopted_exchanges_lose_nothing(cluster, races):
     assert first == second
 
 
+def _kill_during_exchange(node, partner):
+    """Stop the partner's manager, and kill it once the engine has adopted C's unanswered exchanges."""
+
+    def kill():
+        try:
+            wait_until(lambda: node.statistics().message_bytes_out > before + 50_000)
+        finally:
+            os.kill(partner, signal.SIGKILL)
+
+    os.kill(partner, signal.SIGSTOP)
+    before = node.statistics().message_bytes_out
+    with ThreadPoolExecutor() as pool:
+        killed = pool.submit(kill)
+        try:
+            _add_to_rows(node, "death", 1)
+        finally:
+            killed.result()
+
+
 def _write_own_page(node):
     node.array("after", 1, consistency="release", home=0)[0] = 1
     node.release()
@@ -136,8 +156,7 @@ def _write_own_page(node):
 def test_the_death_of_a_partner_ends_the_release():
     with Cluster(nodes=2) as cluster:
         cluster.all(_add_to_rows, "death", WARM_UP)
-        waiting = cluster.workers[0].start(_add_to_rows, "death", 1)
-        os.kill(cluster.managers[1].pid, signal.SIGKILL)
+        waiting = cluster.workers[0].start(_kill_during_exchange, cluster.managers[1].pid)
         with pytest.raises(dsm.DSMError):
             waiting.result()
         assert cluster.workers[0].call(_write_own_page) == (WARM_UP + 1) * int(STEP)

@@ -8,7 +8,7 @@
 The acquire completes only after all of these steps (ordering rule 4).
 
 If a notice names a page that this node has not used since its last invalidation, the node leaves the page's
-copyset.  The home can then make the page private again.
+copyset.  It does the same after vacating a page (`privatizer`).  The home can then make the page private.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class Acquirer:
             return runs
         pages = pages_of(below(runs, region.table.pages))
         region.sharing.note_others(pages)
+        self._writer.carrier.sole.note_others(pages)
         stale = self._writer.updates.unpatched(interval, pages)
         if len(stale) == len(pages):
             return runs

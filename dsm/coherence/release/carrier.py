@@ -25,7 +25,7 @@ from dsm.coherence.messages import (
 )
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.flushes import Flush, Flushes, diff_header
-from dsm.coherence.release.runs import NO_PAGES, NONE, Pages, pages_of, runs_of, union
+from dsm.coherence.release.runs import NO_PAGES, NONE, Pages, distinct, pages_of, runs_of, union
 from dsm.coherence.release.solewriters import SoleWriters
 from dsm.coherence.release.updates import Updates
 from dsm.coherence.states import State
@@ -33,7 +33,7 @@ from dsm.limits import MAX_DIFF_BYTES, MAX_UPDATED_COPIES
 
 _EXCLUSIVE = int(State.EXCLUSIVE)
 _DIFF, _EXCHANGE, _PRIVATIZE = int(Kind.DIFF), int(Kind.EXCHANGE), int(Kind.PRIVATIZE)
-#: A diff can be up to an eighth longer than its pages, and should fit into one message.
+#: A diff is less than a seventh longer than its pages, and should fit into one message.
 _FLUSH_BYTES = MAX_DIFF_BYTES // 8 * 7
 _NO_PARTNER = -1
 #: The number of copies that a home has reported for a page.
@@ -69,6 +69,7 @@ class Carrier:
         self._pages = NO_PAGES
         self._selected_under = b""
         self._selected_at = 0
+        self._may_exchange = True
         #: The same pages in groups; empty if they need a review.
         self.groups: list[Group] = []
         #: The carried pages for which the current round must issue write notices.
@@ -87,6 +88,12 @@ class Carrier:
     def request_review(self) -> None:
         """Select the pages again in the next round, because some may have lost their twins or homes."""
         self.groups = []
+
+    def allow_exchanges(self, is_allowed: bool) -> None:
+        """Choose whether the next rounds may use exchanges, or only updates."""
+        if is_allowed != self._may_exchange:
+            self._may_exchange = is_allowed
+            self.request_review()
 
     # -- a round -------------------------------------------------------------------------------------------
 
@@ -187,16 +194,18 @@ class Carrier:
         """Group pages by their receiver, and ask the partners for the pages that should become private."""
         homes = self.region.placement.directories(pages)
         partners = np.empty_like(homes)
-        for home in _distinct(homes):
+        for home in distinct(homes):
             is_there = homes == home
-            found = self._partners(home, pages[is_there])
+            found = self._partners(home, pages[is_there]) if self._may_exchange else None
             partners[is_there] = _NO_PARTNER if found is None else found
             if found is None:
                 self.groups += self._split(home, pages[is_there], _DIFF)
+            else:
+                self._flushes.distrust_other_homes(home, pages[is_there])
         is_exchanged = partners != _NO_PARTNER
         self.sole.streaks[pages[~is_exchanged]] = 0
         batch = self.sole.choose(pages)
-        for partner in _distinct(partners[is_exchanged]):
+        for partner in distinct(partners[is_exchanged]):
             self.groups += self._split(partner, pages[partners == partner], _EXCHANGE)
             if len(batch):
                 self._privatize(partner, batch[partners[pages.searchsorted(batch)] == partner])
@@ -210,15 +219,12 @@ class Carrier:
             header = diff_header(region.number, group.runs, number, region.node, kind=_PRIVATIZE)
             region.effects.append(SendTwins(partner, header, group.runs))
 
-    def _partners(self, home: int, pages: Pages) -> Pages | int | None:
+    def _partners(self, home: int, pages: Pages) -> npt.NDArray[np.int64] | None:
         """Return the only other holder of each of a home's pages, or None unless all have one."""
         region = self.region
         if home != region.node:
             is_sole = len(region.engine.nodes) == 2 or self._copies[pages].max() == _ONE_COPY
-            if not is_sole or home in region.engine.dead:
-                return None
-            self._flushes.distrust_other_homes(home, pages)
-            return home
+            return np.full_like(pages, home) if is_sole and home not in region.engine.dead else None
         copysets = region.table.copysets
         partners = np.full_like(pages, _NO_PARTNER)
         for _ in range(MAX_UPDATED_COPIES):
@@ -234,8 +240,3 @@ class Carrier:
         most = _FLUSH_BYTES // self.region.page_size
         parts = (pages[low : low + most] for low in range(0, len(pages), most))
         return [Group(receiver, part, runs_of(part), kind) for part in parts]
-
-
-def _distinct(nodes: Pages) -> list[int]:
-    found: list[int] = np.bincount(nodes).nonzero()[0].tolist()
-    return found

@@ -44,7 +44,7 @@ class Exchanges:
         is_usable &= _HAS_FRAME.take(states)
         usable, refused = pages[is_usable], NO_PAGES
         if len(usable) < len(pages):
-            has_left = is_copy & (states == _INVALID) & ~self._in_copyset[pages]  # its DROP is in flight
+            has_left = is_copy & (states == _INVALID) & ~self._in_copyset[pages]  # a notice would do nothing
             runs, refused = runs_of(usable), pages[~(is_usable | has_left)]
         if len(usable):
             self._apply(partner, usable, runs, payload)
@@ -71,7 +71,7 @@ class Exchanges:
         region.sources[pages] = partner + 1  # ordering rule 82
         region.table.versions.each(pages)
         region.sharing.note_others(pages)
-        self._writer.carrier.sole.streaks[pages] = 0
+        self._writer.carrier.sole.note_others(pages)
         self._writer.updates.add_credit(partner, len(pages))
 
 

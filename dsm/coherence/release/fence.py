@@ -131,7 +131,8 @@ class Fence:
         self._run()
 
     def adopt_round(self) -> None:
-        """Let the next release wait for the flushes of a round that C has begun.  The fence must be idle."""
+        """Let the next release wait for the flushes of a round that C has begun."""
+        assert self.is_idle
         self._current.append(Ticket(_INTERNAL, None))
 
     def acquire(self, ticket: int, time: Time, now: int) -> None:

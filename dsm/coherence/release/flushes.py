@@ -103,10 +103,10 @@ class Flushes(dict[int, Flush]):
             if runs.item(0) < update.page + update.count and update.page < runs.item(-2) + runs.item(-1)
         ]
 
-    @property
-    def awaits_partner(self) -> bool:
-        """True while an `EXCHANGE` or `PRIVATIZE` is unanswered."""
-        return any(flush.kind != _DIFF for flush in self.values())
+    def awaits_partner(self, page: int, count: int) -> bool:
+        """Return whether an unanswered `EXCHANGE` or `PRIVATIZE` has a page of this range."""
+        sent = (flush.pages for flush in self.values() if flush.kind != _DIFF)
+        return any(pages.searchsorted(page) < pages.searchsorted(page + count) for pages in sent)
 
     def unstored(self) -> list[Pages]:
         """Return the pages whose diffs are in flight, as arrays in any order."""
@@ -128,7 +128,7 @@ class Flushes(dict[int, Flush]):
             self._answered(message.request, message.value)
 
     def refused(self, message: Message) -> None:
-        """Record that the receiver of a diff is not the home of some pages."""
+        """Record that the receiver of a diff has not stored some pages."""
         flush = self.get(message.request)
         if flush is None:
             return

@@ -79,6 +79,11 @@ class Home:
         #: Token of a `Lower` -> pages (first, count) to which workers are losing write access.
         self.lowering: dict[int, tuple[int, int]] = {}
 
+    @property
+    def has_queued_moves(self) -> bool:
+        """True while a request for homes is waiting."""
+        return any(message.flags & _HOME for parts in self.queue.values() for message in parts)
+
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a home; `DIFF` comes through `Engine.diff_arrived`."""
         return {
@@ -134,7 +139,7 @@ class Home:
 
     def _serve(self, message: Message, page: int, count: int) -> None:
         """Serve pages whose home is this node, in runs of pages with the same state."""
-        if message.flags & _HOME and self.writer.flushes.awaits_partner:  # ordering rule 87
+        if message.flags & _HOME and self.writer.flushes.awaits_partner(page, count):  # ordering rule 87
             self._enqueue(message, page, count)
             return
         replica = self.region.replica

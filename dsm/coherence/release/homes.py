@@ -20,7 +20,7 @@ import numpy.typing as npt
 
 from dsm.coherence.messages import Runs
 from dsm.coherence.placement import Placement
-from dsm.coherence.release.runs import Pages, pages_of, runs_of
+from dsm.coherence.release.runs import Pages, distinct, pages_of, runs_of
 from dsm.limits import CLAIM_BYTES
 from dsm.types import RegionInfo
 
@@ -124,8 +124,7 @@ class Homes(Placement):
         first = int(homes[0]) if len(homes) else 0
         if not np.count_nonzero(homes != first):
             return [(first, runs)] if len(homes) else []
-        nodes = np.flatnonzero(np.bincount(homes))  # the first `np.unique` would import numpy.ma
-        return [(home, runs_of(pages[homes == home])) for home in nodes.tolist()]
+        return [(home, runs_of(pages[homes == home])) for home in distinct(homes)]
 
     def block(self, page: int) -> tuple[int, int]:
         """Return the block of pages (first, end) that is claimed together with `page`."""

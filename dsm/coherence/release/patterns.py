@@ -120,7 +120,7 @@ class AccessPatterns:
                 end = page + 1 + found
         self.unused[low + start if start >= 0 else page : end] = False
 
-    def is_isolated(self, page: int) -> bool:
+    def note_vacated_fault(self, page: int) -> bool:
         """Record a read fault; return True if read-ahead would probably fetch vacated pages in vain."""
         if not self.vacated[page]:
             return False

@@ -7,6 +7,8 @@ writer's `carrier` drops the twins.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 import numpy.typing as npt
 
@@ -19,7 +21,7 @@ from dsm.coherence.release.requester import ReleaseRequester
 from dsm.coherence.release.runs import Pages
 from dsm.coherence.states import State
 
-_SHARED, _EXCLUSIVE = int(State.SHARED), int(State.EXCLUSIVE)
+_SHARED = int(State.SHARED)
 
 
 class Privatizer:
@@ -35,13 +37,14 @@ class Privatizer:
         self._writer = evictor.writer
         self._twinned = np.asarray(self._writer.home_twins)
 
-    def receive(self, message: Message, pages: Pages, is_equal: npt.NDArray[np.bool_]) -> None:
-        """Hand over homes and drop copies.  `is_equal` marks the pages that match the sender's twins."""
+    def receive(self, message: Message, pages: Pages, is_equal: Callable[[int], bool]) -> None:
+        """Hand over homes and drop copies.  `is_equal` compares a page with the sender's twin."""
         region, writer = self.region, message.node
         is_idle = np.zeros(message.count, np.bool_)
         is_idle[self._evictor.idle(message.page, message.page + message.count) - message.page] = True
         is_idle = is_idle[pages - message.page]
-        given = pages[is_idle & is_equal & self._may_give(writer, pages)]
+        given = pages[is_idle & self._may_give(writer, pages)]
+        given = np.fromiter(filter(is_equal, given.tolist()), np.int64)
         region.placement.set_each(given, writer)
         region.table.copysets.words[given] = region.sources[given] = 0
         self._twinned[given] = False
@@ -52,7 +55,7 @@ class Privatizer:
         self._acquirer.vacate(pages[is_copy & is_idle])
 
     def _may_give(self, writer: int, pages: Pages) -> npt.NDArray[np.bool_]:
-        """Return whether each page is a master copy that could serve as a copy, and only `writer` shares."""
+        """Return whether each page is read-only or has a twin, and only `writer` has a copy."""
         is_tracked = (self.region.table.states[pages] == _SHARED) | self._twinned[pages]
         may_give: npt.NDArray[np.bool_] = is_tracked & self.region.has_sole_copy(writer, pages)
         return may_give

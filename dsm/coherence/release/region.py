@@ -121,6 +121,7 @@ class ReleaseRegion(ReleaseBase):
 
     def begin_round(self, interval: int) -> None:
         """Start closing the open interval (see `Writer.begin_round`)."""
+        self.writer.carrier.allow_exchanges(not self.home.has_queued_moves)  # ordering rule 87
         self.requester.rewind_pins(self.writer.begin_round(interval))
 
     def end_round(self) -> Runs:
@@ -180,7 +181,7 @@ class ReleaseRegion(ReleaseBase):
         self._advance_fence()
 
     def resume(self) -> None:
-        """Retry the operations that were waiting for a pin."""
+        """Retry the operations that were waiting for a pin or an exchange."""
         self.acquirer.unpinned()
         self.home.resume_all()
         self._advance_fence()

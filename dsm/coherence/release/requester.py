@@ -108,7 +108,7 @@ class ReleaseRequester(Requester):
                 self.ask_ahead(first, end - first, True)
         elif self._unpredicted:
             self._unpredicted -= 1
-        elif write or not patterns.is_isolated(page):
+        elif write or not patterns.note_vacated_fault(page):
             super().look_ahead(page, worker, write, is_requested)
 
     def ask(self, page: int, count: int, write: bool) -> None:
@@ -274,6 +274,7 @@ class ReleaseRequester(Requester):
             if message.flags & _FRESH:
                 region.effects.append(Fill(region.number, page, count))
             region.table.versions.run(page, count)
+            self._patterns.vacated[page : page + count] = False
             self.in_copyset[page : page + count] = not region.placement.is_mine(page)
             if write:
                 region.table.transition("install-exclusive", page, count)
@@ -369,12 +370,12 @@ class ReleaseRequester(Requester):
 
     @property
     def vacated(self) -> memoryview:
-        """One byte for each page; see `AccessPatterns.is_isolated`."""
+        """One byte for each page; see `AccessPatterns.note_vacated_fault`."""
         return self._patterns.vacated.data
 
     def note_copy(self, page: int) -> None:
         """Do the bookkeeping of `install`."""
-        self.in_copyset[page] = True
+        self.in_copyset[page], self._patterns.vacated[page] = True, False
         self.region.sources[page] = self.region.placement.home[page]
 
     def note_fault(self, page: int, worker: int, write: bool) -> None:

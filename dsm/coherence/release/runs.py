@@ -74,6 +74,12 @@ def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, i
     return list(zip(values[starts].tolist(), pages[starts].tolist(), counts.tolist(), strict=True))
 
 
+def distinct(nodes: npt.NDArray[np.int64]) -> list[int]:
+    """Return the different node numbers in an array.  The first `np.unique` would import numpy.ma."""
+    found: list[int] = np.bincount(nodes).nonzero()[0].tolist()
+    return found
+
+
 def common(runs: Runs, pages: Pages) -> Runs:
     """Return the part of `runs` that is also in `pages`."""
     return runs_of(np.intersect1d(pages_of(runs), pages, assume_unique=True))

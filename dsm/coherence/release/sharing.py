@@ -66,7 +66,7 @@ class WriteSharing:
         return self.round + RECENT_ROUNDS - self._last_own
 
     def catch_up(self, rounds: int, idle_rounds: int, own: Pages, others: Pages) -> None:
-        """Count rounds that have run in C.  All their changes count as recent, before the `idle_rounds`."""
+        """Count C's rounds, as if this node had made all its changes just before the last `idle_rounds`."""
         idle_rounds = min(idle_rounds, rounds)
         if len(own):
             self.begin_round(rounds - idle_rounds)

@@ -8,24 +8,24 @@ from __future__ import annotations
 
 import numpy as np
 
+from dsm.coherence.counts import INCREMENTED
 from dsm.coherence.release.runs import NO_PAGES, Pages
 from dsm.limits import SOLE_WRITER_RELEASES
 
 #: A partner keeps the pages that are busy at that moment.
 _MAX_ATTEMPTS = 3
-_INCREMENTED = np.array([*range(1, 256), 255], np.uint8)
 
 
 class SoleWriters:
     """The streaks of the exchanged pages in a region with `pages` pages."""
 
-    #: Each batch has a fixed cost, so the rounds between two batches double within these bounds.
+    #: Each batch has a fixed cost, so batches are at least half a `period` apart.  These are its bounds.
     min_period, max_period = 4, 64
     #: The streak that a page needs, unless it has changed in three quarters of all rounds so far.
     min_streak = 12
 
     def __init__(self, pages: int) -> None:
-        #: How often this node has changed each page since its partner last did.
+        #: How often this node has changed each page since another node last did.
         self.streaks = np.zeros(pages, np.uint8)
         #: The number of batches that each page has been in, and these batches.
         self._attempts = np.zeros(pages, np.uint8)
@@ -37,12 +37,16 @@ class SoleWriters:
 
     @property
     def period(self) -> int:
-        """The rounds between two batches.  It is a power of two, so that partners choose the same rounds."""
+        """The rounds between the reviews of steady pages.  As a power of two, it aligns those of partners."""
         return min(max(1 << self.age.bit_length() >> 1, self.min_period), self.max_period)
 
     def note_own(self, pages: Pages) -> None:
         """Record that this node has sent changes of these pages."""
-        self.streaks[pages] = _INCREMENTED.take(self.streaks[pages])
+        self.streaks[pages] = INCREMENTED.take(self.streaks[pages])
+
+    def note_others(self, pages: Pages) -> None:
+        """Record that other nodes have changed these pages."""
+        self.streaks[pages] = 0
 
     def note_private(self, pages: Pages) -> None:
         """Do not choose these pages again.  If the partner fetches one, it needs the page."""

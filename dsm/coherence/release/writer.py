@@ -26,6 +26,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
+from dsm.coherence.counts import INCREMENTED
 from dsm.coherence.messages import DiffPart, Level, LowerRuns, Message, Runs, SendDiff, Twin
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.carrier import Carrier
@@ -39,7 +40,6 @@ from dsm.limits import SOLE_WRITER_RELEASES
 _SHARED, _EXCLUSIVE, _DOWNGRADING = int(State.SHARED), int(State.EXCLUSIVE), int(State.DOWNGRADING)
 _READ_LEVEL = int(Level.READ)
 _DECREMENTED = np.array([0, *range(255)], np.uint8)
-_INCREMENTED = np.array([*range(1, 256), 255], np.uint8)
 #: Number of runs of written pages to collect before merging them.
 _MAX_RUNS = 4096
 #: Maximum number of rounds for which an unchanged page lingers.
@@ -372,7 +372,7 @@ class Writer:
             if flush.interval:
                 self.carrier.diffed(request, changed, pages, parts)
             else:
-                self.streaks[pages] = _INCREMENTED.take(self.streaks[pages])
+                self.streaks[pages] = INCREMENTED.take(self.streaks[pages])
                 (self._closing if flush.in_round else self._changed).append(changed)
                 self._idle[pages] = 0
         self.flushes.sent(request, pages, parts)
@@ -389,7 +389,7 @@ class Writer:
     # -- other nodes ---------------------------------------------------------------------------------------
 
     def refused(self, message: Message) -> None:
-        """Record that the receiver of a diff is not the home of some pages."""
+        """Record that the receiver of a diff has not stored some pages."""
         self.carrier.request_review()
         self.flushes.refused(message)
 

@@ -131,7 +131,7 @@ def refusal_unnoticed(end_exchange, flushes, flush):
 
 
 @mutant(87, breaks=Flushes.awaits_partner, timing=SlowPages, **EXCHANGING)
-def home_overtakes_exchange(awaits_partner, flushes):
+def home_overtakes_exchange(awaits_partner, flushes, page, count):
     """A home moves while its exchange is in flight."""
     return False
 
@@ -142,7 +142,7 @@ def home_overtakes_exchange(awaits_partner, flushes):
 @mutant(88, breaks=Privatizer.receive, **EXCHANGING)
 def stale_copy_becomes_home(receive, privatizer, message, pages, is_equal):
     """A home hands over a page without comparing it."""
-    receive(privatizer, message, pages, is_equal | True)
+    receive(privatizer, message, pages, lambda page: True)
 
 
 @mutant(88, breaks=Privatizer.accepted, **EXCHANGING)
@@ -155,5 +155,5 @@ def refused_home_taken(accepted, privatizer, flush):
 @mutant(breaks=Flushes.repeat, **EXCHANGING)
 def dead_partner_awaited(repeat, flushes, node=None):
     """A release keeps waiting for a partner that has died."""
-    if not flushes.awaits_partner:
+    if not flushes.awaits_partner(0, flushes._region.table.pages):
         repeat(flushes, node)

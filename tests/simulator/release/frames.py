@@ -364,4 +364,4 @@ class TwinningNode(SyncNode):
     def _match_twins(self, message: Message, contents: list[Byte]) -> None:
         home, pages = self.regions[message.region], touched_pages(contents)
         unequal = {page for page, at, byte in contents if home.twins.get(page, home.frames[page])[at] != byte}
-        self.engine.twins_arrived(message, np.array(pages), np.array([page not in unequal for page in pages]))
+        self.engine.twins_arrived(message, np.array(pages), lambda page: page not in unequal)
