@@ -172,6 +172,7 @@ static uint64_t on_pass(struct dsm_path *path) {
 }
 
 static bool on_idle(struct dsm_path *path, bool was_idle) {
+  (void)was_idle;
   return path->is_busy && dsm_exchange_can_send(exchanges_of(path));
 }
 

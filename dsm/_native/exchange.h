@@ -48,7 +48,7 @@ struct dsm_exchanges {
   struct dsm_exchange_group *groups; /* those of one region are adjacent */
   uint64_t review_period;            /* Python runs the rounds whose numbers are multiples of this; 0: none */
   /* The release in progress: */
-  struct dsm_tree *tree; /* whose threads are waiting for it; NULL if there is none */
+  struct dsm_tree *tree; /* whose threads are waiting for it; otherwise NULL */
   uint32_t next_group;
   uint64_t next_index;
   uint32_t in_flight; /* a bit for each element of `window` */

@@ -62,6 +62,8 @@ struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, cons
   return NULL;
 }
 
+void dsm_ask_home(struct dsm_short *path, region_t *region, uint64_t page) { ask(path, region, GET, page, 1, 0, 0); }
+
 /* ---- waiting threads ---- */
 
 void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_fault_wait *wait) {

@@ -134,6 +134,14 @@ static bool note_vacated_fault(struct dsm_trail *trail, const region_t *region, 
   return trail->vacated_faults <= ISOLATED_FAULTS;
 }
 
+/* Neighbouring vacated pages with the same home usually belong to one row, so the reader will need the next one. */
+static void ask_for_neighbour(struct dsm_short *path, region_t *region, uint64_t page) {
+  uint64_t next = page + 1;
+  if (path->is_gated || !available(path, region->number, next, 1) || region->notes[next] & DSM_NOTE_BUSY) return;
+  if (!region->vacated[next] || region->states[next] != INVALID) return;
+  if (directory_of(region, next) == directory_of(region, page)) dsm_ask_home(path, region, next);
+}
+
 bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
                      uint64_t worker, uint64_t ip, uint64_t now) {
   set_time(path, now);
@@ -145,7 +153,8 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   uint8_t state = region->states[page];
   uint32_t directory = directory_of(region, page);
   if (region->notes[page] & DSM_NOTE_BUSY || !is_usable(path, directory)) return false;
-  if (region->homes && (write || region->grouped[page] || state != INVALID || directory == path->node)) return false;
+  bool is_fetchable = state == INVALID || (state == READING && region->homes && region->vacated[page]);
+  if (region->homes && (write || region->grouped[page] || !is_fetchable || directory == path->node)) return false;
 
   bool is_requested = !permits(state, write) && !is_missing(state, write);
   bool is_foreseen = is_contested(region, page, write) || (is_requested && region->notes[page] & DSM_NOTE_PLANNED);
@@ -166,6 +175,7 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
     }
   }
   dsm_await_page(path, region, &(struct dsm_fault_wait){number, page, write, waiter, worker, now});
+  if (is_hidden) ask_for_neighbour(path, region, page);
   dsm_drain(path);
   return true;
 }

@@ -69,7 +69,7 @@ class Kind(IntEnum):
     #: Old H or arbiter to a requester: the home of these pages is node `value`.
     MOVED = 18
     #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
-    #: requested their home.  A partner also refuses pages in this way.
+    #: requested their home.
     REFUSED = 19
     #: New H to other nodes, without replicas: I am the home of these pages.
     REHOMED = 20
@@ -95,11 +95,13 @@ class Kind(IntEnum):
     #: H to C: the payload of a carried `DIFF` from `node`, which may be H itself.  It has no answer.
     UPDATE = 30
     #: W to the only other holder of these pages, which is H or C: a carried diff.  Each page is answered by
-    #: `DIFFED`, and then needs no write notice, or by `REFUSED`.
+    #: `DIFFED`, and then needs no write notice, or by `REJECTED`.
     EXCHANGE = 31
     #: W to the same node: only I keep changing these pages, so give me their homes and drop your copies.  The
     #: payload has W's twins.  Answered like `EXCHANGE`.
     PRIVATIZE = 32
+    #: Partner to W: I refuse these pages of your `EXCHANGE` or `PRIVATIZE`.
+    REJECTED = 33
 
 
 #: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
@@ -153,7 +155,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: `DIFF` and `UPDATE`: the writer's interval if this is a carried diff, or else 0.
     #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
     #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
-    #: `EVICT`, `PROBE` and `KEEPER`: a bit mask that selects pages of the range, or 0 for all.
+    #: `EVICT`, `PROBE`, `KEEPER`, `DROP` and `REJECTED`: a bit mask of pages in the range, or 0 for all.
     value: int = 0
 
 

@@ -12,9 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from dsm.coherence.engine import AnyRegion
 from dsm.coherence.messages import NO_REGION, Flag, Kind, Message
 from dsm.coherence.release.region import ReleaseRegion
+from dsm.coherence.release.runs import masked_pages
 from dsm.coherence.sequential import SequentialRegion
 from dsm.coherence.transactions import CopyRemoval, CopySearch
 from dsm.errors import UsageError, WireError
@@ -33,7 +36,7 @@ _GRANT, _DIFF, _DIFFED, _DROP, _MOVED = (
 )
 _HOME, _REFUSED, _HOLDERS = int(Flag.HOME), int(Kind.REFUSED), int(Kind.HOLDERS)
 _EVICT, _KEEPER, _UPDATE = int(Kind.EVICT), int(Kind.KEEPER), int(Kind.UPDATE)
-_PRIVATIZE = int(Kind.PRIVATIZE)
+_PRIVATIZE, _REJECTED = int(Kind.PRIVATIZE), int(Kind.REJECTED)
 _ABOUT_EVICTION = frozenset((_EVICT, int(Kind.PROBE), _KEEPER))
 #: Requests to a directory node or home.
 _REQUESTS = frozenset(int(k) for k in (Kind.GET, Kind.AHEAD))
@@ -42,7 +45,7 @@ _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.
 #: Answers to a requester.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
 #: Answers from a home under release consistency.
-_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED))
+_FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED, _REJECTED))
 #: Messages that only regions without replicas use, and only those with replicas.  They name their sender.
 _BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.TITLE), int(Kind.TAKEN))
 
@@ -68,6 +71,8 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
         if region.placement.request_end(page) < page + count and count > region.placement.chunk_pages:
             return f"pages {page}+{count} span more than one block"
         return f"node {sender} forwarded this node's own request" if node == sender == region.node else None
+    if kind in (_DROP, _REJECTED) and (wrong := _mask(message)):
+        return wrong
     if kind in (_DIFF, _DROP) or kind in _BY_REPLICATION[region.replica is not None]:
         return None if node == sender else f"node {sender} sent it on behalf of node {node}"
     if kind == _UPDATE and not region.replica:
@@ -79,8 +84,8 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
             return f"it names node {message.value - 1} as the home of page {page}"
         if kind in (_MOVED, _REFUSED) and message.value >= MAX_NODES:
             return f"it names node {message.value} as the home of page {page}"
-        if kind in (_DIFFED, _REFUSED):
-            return _answer_of_partner(region, message, sender)
+        if kind in (_DIFFED, _REFUSED, _REJECTED):
+            return _answer_to_flush(region, message, sender)
         if kind == _MOVED and message.value == region.node:
             return None
         return _answer_to_request(region, message)
@@ -91,16 +96,29 @@ def _release(region: ReleaseRegion, message: Message, sender: int) -> str | None
     return "the region's consistency model does not use such messages"
 
 
-def _answer_of_partner(region: ReleaseRegion, message: Message, sender: int) -> str | None:
-    """Check a DIFFED or REFUSED if it answers an EXCHANGE or PRIVATIZE."""
+def _answer_to_flush(region: ReleaseRegion, message: Message, sender: int) -> str | None:
+    """Check that an EXCHANGE or PRIVATIZE is answered by its receiver, and only for its open pages."""
     flush = region.writer.flushes.get(message.request)
-    if flush is None or flush.kind == _DIFF:
+    if flush is None:
+        return None
+    if message.kind == (_REJECTED if flush.kind == _DIFF else _REFUSED):
+        return f"it cannot answer a message of kind {flush.kind}"
+    if flush.kind == _DIFF:
         return None
     if sender != flush.home:
         return f"node {sender} answered a message to node {flush.home}"
-    pages = message.value if message.kind == _DIFFED else message.count
-    fewest = flush.left if message.kind == _DIFFED and flush.kind == _PRIVATIZE else 1
+    if message.kind == _REJECTED:
+        were_sent = np.isin(masked_pages(message), flush.pages, assume_unique=True).all()
+        return None if were_sent else "it refuses pages that were not sent"
+    fewest, pages = flush.left if flush.kind == _PRIVATIZE else 1, message.value
     return None if fewest <= pages <= flush.left else f"it answers {pages} pages, but {flush.left} are open"
+
+
+def _mask(message: Message) -> str | None:
+    mask = message.value
+    if mask and not (mask & 1 and mask.bit_length() == message.count):
+        return f"mask {mask:#x} does not match pages {message.page}+{message.count}"
+    return None
 
 
 def _sequential(region: SequentialRegion, message: Message, sender: int) -> str | None:
@@ -134,9 +152,9 @@ def _restores(region: SequentialRegion, message: Message) -> bool:
 
 def _eviction(region: SequentialRegion, message: Message) -> str | None:
     """Check the mask of an EVICT, PROBE or KEEPER, and that a KEEPER answers a request."""
-    page, count, mask = message.page, message.count, message.value
-    if mask and not (mask & 1 and mask.bit_length() == count):
-        return f"mask {mask:#x} does not match pages {page}+{count}"
+    page, count = message.page, message.count
+    if wrong := _mask(message):
+        return wrong
     if message.node >= MAX_NODES:
         return f"it names node {message.node}"
     if message.kind == _KEEPER:

@@ -74,3 +74,15 @@ def test_a_round_that_a_death_starts_does_not_ask_the_dead_partner(home):
     home.engine.node_lost(1, 0)
     home.perform()
     assert home.engine.fence.is_idle
+
+
+@pytest.mark.parametrize(("first_home", "answer"), [(1, Kind.DIFFED), (2, Kind.REJECTED)])
+def test_a_page_in_flight_needs_a_notice_only_if_a_former_home_may_send_it(first_home, answer):
+    engine, options = Engine(0), RegionOptions(4096, consistency="release", home=first_home)
+    engine.add_region(RegionInfo(1, options, 0, (0, 1, 2)))
+    engine.prefetch(1, 0, 1, False, 1, 0)
+    if first_home != 1:
+        engine.message(Message(Kind.REHOMED, 1, 0, 1, 0, 1), 0)
+    engine.take()
+    engine.update_arrived(1, Message(Kind.EXCHANGE, 1, 0, 1, 7, 1), (np.array([[0, 1]]), b""), None)
+    assert [effect.message.kind for effect in engine.take()] == [answer]

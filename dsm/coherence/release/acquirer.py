@@ -20,7 +20,17 @@ from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.intervals import Interval
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.release.runs import NONE, Pages, below, gaps_of, merged, pages_of, runs_of
+from dsm.coherence.release.runs import (
+    NONE,
+    Pages,
+    below,
+    distinct,
+    gaps_of,
+    masked_ranges,
+    merged,
+    pages_of,
+    runs_of,
+)
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import HOLDING, State
 
@@ -239,8 +249,8 @@ class Acquirer:
     def _leave_copysets(self, pages: Pages) -> None:
         region = self.region
         self._requester.in_copyset[pages] = False
-        for page, count in runs_of(pages).tolist():
-            for first, number in region.placement.requests(page, count):
-                home = region.placement.directory(first)
-                if home not in (region.node, *region.engine.dead):
-                    region.send(home, Message(_DROP, region.number, first, number, 0, region.node))
+        homes = region.placement.directories(pages)
+        for home in distinct(homes):
+            if home not in (region.node, *region.engine.dead):
+                for page, count, mask in masked_ranges(pages[homes == home]):
+                    region.send(home, Message(_DROP, region.number, page, count, 0, region.node, 0, mask))

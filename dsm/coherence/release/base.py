@@ -40,7 +40,7 @@ class ReleaseBase(RegionBase):
         return np.isin(self.placement.directories(pages), list(self.engine.dead))
 
     def has_sole_copy(self, node: int, pages: Pages) -> npt.NDArray[np.bool_]:
-        """Return for each page whether its home is here, and `node` is alone in its copyset."""
+        """Return for each page whether this node is its home, and `node` is alone in its copyset."""
         return self.table.copysets.is_only(pages, node) & self.placement.mine(pages)
 
     def pinned(self, pages: Pages, write: bool = False) -> npt.NDArray[np.bool_]:

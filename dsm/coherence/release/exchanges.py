@@ -14,38 +14,37 @@ import numpy.typing as npt
 from dsm.coherence.messages import Apply, Kind, Message, Runs
 from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.flushes import Overlap
-from dsm.coherence.release.runs import NO_PAGES, Pages, equal_runs, pages_of, runs_of
+from dsm.coherence.release.requester import ReleaseRequester
+from dsm.coherence.release.runs import NO_PAGES, Pages, masked_ranges, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
-from dsm.coherence.states import State
+from dsm.coherence.states import PENDING, State
 
-_DIFFED, _REFUSED = int(Kind.DIFFED), int(Kind.REFUSED)
-_INVALID = int(State.INVALID)
-_HAS_FRAME = np.isin(list(State), (State.SHARED, State.EXCLUSIVE, State.DOWNGRADING, State.INVALIDATING))
+_DIFFED, _REJECTED = int(Kind.DIFFED), int(Kind.REJECTED)
+_HAS_FRAME = np.array([state not in (State.INVALID, *PENDING) for state in State])
 
 
 class Exchanges:
-    """Receives the exchanges of one region.  `in_copyset` marks the pages whose home may list this node."""
+    """Receives the exchanges of one region."""
 
-    __slots__ = ("_in_copyset", "_writer", "region")
+    __slots__ = ("_requester", "_writer", "region")
 
-    def __init__(self, writer: Writer, in_copyset: npt.NDArray[np.bool_]) -> None:
+    def __init__(self, writer: Writer, requester: ReleaseRequester) -> None:
         self.region = writer.region
         self._writer = writer
-        self._in_copyset = in_copyset
+        self._requester = requester
 
     def receive(self, message: Message, runs: Runs, payload: object, overlap: Overlap) -> None:
         """Apply a partner's changes as far as that is safe, and answer for each page."""
         region, partner = self.region, message.node
         pages = pages_of(runs)
-        states = region.table.states[pages]
         is_copy = region.placement.directories(pages) == partner
         is_usable = region.has_sole_copy(partner, pages)  # ordering rule 86
         is_usable |= self._patchable(pages, is_copy, message, payload, overlap)
-        is_usable &= _HAS_FRAME.take(states)
+        is_usable &= _HAS_FRAME.take(region.table.states[pages])
         usable, refused = pages[is_usable], NO_PAGES
         if len(usable) < len(pages):
-            has_left = is_copy & (states == _INVALID) & ~self._in_copyset[pages]  # a notice would do nothing
-            runs, refused = runs_of(usable), pages[~(is_usable | has_left)]
+            is_accepted = is_usable | (is_copy & self._requester.needs_no_notice(pages))
+            runs, refused = runs_of(usable), pages[~is_accepted]
         if len(usable):
             self._apply(partner, usable, runs, payload)
         answer(region, message, len(pages), refused)
@@ -78,9 +77,8 @@ class Exchanges:
 def answer(region: ReleaseBase, message: Message, pages: int, refused: Pages) -> None:
     """Refuse some of the `pages` of a partner's message, and then acknowledge the others."""
     request, partner = message.request, message.node
-    if len(refused):
-        for home, page, count in equal_runs(refused, region.placement.directories(refused)):
-            region.send(partner, Message(_REFUSED, region.number, page, count, request, partner, 0, home))
+    for page, count, mask in masked_ranges(refused):
+        region.send(partner, Message(_REJECTED, region.number, page, count, request, partner, 0, mask))
     if accepted := pages - len(refused):
         done = Message(_DIFFED, region.number, message.page, message.count, request, partner, 0, accepted)
         region.send(partner, done)

@@ -14,7 +14,7 @@ import numpy as np
 
 from dsm.coherence.messages import DiffPart, Flag, Kind, Message, Runs, SendPayload
 from dsm.coherence.release.base import ReleaseBase
-from dsm.coherence.release.runs import Pages, common, count_of, pages_of, runs_of
+from dsm.coherence.release.runs import Pages, common, count_of, masked_pages, pages_of, runs_of
 
 #: Returns the pages in which two payloads change the same byte.
 Overlap: TypeAlias = Callable[[object, object], Runs]
@@ -128,7 +128,7 @@ class Flushes(dict[int, Flush]):
             self._answered(message.request, message.value)
 
     def refused(self, message: Message) -> None:
-        """Record that the receiver of a diff has not stored some pages."""
+        """Record that the receiver of a diff is not the home of some pages."""
         flush = self.get(message.request)
         if flush is None:
             return
@@ -136,9 +136,15 @@ class Flushes(dict[int, Flush]):
         refuser = 0 if message.flags & _HOME else 1 << flush.home
         for page in flush.pages[low:high].tolist():
             flush.detours[page] = message.value
-            if flush.kind == _DIFF:
-                flush.refusers[page] = flush.refusers.get(page, 0) | refuser
+            flush.refusers[page] = flush.refusers.get(page, 0) | refuser
         self._answered(message.request, message.count)
+
+    def rejected(self, message: Message) -> None:
+        """Record that a partner has refused some pages."""
+        if flush := self.get(message.request):
+            pages = masked_pages(message).tolist()
+            flush.detours |= dict.fromkeys(pages, flush.home)
+            self._answered(message.request, len(pages))
 
     def _answered(self, number: int, pages: int) -> None:
         flush = self[number]

@@ -39,7 +39,7 @@ from dsm.coherence.release.base import ReleaseBase
 from dsm.coherence.release.homes import Phase
 from dsm.coherence.release.patterns import AccessPatterns
 from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.release.runs import NONE, Pages, count_of, pages_of, runs_of
+from dsm.coherence.release.runs import NONE, Pages, count_of, masked_pages, pages_of, runs_of
 from dsm.coherence.release.writer import Writer
 from dsm.coherence.states import PENDING, State
 
@@ -298,11 +298,7 @@ class Home:
     def drop(self, message: Message) -> None:
         """Remove a node from copysets.  A former home can safely ignore the message."""
         table = self.region.table
-        if message.count == 1:  # several times faster
-            if self.region.placement.is_mine(message.page):
-                table.copysets.assign(message.page, 1, table.copysets.of(message.page) & ~(1 << message.node))
-            return
-        pages = np.arange(message.page, message.page + message.count)
+        pages = masked_pages(message)
         pages = pages[self.region.placement.mine(pages)]
         table.copysets.remove(pages, 1 << message.node)
 

@@ -135,7 +135,7 @@ class AccessPatterns:
         region = self.region
         again = pages[(region.table.states[pages] == _INVALID) & ~self.unused[pages]]
         if len(gaps := gaps_of(again, self.gap)):
-            gaps = gaps[~region.placement.mine(gaps)]
+            gaps = gaps[~(region.placement.mine(gaps) | self.vacated[gaps])]
             again = merged(again, gaps[region.table.states[gaps] == _INVALID])
         again = again[: self._max_refetch]
         self.unused[pages] = False

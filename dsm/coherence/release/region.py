@@ -38,7 +38,10 @@ from dsm.types import RegionInfo
 _DIFF, _PRIVATIZE, _SOLE = int(Kind.DIFF), int(Kind.PRIVATIZE), int(Flag.SOLE)
 _KNOWN_FLAGS = int(Flag.WRITE | Flag.FRESH | Flag.HOME | Flag.SOLE)
 #: Kinds of messages that may cover any number of pages.
-_UNLIMITED = frozenset(map(int, (Kind.DIFFED, Kind.MOVED, Kind.REFUSED, Kind.REHOMED))) | DIFF_KINDS
+_UNLIMITED = (
+    frozenset(map(int, (Kind.DIFFED, Kind.DROP, Kind.MOVED, Kind.REFUSED, Kind.REJECTED, Kind.REHOMED)))
+    | DIFF_KINDS
+)
 #: Answers of the single-writer protocol that can arrive after the switch, because their request was void.
 _LATE = frozenset(map(int, (Kind.DATA, Kind.DECLINE, Kind.VOID)))
 
@@ -96,7 +99,7 @@ class ReleaseRegion(ReleaseBase):
         self.acquirer = Acquirer(self, self.requester, self.writer, patterns)
         self._evictor = ReleaseEvictor(self.home, self.acquirer)
         self._evictions = evictions
-        self.exchanges = Exchanges(self.writer, self.requester.in_copyset)
+        self.exchanges = Exchanges(self.writer, self.requester)
         self.privatizer = Privatizer(self.requester, self.acquirer, self._evictor)
         self._page_size = info.options.page_size
         #: True while a round must not start another batch.
@@ -106,6 +109,7 @@ class ReleaseRegion(ReleaseBase):
         self.handlers = self.requester.handlers() | self.home.handlers()
         self.handlers[Kind.DIFFED] = self._acknowledged
         self.handlers[Kind.REFUSED] = self.writer.refused
+        self.handlers[Kind.REJECTED] = self.writer.rejected
         if self.replica:
             self.placement.reset(engine.leader, engine.dead, engine.is_lost)
             self.placement.on_claimed = self.replica.claim

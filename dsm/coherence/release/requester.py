@@ -16,6 +16,7 @@ import itertools
 from collections.abc import Callable
 
 import numpy as np
+import numpy.typing as npt
 
 from dsm.coherence.base import Handlers
 from dsm.coherence.copysets import MESSAGE_MASK
@@ -36,6 +37,7 @@ _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
 #: Upper bound for the faults in an untouched block, including those that wait for its arbiter.
 _FAULTS_PER_BLOCK = 4
 _FETCHING = (int(State.READING), int(State.WRITING), int(State.AHEAD))
+_IS_FETCHING = np.array([state in _FETCHING for state in State])
 _READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
 
 
@@ -384,6 +386,14 @@ class ReleaseRequester(Requester):
         super().note_fault(page, worker, write)
 
     # -- data that is no longer wanted ---------------------------------------------------------------------
+
+    def needs_no_notice(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        """Return whether each page can do without a change that its home has just sent (ordering rule 86)."""
+        states = self.region.table.states[pages]
+        needs_none: npt.NDArray[np.bool_] = (states == _INVALID) & ~self.in_copyset[pages]
+        if not self._forwarded_by:  # otherwise, an answer may come from a former home
+            needs_none |= _IS_FETCHING.take(states)
+        return needs_none
 
     def void_pages(self, pages: Pages) -> None:
         """Mark pages (ascending; all READING, WRITING or AHEAD) as void, so their data is not installed."""

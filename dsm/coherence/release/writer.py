@@ -389,9 +389,14 @@ class Writer:
     # -- other nodes ---------------------------------------------------------------------------------------
 
     def refused(self, message: Message) -> None:
-        """Record that the receiver of a diff has not stored some pages."""
+        """Record that the receiver of a diff is not the home of some pages."""
         self.carrier.request_review()
         self.flushes.refused(message)
+
+    def rejected(self, message: Message) -> None:
+        """Record that a partner has refused some pages."""
+        self.carrier.request_review()
+        self.flushes.rejected(message)
 
     def home_moved(self, page: int, count: int) -> None:
         """Keep write notices in the open interval for written pages whose home is moving to another node."""

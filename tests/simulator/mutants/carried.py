@@ -10,7 +10,7 @@ from dsm.coherence.release.privatizer import Privatizer
 from dsm.coherence.release.runs import NO_PAGES, pages_of, union
 from dsm.coherence.release.updates import Updates
 from dsm.coherence.release.writer import Writer
-from simulator.mutants.release import Crowded, Locking, mutant
+from simulator.mutants.release import Crowded, HomeCrashes, Locking, mutant
 from simulator.release.cluster import OnePage, ReleaseShape
 from simulator.release.exchanges import EXCHANGING
 from simulator.release.program import ReleaseStyle
@@ -152,7 +152,7 @@ def refused_home_taken(accepted, privatizer, flush):
     accepted(privatizer, flush)
 
 
-@mutant(breaks=Flushes.repeat, **EXCHANGING)
+@mutant(breaks=Flushes.repeat, faults=HomeCrashes, timing=SlowPages, **EXCHANGING)
 def dead_partner_awaited(repeat, flushes, node=None):
     """A release keeps waiting for a partner that has died."""
     if not flushes.awaits_partner(0, flushes._region.table.pages):
