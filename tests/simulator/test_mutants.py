@@ -22,7 +22,7 @@ KNOWN_SEEDS = {
     ("sequential", "copy-overlooked"): 14,
     ("sequential", "voided-installed"): 18,
     ("sequential", "late-bytes-stored"): 31,
-    ("sequential", "late-bytes-of-local-void"): 112,
+    ("sequential", "late-bytes-of-local-void"): 214,
     ("sequential", "page-lock-overlooked"): 6,
     ("sequential", "handler-without-lock"): 5,
     ("sequential", "service-without-lock"): 6,
