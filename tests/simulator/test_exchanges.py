@@ -21,3 +21,8 @@ def test_all_programs_end_despite_refusals_and_moving_homes(faults):
             outcome = run_seed(seed, model="exchanges", faults=faults)
             assert outcome.ok, report(outcome)
     assert refused.called and privatized.called
+
+
+def test_a_page_is_lost_with_a_writer_that_dies_while_privatizing_it():
+    outcome = run_seed(50167, model="exchanges", min_events=3000)
+    assert outcome.ok, report(outcome)
