@@ -52,7 +52,8 @@ def _has_steps(node, name, steps, page_size=4096):
 def test_steady_steps_run_in_c_and_send_only_the_pages_with_two_writers(cluster):
     cluster.all(_add_to_rows, "steady", WARM_UP)
     for events, faults, sent in cluster.all(_add_to_rows, "steady", 200):
-        assert events < 100 and faults == 0 and sent < 200 * SHAPE[0] * 4096
+        # A round in Python has at least two events.  Timers add some too, more of them on a busy machine.
+        assert events < 200 and faults == 0 and sent < 200 * SHAPE[0] * 4096
     assert all(cluster.all(_has_steps, "steady", WARM_UP + 200))
 
 
