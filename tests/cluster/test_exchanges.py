@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import dsm
+from dsm.config import fast_path
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
@@ -49,6 +50,7 @@ def _has_steps(node, name, steps, page_size=4096):
     return (_matrix(node, name, page_size) == np.uint64(int(STEP) * steps % 2**64)).all()
 
 
+@pytest.mark.skipif(not fast_path(os.environ), reason="needs the short path")
 def test_steady_steps_run_in_c_and_send_only_the_pages_with_two_writers(cluster):
     cluster.all(_add_to_rows, "steady", WARM_UP)
     for events, faults, sent in cluster.all(_add_to_rows, "steady", 200):
