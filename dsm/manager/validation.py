@@ -46,7 +46,7 @@ _TO_DIRECTORY = frozenset(int(k) for k in (Kind.INVALIDATED, Kind.CONFIRM, Kind.
 _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, Kind.VOID, Kind.LOST))
 #: Answers from a home under release consistency.
 _FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED, _REJECTED))
-#: Messages that only regions without replicas use, and only those with replicas.  They name their sender.
+#: Further kinds that name their sender, as (in regions without replicas, in regions with replicas).
 _BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.TITLE), int(Kind.TAKEN))
 
 

@@ -73,7 +73,7 @@ class Flushes(dict[int, Flush]):
         """Wait until the `changed` pages of a flush are stored."""
         region, flush = self._region, self[number]
         flush.pages, flush.parts = changed, parts
-        flush.left = len(changed) if len(parts) == 1 else sum(count_of(runs) for runs, _ in parts)
+        flush.left = sum(count_of(runs) for runs, _ in parts)
         if flush.kind == _DIFF:  # for exchanges, the carrier does this once
             self.distrust_other_homes(flush.home, flush.pages)
         if not parts:

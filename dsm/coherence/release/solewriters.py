@@ -12,7 +12,7 @@ from dsm.coherence.counts import INCREMENTED
 from dsm.coherence.release.runs import NO_PAGES, Pages
 from dsm.limits import SOLE_WRITER_RELEASES
 
-#: A partner keeps the pages that are busy at that moment.
+#: A page may need several attempts, because a partner keeps it while it is busy.
 _MAX_ATTEMPTS = 3
 
 
@@ -37,7 +37,7 @@ class SoleWriters:
 
     @property
     def period(self) -> int:
-        """The rounds between the reviews of steady pages.  As a power of two, it aligns those of partners."""
+        """The rounds between reviews.  It is a power of two, so partners review in the same rounds."""
         return min(max(1 << self.age.bit_length() >> 1, self.min_period), self.max_period)
 
     def note_own(self, pages: Pages) -> None:
