@@ -301,7 +301,8 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *c
 
 SIGNAL_SAFE void dsm_handle_fault(int signal, siginfo_t *info, void *context) {
   int saved = errno;
-  if (!serve_if_ours(info, context)) {
+  dsm_wait_while_poisoned();
+  if (!dsm_is_suspension(info) && !serve_if_ours(info, context)) {
     if (info->si_code > 0) abandon_copy();
     dsm_chain_call(signal, info, context);
   }

@@ -14,7 +14,7 @@
 #define EVENT_RETURN 3 /* PyTrace_RETURN, which includes yields and exceptions */
 
 /* The start of PyThreadState in Python 3.11.  PyEval_SetProfile cannot replace it: that function runs audit hooks,
- * removes the program's profiler, and works only for the calling thread. */
+ * removes the program's profiler, and works only for the calling thread.  safepoints.py checks the layout. */
 struct thread_state {
   struct thread_state *previous, *next;
   void *before_profile[6];
@@ -56,7 +56,8 @@ SIGNAL_SAFE static void profile_returns(unsigned long ident) {
 SIGNAL_SAFE void dsm_monitor_returns(bool on) {
   if (!python.set_events || python.is_finalizing()) return;
   void *arguments[] = {python.tool, on ? python.return_events : python.no_events};
-  if (!python.set_events(NULL, arguments, 2)) python.clear_error(); /* the result is None, which is immortal */
+  if (!python.set_events(python.monitoring, arguments, 2))
+    python.clear_error(); /* the result is None, which is immortal */
 }
 
 SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
@@ -79,3 +80,18 @@ SIGNAL_SAFE bool dsm_make_pending_here(void) {
 }
 
 SIGNAL_SAFE bool dsm_has_no_receiver(void) { return python.exception && python.is_finalizing() && !python.own_state(); }
+
+SIGNAL_SAFE bool dsm_returns_to_python(void) {
+  return python.exception && !python.is_finalizing() && python.own_state();
+}
+
+static int run_check(void *check) {
+  void *result = python.call_object(check);
+  python.drop_reference(result);
+  return result ? 0 : -1;
+}
+
+/* If Python's queue of calls is full, it is full of these checks. */
+SIGNAL_SAFE void dsm_check_in_main_thread(void) {
+  if (python.check && !python.is_finalizing()) python.call_soon(run_check, python.check);
+}

@@ -5,7 +5,7 @@
  * continues with that until Python raises the exception in it (dsm/worker/faulterrors.py).  Then the page is restored,
  * and the next access to it faults again.  An error goes through these states:
  *
- *   QUEUED    the thread waits briefly for its exception
+ *   QUEUED    the thread waits for its exception
  *   TAKEN     a Python thread has taken the error (dsm_error_take)
  *   PENDING   the exception is pending in the thread, which continues (dsm_error_pending)
  *   RAISED    the exception was raised, or cannot be; the pages are being restored (dsm_error_raised)
@@ -19,8 +19,11 @@
  * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
  * pending (pending.c).
  *
- * An operation on a huge array can run for minutes after it has failed, so its error is printed early.  Poisoning pages
- * of an open region ahead of the thread would be faster, but other threads would lose their writes to those pages.
+ * Poison causes no fault, so other threads would use it unnoticed.  Therefore, every thread without an error is
+ * *suspended* in the fault handler while any page is poisoned.  The failed thread may need a lock that one of them
+ * holds, so they restore all pages after SUSPENSION_NS and continue.  The failed thread then faults again.
+ *
+ * An operation on a huge array can run for minutes after it has failed, so its error is printed early.
  */
 #include "worker.h"
 
@@ -30,10 +33,15 @@
 #define RUNS 32        /* more pages than one instruction can access */
 #define LONGEST_RUN 64 /* OS pages poisoned together, only in closed regions */
 #define SLICE_NS 5000000u
-#define LEAVE_NS 1000000000u   /* wait at most this long for a thread to leave the handler */
-#define GRACE_NS 20000u        /* then allow it this long to execute its instruction */
+#define SUSPENSION_NS 4000000u
+#define RESPITE_NS 1000000u               /* after a whole suspension, the other threads run for this long */
+#define DELIVERY_NS UINT64_C(60000000000) /* the longest wait of a Python thread for its exception */
+#define LEAVE_NS 1000000000u              /* wait at most this long for a thread to leave the handler */
+#define GRACE_NS 20000u                   /* then allow it this long to execute its instruction */
 #define REPEAT_NS 10000000u    /* if a thread faults again after this long, C code may have dropped its exception */
 #define OVERDUE_NS 3000000000u /* longer than _OVERDUE_S in faulterrors.py, whose message is better */
+
+#define NO_MAPS "dsm: cannot report that a page is unavailable: no memory map is left. Raise vm.max_map_count\n"
 
 enum state { FREE, QUEUED, TAKEN, PENDING, RAISED };
 
@@ -56,6 +64,12 @@ static struct error errors[ERRORS];
 static _Atomic uint32_t open_errors; /* number of errors that are not FREE */
 static _Atomic int locked;           /* held to poison or restore pages, never to wait for a thread */
 
+static struct {
+  _Atomic uint32_t is_on; /* set before a page is poisoned, and cleared after all are restored */
+  _Atomic uint64_t ends_at;
+  uint64_t respite_until;
+} suspension;
+
 SIGNAL_SAFE static void lock_errors(void) {
   while (atomic_exchange(&locked, 1)) dsm_pause();
 }
@@ -77,13 +91,17 @@ SIGNAL_SAFE static int cover(struct dsm_region *region, uint64_t first, uint64_t
   return result;
 }
 
+SIGNAL_SAFE static bool is_served(uint8_t applied, uint32_t need) {
+  return need && (applied & (need | DSM_POISONED)) == need;
+}
+
 /* Poison one OS page of an open region.  Returns 0 if the page is mapped by now with the access that failed. */
 SIGNAL_SAFE static int cover_open(struct dsm_region *region, uint64_t os_page, uint32_t need) {
   uint64_t page = os_page * dsm_worker.os_page >> region->page_shift;
   uint8_t applied = dsm_page_lock(region, page);
-  bool poisoned = applied & DSM_POISONED, served = need && (applied & need) == need;
+  bool poisoned = applied & DSM_POISONED;
   int result = 0;
-  if (!served || poisoned) {
+  if (!is_served(applied, need)) {
     /* Both counters must change before the page does: see dsm_region_poison_count. */
     atomic_fetch_add(&region->poisoned_pages, !poisoned);
     atomic_fetch_add(&region->poisonings, 1);
@@ -130,10 +148,16 @@ SIGNAL_SAFE static void restore_later(struct dsm_region *region, uint64_t first,
   } while (!atomic_compare_exchange_weak(&region->unrestored, &old, new));
 }
 
+/* Make poison inaccessible if it cannot be removed.  This needs no further memory map. */
+SIGNAL_SAFE static void hide(uint64_t address, uint64_t bytes) {
+  if (mprotect((void *)address, bytes, PROT_NONE) != 0) dsm_die(NO_MAPS);
+}
+
 /* Does nothing if the page was served since it was poisoned. */
 SIGNAL_SAFE static int restore_page(struct dsm_region *region, uint64_t page) {
   uint8_t applied = dsm_page_lock(region, page);
   int result = applied & DSM_POISONED ? dsm_unpoison(region, page) : 0;
+  if (result < 0) hide(region->address + (page << region->page_shift), UINT64_C(1) << region->page_shift);
   if (result == 0 && applied & DSM_POISONED) {
     applied &= DSM_PINNED | DSM_LEVEL;
     bool stays = applied & DSM_PINNED && dsm_protect(region, page, 1, applied & DSM_LEVEL) == 0;
@@ -145,8 +169,12 @@ SIGNAL_SAFE static int restore_page(struct dsm_region *region, uint64_t page) {
 
 SIGNAL_SAFE static int restore_entered(struct dsm_region *region, uint32_t state, uint64_t first, uint64_t end) {
   uint64_t low = first * dsm_worker.os_page, high = end * dsm_worker.os_page;
-  if (state == DSM_CLOSED) return dsm_reserve(region->address + low, high - low, true);
   int result = 0;
+  if (state == DSM_CLOSED) {
+    result = dsm_reserve(region->address + low, high - low, true);
+    if (result < 0) hide(region->address + low, high - low);
+    return result;
+  }
   for (uint64_t page = low >> region->page_shift; page <= (high - 1) >> region->page_shift && result == 0; page++) {
     result = restore_page(region, page);
   }
@@ -168,24 +196,60 @@ SIGNAL_SAFE static void restore(struct dsm_region *region, uint64_t first, uint6
   }
 }
 
-/* Return whether an error other than `but` still needs this OS page poisoned.  It is restored when that error is
- * raised. */
-SIGNAL_SAFE static bool is_needed(const struct error *but, const struct dsm_region *region, uint64_t os_page) {
-  for (uint32_t i = 0; i < ERRORS; i++) {
-    const struct error *error = &errors[i];
-    if (error == but || load_relaxed(&error->state) == FREE) continue;
-    for (uint32_t r = 0; r < error->runs && r < RUNS; r++) {
-      const struct run *run = &error->run[r];
-      if (run->region == region && run->first <= os_page && os_page < run->end) return true;
+/* ---- suspending the other threads ---- */
+
+SIGNAL_SAFE static void begin_suspension(void) {
+  if (load_relaxed(&suspension.is_on)) return;
+  store_ordered(&suspension.ends_at, UINT64_MAX);
+  store_ordered(&suspension.is_on, 1);
+  if (!dsm_signal_other_threads()) {
+    dsm_die(
+        "dsm: cannot report that a page is unavailable: suspending the other threads needs /proc, membarrier and "
+        "a free file descriptor\n");
+  }
+  store_ordered(&suspension.ends_at, dsm_now() + SUSPENSION_NS);
+}
+
+SIGNAL_SAFE static void end_suspension(void) {
+  for (struct error *error = errors; error < errors + ERRORS; error++) {
+    for (uint32_t i = 0; i < error->runs && i < RUNS; i++) {
+      restore(error->run[i].region, error->run[i].first, error->run[i].end);
     }
+    error->runs = 0;
+  }
+  store_ordered(&suspension.is_on, 0);
+  dsm_futex_wake(&suspension.is_on);
+}
+
+/* Take the lock at a time when pages may be poisoned. */
+SIGNAL_SAFE static void lock_after_respite(void) {
+  for (lock_errors(); dsm_now() < suspension.respite_until; lock_errors()) {
+    unlock_errors();
+    nanosleep(&(struct timespec){.tv_nsec = RESPITE_NS}, NULL);
+  }
+}
+
+/* An error becomes FREE only while no page is poisoned. */
+SIGNAL_SAFE static bool may_see_poison(uint64_t thread) {
+  for (const struct error *error = errors; error < errors + ERRORS; error++) {
+    if (load_ordered(&error->state) != FREE && error->report.thread == thread) return true;
   }
   return false;
 }
 
-SIGNAL_SAFE static void restore_run(const struct error *error, const struct run *run) {
-  for (uint64_t first = run->first, end; first < run->end; first = end + 1) {
-    for (end = first; end < run->end && !is_needed(error, run->region, end);) end++;
-    if (end > first) restore(run->region, first, end);
+SIGNAL_SAFE void dsm_wait_while_poisoned(void) {
+  while (load_ordered(&suspension.is_on) && !may_see_poison(dsm_thread_id())) {
+    uint64_t now = dsm_now(), end = load_ordered(&suspension.ends_at);
+    if (now < end) {
+      dsm_futex_wait(&suspension.is_on, 1, end - now < SUSPENSION_NS ? end - now : SUSPENSION_NS);
+      continue;
+    }
+    lock_errors();
+    if (load_relaxed(&suspension.is_on) && load_relaxed(&suspension.ends_at) == end) {
+      end_suspension();
+      suspension.respite_until = dsm_now() + RESPITE_NS;
+    }
+    unlock_errors();
   }
 }
 
@@ -208,14 +272,12 @@ SIGNAL_SAFE uint32_t dsm_thread_error(uint32_t *peer) {
   return error->report.status;
 }
 
-SIGNAL_SAFE static struct error *queue_error(const struct dsm_error *report, const struct run *run) {
+SIGNAL_SAFE static struct error *queue_error(const struct dsm_error *report) {
   for (uint32_t i = 0; i < ERRORS; i++) {
     struct error *error = &errors[i];
     if (load_relaxed(&error->state) != FREE) continue;
     store_relaxed(&error->left, 0);
     error->report = *report;
-    error->run[0] = *run;
-    error->runs = 1;
     error->print_at = dsm_now() + OVERDUE_NS;
     add_relaxed(&open_errors, 1);
     store_ordered(&error->state, QUEUED);
@@ -228,21 +290,34 @@ SIGNAL_SAFE static void notify_python(void) {
   if (dsm_worker.options.error_fd >= 0) dsm_notify(dsm_worker.options.error_fd);
 }
 
-SIGNAL_SAFE static void wait_until_pending(struct error *error) {
-  uint64_t start = dsm_now(), pause = dsm_worker.options.error_pause_ns;
-  notify_python();
-  for (;;) {
+SIGNAL_SAFE static bool wait_until_pending(struct error *error, uint64_t timeout_ns) {
+  for (uint64_t start = dsm_now();;) {
     uint32_t state = load_ordered(&error->state);
     uint64_t waited = dsm_now() - start;
-    if (state == PENDING || state == RAISED || waited >= pause) break;
-    dsm_futex_wait(&error->state, state, pause - waited < SLICE_NS ? pause - waited : SLICE_NS);
+    if (state != QUEUED && state != TAKEN) return true;
+    if (waited >= timeout_ns) return false;
+    dsm_futex_wait(&error->state, state, timeout_ns - waited < SLICE_NS ? timeout_ns - waited : SLICE_NS);
   }
-  store_ordered(&error->left, 1);
+}
+
+/* Make sure that Python raises a new error before it uses a result of this thread. */
+SIGNAL_SAFE static void deliver(struct error *error) {
+  if (dsm_make_pending_here()) return;
+  if (dsm_has_no_receiver() && error->report.status != load_relaxed(&dsm_worker.status_closed)) {
+    dsm_die("dsm: cannot report that a page is unavailable: Python is shutting down\n");
+  }
+  notify_python();
+  if (wait_until_pending(error, dsm_worker.options.error_pause_ns)) return;
+  if (!dsm_returns_to_python()) { /* the holder of the interpreter's lock may be waiting for this thread */
+    dsm_check_in_main_thread();
+  } else if (!wait_until_pending(error, DELIVERY_NS) && dsm_returns_to_python()) {
+    dsm_die("dsm: cannot report that a page is unavailable: another thread has blocked Python for a minute\n");
+  }
 }
 
 /* While a thread walks through a closed region, poison more and more pages together. */
 SIGNAL_SAFE static void lengthen_run(struct run *run, const struct error *error, uint32_t state) {
-  if (!error || state != DSM_CLOSED) return;
+  if (state != DSM_CLOSED) return;
   uint64_t last = (run->region->end - run->region->address) / dsm_worker.os_page;
   for (uint32_t i = error->runs > RUNS ? error->runs - RUNS : 0; i < error->runs; i++) {
     const struct run *old = &error->run[i % RUNS];
@@ -258,7 +333,7 @@ SIGNAL_SAFE static void add_run(struct error *error, const struct run *run) {
   struct run *place = &error->run[error->runs++ % RUNS];
   const struct run oldest = *place;
   *place = *run;
-  if (error->runs > RUNS) restore_run(NULL, &oldest);
+  if (error->runs > RUNS) restore(oldest.region, oldest.first, oldest.end);
 }
 
 /* C code may have dropped the exception.  Raise it again. */
@@ -278,54 +353,58 @@ SIGNAL_SAFE static void print_if_overdue(struct error *error) {
       "for it, or kill the process\n");
 }
 
-/* Returns the error if it is new, so that the thread must wait for its exception, or NULL. */
-SIGNAL_SAFE static struct error *poison_locked(struct dsm_region *region, uint64_t address, uint32_t need,
-                                               uint32_t status, uint32_t peer) {
-  uint64_t thread = dsm_thread_id(), first = (address - region->address) / dsm_worker.os_page;
-  struct error *error = error_of(thread);
+/* False if the region is closing or replaced, or if another thread has mapped the page with the access `need`. */
+SIGNAL_SAFE static bool still_fails(struct dsm_region *region, uint64_t page, uint32_t need) {
+  if (!dsm_region_enter(region, DSM_OPEN)) return load_ordered(&region->state) == DSM_CLOSED;
+  uint8_t applied = load_ordered(&region->applied[page]);
+  dsm_region_leave(region);
+  return !is_served(applied, need);
+}
+
+/* If this poisons nothing, the instruction succeeds or faults again. */
+SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *region, uint64_t address, uint32_t need) {
+  uint64_t first = (address - region->address) / dsm_worker.os_page;
   struct run run = {region, first, first + 1};
   uint32_t state = load_ordered(&region->state);
-  if (state != DSM_OPEN &&
-      state != DSM_CLOSED) { /* the region is closing or replaced: let the instruction fault again */
-    dsm_pause();
-    return NULL;
-  }
+  if (state != DSM_OPEN && state != DSM_CLOSED) return;
   lengthen_run(&run, error, state);
+  begin_suspension();
   int result = poison_run(&run, state, need);
   if (result == -ENOMEM && dsm_maps_use_reserve()) result = poison_run(&run, state, need);
-  if (result == 0) return NULL; /* the instruction succeeds or faults again */
-  if (result < 0)
-    dsm_die("dsm: cannot report that a page is unavailable: no memory map is left. Raise vm.max_map_count\n");
+  if (result == 0) return;
+  if (result < 0) dsm_die(NO_MAPS);
   add_relaxed(&dsm_worker.board->poisoned, 1);
-  if (error) {
-    add_run(error, &run);
-    repeat_error(error);
-    print_if_overdue(error);
-    return NULL;
-  }
-  struct dsm_error report = {.thread = thread, .address = address, .region = region->number};
-  report.ident = (uint64_t)pthread_self();
-  report.status = status;
-  report.peer = peer;
-  report.page = (address - region->address) >> region->page_shift;
-  error = queue_error(&report, &run);
-  if (!error) dsm_die("dsm: cannot report that a page is unavailable: too many threads wait for an exception\n");
-  return error;
+  add_run(error, &run);
 }
 
 SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status,
                             uint32_t peer) {
-  lock_errors();
-  struct error *error = poison_locked(region, address, need, status, peer);
-  unlock_errors();
-  if (!error) return;
-  if (dsm_make_pending_here()) {
-    store_ordered(&error->left, 1);
-  } else if (dsm_has_no_receiver() && status != load_relaxed(&dsm_worker.status_closed)) {
-    dsm_die("dsm: cannot report that a page is unavailable: Python is shutting down\n");
-  } else {
-    wait_until_pending(error);
+  struct dsm_error report = {.thread = dsm_thread_id(), .address = address, .region = region->number};
+  report.ident = (uint64_t)pthread_self();
+  report.status = status;
+  report.peer = peer;
+  report.page = (address - region->address) >> region->page_shift;
+  if (!still_fails(region, report.page, need)) { /* let the instruction run again */
+    dsm_pause();
+    return;
   }
+  lock_after_respite();
+  struct error *error = error_of(report.thread);
+  if (error) {
+    repeat_error(error);
+    print_if_overdue(error);
+  } else {
+    error = queue_error(&report);
+    unlock_errors();
+    if (!error) dsm_die("dsm: cannot report that a page is unavailable: too many threads wait for an exception\n");
+    deliver(error); /* first, because it may need a thread that the poison would suspend */
+    lock_after_respite();
+  }
+  if (load_relaxed(&error->state) != FREE && error->report.thread == report.thread) {
+    poison_locked(error, region, address, need);
+    store_ordered(&error->left, 1);
+  }
+  unlock_errors();
 }
 
 /* ---- errors, in the Python thread that raises them ---- */
@@ -387,7 +466,7 @@ int dsm_error_raised(const struct dsm_error *report) {
     dsm_futex_wake(&error->state);
     wait_until_left(error);
     lock_errors();
-    for (uint32_t i = 0; i < error->runs && i < RUNS; i++) restore_run(error, &error->run[i]);
+    end_suspension();
     store_ordered(&error->state, FREE);
     atomic_fetch_sub(&open_errors, 1);
     unlock_errors();
@@ -409,8 +488,20 @@ void dsm_poison_retry(void) {
   unlock_errors();
 }
 
+/* Python cannot create the exception for one of its very last finalizers. */
+__attribute__((destructor)) static void fail_if_unraised(void) {
+  uint32_t peer;
+  if (!dsm_thread_error(&peer) || !dsm_has_no_receiver()) return;
+  dsm_print("dsm: exiting with status 1, because a memory access failed while Python was shutting down\n");
+  _exit(1);
+}
+
 void dsm_poison_reset(void) {
-  for (uint32_t i = 0; i < ERRORS; i++) store_relaxed(&errors[i].state, FREE);
+  for (uint32_t i = 0; i < ERRORS; i++) {
+    store_relaxed(&errors[i].state, FREE);
+    errors[i].runs = 0;
+  }
+  store_relaxed(&suspension.is_on, 0);
   store_relaxed(&open_errors, 0);
   store_ordered(&locked, 0);
 }

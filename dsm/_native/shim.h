@@ -398,19 +398,21 @@ struct dsm_interpreter {
   int (*take_lock)(void);                     /* PyGILState_Ensure */
   void (*drop_lock)(int);                     /* PyGILState_Release */
   int (*make_pending)(unsigned long, void *); /* PyThreadState_SetAsyncExc */
+  int (*call_soon)(int (*)(void *), void *);  /* Py_AddPendingCall */
+  void *(*call_object)(void *);               /* PyObject_CallNoArgs */
+  void (*drop_reference)(void *);             /* Py_DecRef */
   void *exception;
+  void *check; /* a Python function that raises the calling thread's error */
 
   /* Python 3.12 and later, if set_events is not NULL */
-  void *(*set_events)(void *, void **, intptr_t); /* sys.monitoring.set_events */
-  void *tool, *return_events, *no_events;         /* its arguments */
-  void (*clear_error)(void);                      /* PyErr_Clear */
+  void *(*set_events)(void *, void **, intptr_t);      /* sys.monitoring.set_events */
+  void *monitoring, *tool, *return_events, *no_events; /* its arguments */
+  void (*clear_error)(void);                           /* PyErr_Clear */
 
   /* Python 3.11, if safe_point is not NULL */
   void *safe_point;               /* an empty Python function */
   void (*pause_tracing)(void *);  /* PyThreadState_EnterTracing */
   void (*resume_tracing)(void *); /* PyThreadState_LeaveTracing */
-  void *(*call_object)(void *);   /* PyObject_CallNoArgs */
-  void (*drop_reference)(void *); /* Py_DecRef */
   int (*add_traceback)(void *);   /* PyTraceBack_Here */
 };
 /* Call these two with the interpreter's lock. */

@@ -14,6 +14,7 @@
  *   hints.c      changing the access to pages in advance
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
+ *   threads.c    sending all other threads into the fault handler
  *   poison.c     pages that could not be served, and the errors that Python raises for them
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
@@ -361,9 +362,22 @@ SIGNAL_SAFE bool dsm_make_pending_here(void);
 /* Return whether this thread is unknown to Python, and may be working for a finalizer that would use its result. */
 SIGNAL_SAFE bool dsm_has_no_receiver(void);
 SIGNAL_SAFE void dsm_monitor_returns(bool on); /* the caller holds the interpreter's lock */
+/* Return whether this thread may run Python code again. */
+SIGNAL_SAFE bool dsm_returns_to_python(void);
+/* Let the main thread look for errors at its next safe point.  This needs no interpreter lock. */
+SIGNAL_SAFE void dsm_check_in_main_thread(void);
+
+/* ---- threads.c ---- */
+
+/* After a success, each other thread enters the fault handler before it runs any more code of the program.  Only one
+ * thread at a time may call this. */
+SIGNAL_SAFE bool dsm_signal_other_threads(void);
+SIGNAL_SAFE bool dsm_is_suspension(const siginfo_t *info);
 
 /* ---- poison.c ---- */
 
+/* Return once no page is poisoned, or at once if this thread has an error. */
+SIGNAL_SAFE void dsm_wait_while_poisoned(void);
 /* Poison the page of a failed access, so that the thread can continue, and queue an error for Python.  Does nothing if
  * the page by now has the access `need` (0: poison it in any case). */
 SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer);

@@ -15,7 +15,7 @@ This function requires the global interpreter lock:
 
 To raise the pending exception, Python calls the class in that thread.  This call takes the thread's error
 from the queue and returns an exception with the right message.  If an operation touches many lost pages, it
-raises only one error, for the first page.
+raises only one error, for the first page.  If Python discards the exception, `discarded` raises it again.
 
 Some threads, such as those of a BLAS library, are unknown to Python.  If the process has only one Python
 thread, that thread must be waiting for them, so it gets the error.  Otherwise dsm prints a message and kills
@@ -28,6 +28,7 @@ therefore has a single `Raiser`.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import math
@@ -40,7 +41,7 @@ from typing import Any, ClassVar
 
 from dsm import _native
 from dsm.errors import DSMError, InternalError, PeerError, Status, error_for
-from dsm.worker import regionlabels, safepoints, sourcelines
+from dsm.worker import discarded, regionlabels, safepoints, sourcelines
 from dsm.worker.threads import Watcher
 
 _REASONS = {
@@ -53,9 +54,8 @@ _REASONS = {
     Status.LIMIT: "this process has no memory maps left. Raise vm.max_map_count, or use a larger page_size",
 }
 
-#: How long a thread that does not hold the interpreter's lock is paused while it waits for its exception.
-#: The limit is needed because the daemon thread needs the lock, and a third thread may hold it during a long
-#: call into C.
+#: How long a thread that is unknown to Python waits for the daemon thread.  That thread needs the
+#: interpreter's lock, whose holder may be waiting for the failed thread.
 PAUSE_NS = 1_000_000_000
 
 #: How often to poll the queue in a process where the shim cannot signal errors.
@@ -134,7 +134,9 @@ class Raiser:
         #: the process exits.
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
-        safepoints.install(_PageFault)
+        safepoints.install(_PageFault, self.check)
+        discarded.watch_logs()
+        atexit.register(self.check)  # C code may have cleared an exception before Python created it
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             _native.lib.dsm_watch_interrupts()
         sourcelines.describe_frames()
@@ -170,16 +172,16 @@ class Raiser:
         """Raise the calling thread's pending error, if there is one."""
         error = self._take_own()
         if error is not None:
-            raise self._exception(error)
+            raise error
 
     def collect(self) -> BaseException:
         """Return the exception for the calling thread's error."""
         error = self._take_own()
         if error is None:
             return InternalError("a page could not be fetched, and its error has already been raised")
-        return self._exception(error)
+        return error
 
-    def _take_own(self) -> _native.PageError | None:
+    def _take_own(self) -> BaseException | None:
         """Return the calling thread's first error and discard any others; None if there is no error."""
         ident = threading.get_ident()
         if sys.is_finalizing():  # Python may have stopped a thread that held the lock
@@ -188,7 +190,7 @@ class Raiser:
             # Not `with`: Python 3.14 can raise a pending exception between taking the lock and entering the
             # block, and then never releases the lock.
             self._mutex.acquire()
-            if ident in self._taken:  # another thread has made an exception pending in this one
+            if ident in self._taken or discarded.is_due():  # another thread may have made it pending
                 _discard_pending()
             self._take_all()
             taken = self._finish(ident)
@@ -198,10 +200,12 @@ class Raiser:
             except RuntimeError:  # Ctrl-C ended the wait for the lock
                 pass
         for error in taken:
-            # Skip the error of an earlier thread that had the same identifier.
-            if error.ident != ident or error.thread == threading.get_native_id():
-                return error
-        return None
+            if error.ident == ident and error.thread != threading.get_native_id():
+                discarded.exit_process(self._exception(error))  # an earlier thread had the same identifier
+        if due := discarded.take_due():
+            safepoints.remove_if_unused()
+            return discarded.watch(due)
+        return discarded.watch(self._exception(taken[0])) if taken else None
 
     def _deliver(self) -> bool:
         with contextlib.suppress(BlockingIOError):
@@ -222,7 +226,9 @@ class Raiser:
                     self._print_if_overdue(ident, taken[0])
             _native.error_pending(error)
         for ended in self._taken.keys() - sys._current_frames().keys():
-            self._finish(ended)
+            for error in self._finish(ended):
+                if error.ident == ended and not sys.is_finalizing():
+                    discarded.exit_process(self._exception(error))
 
     def _finish(self, ident: int) -> list[_native.PageError]:
         """Remove and return a thread's errors, and restore their pages."""

@@ -61,7 +61,7 @@ class HeldLease:
     def known_alive(self) -> bool:
         """Whether the lease is definitely still alive.  If this is False, ask the coordinator.
 
-        When a lease ends, a thread may read poisoned pages before this process learns that the lease has
+        When a lease ends, an access to it may fail before this process learns that the lease has
         ended.
         """
         return self.remaining_ns > 0 and 0 <= self._mark == self.poison_mark

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from dsm import _native, config
+from dsm.worker import discarded
 
 #: The error message of `ndarray.tofile` and `numpy.save` after a short write.  The exception has no errno.
 _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")
@@ -68,8 +69,10 @@ def _explaining(previous: Callable[..., Any]) -> Callable[..., Any]:
 
 def _explaining_thread(previous: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(previous)
-    def hook(args: threading.ExceptHookArgs) -> Any:
+    def hook(args: threading.ExceptHookArgs) -> None:
         explain(args.exc_value)
-        return previous(args)
+        previous(args)
+        if previous is threading.__excepthook__:  # otherwise the program has handled the exception
+            discarded.on_thread_end(args.exc_value)
 
     return hook

@@ -40,8 +40,6 @@ from dsm.worker.regions import Region
 R = TypeVar("R")
 #: If a copy is longer than this, one request fetches all its pages in advance.
 _BULK_BYTES = 64 * 1024
-#: How long to wait before repeating a copy, so that another thread can receive the error for its page.
-_RETRY_S = 0.002
 
 
 class _ReadOnly:
@@ -230,30 +228,19 @@ class Lease(LeaseHandle):
         self._guarded(first, count, True, write)
 
     def _guarded(self, first: int, count: int, write: bool, use: Callable[[np.ndarray[Any, Any]], R]) -> R:
-        """Call `use` with a part of the memory, and make sure that the lease was alive during the call.
-
-        When a page cannot be fetched, only the thread that faulted gets the error, but all threads see the
-        poison page that replaces it.  If a page of the lease was poisoned during the call and the lease is
-        still alive, another thread got the error.  In this case, fetch the pages and call `use` again.
-        """
+        """Call `use` with a part of the memory, and make sure that the lease was alive during the call."""
         part = self._memory[first : first + count]
-        fetch = count > _BULK_BYTES
-        while True:
-            mark = self._held.poison_mark
-            try:
-                if fetch:
-                    paging.prefetch(part, self._leases.regions, write)
-                result = use(part)
-                self._attachment.raiser.check()
-            except (ClosedError, UsageError):
-                self._check()
-                raise
-            if not self._held.known_alive:
-                self._check()
-            if 0 <= mark == self._held.poison_mark:
-                return result
-            fetch = True
-            time.sleep(_RETRY_S)
+        try:
+            if count > _BULK_BYTES:
+                paging.prefetch(part, self._leases.regions, write)
+            result = use(part)
+            self._attachment.raiser.check()
+        except (ClosedError, UsageError):
+            self._check()
+            raise
+        if not self._held.known_alive:
+            self._check()
+        return result
 
     # -- time --------------------------------------------------------------------------------------------
 

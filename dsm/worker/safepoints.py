@@ -4,27 +4,29 @@ Python raises a pending exception at a *safe point*: the start or end of a call,
 iteration.  ``dsm/_native/pending.c`` adds a safe point to every return while an exception is pending, and
 this module gives it the parts of the interpreter that it needs.
 
-The next safe point may also be the start of a finalizer, whose exceptions Python only prints.  This module
-then raises the exception again in the function that the finalizer interrupted.
+These parts are checked first.  If they are unknown, the caller of a function may get its exception instead.
 """
 
 from __future__ import annotations
 
 import ctypes
-import functools
 import opcode
 import sys
+import threading
 from collections.abc import Callable
-from types import FrameType
+from types import BuiltinFunctionType
 from typing import Any
 
 from dsm import _native
-from dsm.errors import DSMError
 
 _api = ctypes.pythonapi
 
 #: The tool identifiers that `sys.monitoring` does not reserve for debuggers, profilers and the like.
 _TOOLS = (3, 4)
+#: The calling convention that the shim uses for `sys.monitoring.set_events`.
+_METH_FASTCALL = 0x80
+#: Offset of `ident`, the last field of ``struct thread_state`` in ``pending.c``.
+_IDENT_AT = 152
 
 
 def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
@@ -43,8 +45,18 @@ def _raise_failed_access(*event: object) -> None:
     """Do nothing: the start of a function is a safe point."""
 
 
-def install(exception: type[BaseException]) -> None:
-    """Enable the shim to make `exception` pending.  The class must define ``__new__``."""
+def can_watch_returns() -> bool:
+    """Return whether the internals with which the shim adds safe points have the expected form."""
+    if not hasattr(sys, "monitoring"):
+        state = ctypes.PYFUNCTYPE(ctypes.c_size_t)(("PyThreadState_Get", _api))()
+        return ctypes.c_ulong.from_address(state + _IDENT_AT).value == threading.get_ident()
+    function = sys.monitoring.set_events
+    flags_of = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object)(("PyCFunction_GetFlags", _api))
+    return isinstance(function, BuiltinFunctionType) and flags_of(function) == _METH_FASTCALL
+
+
+def install(exception: type[BaseException], check: Callable[[], None]) -> None:
+    """Enable the shim to make `exception` pending, or to call `check`.  The class must define ``__new__``."""
     renamed = sys.version_info >= (3, 13)
     functions = {
         "own_state": "PyGILState_GetThisThreadState",
@@ -53,6 +65,7 @@ def install(exception: type[BaseException]) -> None:
         "take_lock": "PyGILState_Ensure",
         "drop_lock": "PyGILState_Release",
         "make_pending": "PyThreadState_SetAsyncExc",
+        "call_soon": "Py_AddPendingCall",
         "clear_error": "PyErr_Clear",
         "pause_tracing": "PyThreadState_EnterTracing",
         "resume_tracing": "PyThreadState_LeaveTracing",
@@ -61,15 +74,19 @@ def install(exception: type[BaseException]) -> None:
         "add_traceback": "PyTraceBack_Here",
     }
     addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
-    addresses["exception"] = _keep(exception)
-    if hasattr(sys, "monitoring"):
-        addresses.update(_register_tool(sys.monitoring))
-    else:
-        addresses["safe_point"] = _keep(_raise_failed_access)
-        _skip_first_safe_point(exception.__new__)
+    addresses.update(exception=_keep(exception), check=_keep(check), **_prepare_returns(exception))
     pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
     _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
-    sys.unraisablehook = functools.partial(_rescue, sys.unraisablehook)
+
+
+def _prepare_returns(exception: type[BaseException]) -> dict[str, int]:
+    """Return the fields with which the shim adds safe points to returns, if it can."""
+    if not can_watch_returns():
+        return {}
+    if hasattr(sys, "monitoring"):
+        return _register_tool(sys.monitoring)
+    _skip_first_safe_point(exception.__new__)
+    return {"safe_point": _keep(_raise_failed_access)}
 
 
 def _keep(value: object) -> int:
@@ -91,6 +108,7 @@ def _register_tool(monitoring: Any) -> dict[str, int]:
     c_function = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCFunction_GetFunction", _api))
     return {
         "set_events": c_function(monitoring.set_events),
+        "monitoring": _keep(monitoring.set_events.__self__),
         "tool": _keep(tool),
         "return_events": _keep(sum(events)),
         "no_events": _keep(0),
@@ -106,23 +124,3 @@ def _skip_first_safe_point(function: Any) -> None:
     """
     resume, code = opcode.opmap["RESUME"], function.__code__
     function.__code__ = code.replace(co_code=code.co_code.replace(bytes([resume, 0]), bytes([resume, 2]), 1))
-
-
-def _rescue(previous: Callable[[Any], object], ignored: Any) -> None:
-    """Report an ignored exception, and raise it again if it was already pending when a finalizer started."""
-    previous(ignored)
-    error, trace, interrupted = ignored.exc_value, ignored.exc_traceback, sys._getframe().f_back
-    if not isinstance(error, DSMError) or trace is None or interrupted is None or sys.gettrace():
-        return
-    if trace.tb_frame.f_code.co_code[trace.tb_lasti] != opcode.opmap["RESUME"]:
-        return
-    line = interrupted.f_lineno
-
-    # If the exception were pending again, it would hit the next finalizer.
-    def raise_again(frame: FrameType, event: str, value: object) -> Any:
-        if event == "line" and frame.f_lineno < line:  # let a `with` statement call `__exit__`
-            return raise_again
-        raise error.with_traceback(None)  # this also ends the tracing
-
-    interrupted.f_trace = raise_again
-    sys.settrace(lambda *event: None)

@@ -17,7 +17,7 @@ INLINE = {function.name for path in HEADERS for function in functions(path)}
 LISTED = {
     "clock_gettime", "getpid", "memcpy", "memmove", "memset", "poll", "pthread_self", "pthread_sigmask",
     "sigaction", "sigaddset", "sigemptyset", "sigfillset", "strlen", "write", "fcntl", "fstat", "getsockopt",
-    "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask", "sigismember", "raise",
+    "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask", "sigismember", "raise", "open", "close",
 }  # fmt: skip
 #: ... functions of libc that only make a system call or compute something, ...
 SYSTEM_CALLS = {
@@ -27,11 +27,13 @@ SYSTEM_CALLS = {
 }  # fmt: skip
 #: ... and these function pointers (pending.c and samples.c explain why).
 POINTERS = {"own_state", "running_state", "is_finalizing", "take_lock", "drop_lock", "make_pending"}
-POINTERS |= {"set_events", "clear_error", "pause_tracing", "resume_tracing"}
+POINTERS |= {"set_events", "clear_error", "pause_tracing", "resume_tracing", "call_soon"}
 POINTERS |= {"line_of", "length_of", "character_of"}
 POINTERS |= {"python_handler"}  # itself a signal handler
 #: Macros and builtins for atomics and bits.
-INTRINSIC = re.compile(r"UINT64_C|(load|store|add|fence)_(relaxed|acquire|release|ordered)|atomic_\w+|__\w+")
+INTRINSIC = re.compile(
+    r"UINT64_C|offsetof|_Alignas|(load|store|add|fence)_(relaxed|acquire|release|ordered)|atomic_\w+|__\w+"
+)
 
 
 def called(function):

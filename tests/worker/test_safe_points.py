@@ -2,7 +2,6 @@
 
 import asyncio
 import cProfile
-import functools
 import itertools
 import sys
 import threading
@@ -12,7 +11,6 @@ import pytest
 
 import dsm
 from dsm.errors import Status
-from dsm.worker import safepoints
 
 NUMBERS = itertools.count()
 
@@ -74,11 +72,9 @@ def test_a_finalizer_does_not_swallow_the_error(lost, monkeypatch):
             del temporaries
 
     if sys.gettrace():
-        pytest.skip("the thread is traced")
+        pytest.skip("this would end the tracing")
     finalized, lock = [], threading.Lock()
-    monkeypatch.setattr(
-        sys, "unraisablehook", functools.partial(safepoints._rescue, id)
-    )  # pytest has its own
+    monkeypatch.setattr(sys, "unraisablehook", id)  # pytest has its own
     with pytest.raises(dsm.PageLostError):
         task()
     assert finalized and not lock.locked() and sys.gettrace() is None

@@ -1,0 +1,179 @@
+"""Raises the exception of a failed access again if Python has discarded it.
+
+The failed operation may have stored poison, so the program must not continue unless it has seen the error.
+
+* Python only prints the exceptions of finalizers, callbacks and generators that it closes, and C code can
+  clear an exception.  A trace function then raises it in the calling function.
+* If the exception ends a thread, the main thread gets it.
+* The process exits with status 1 if asyncio only logs the exception, or if no function is left to raise it
+  in, as after an `atexit` function.
+
+Each failed access wraps `sys.unraisablehook` if necessary, because the program may have replaced it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import inspect
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, NoReturn
+
+from dsm.errors import ClosedError, DSMError
+from dsm.worker import safepoints
+from dsm.worker.threads import this_thread
+
+_NOTE = (
+    "dsm: this error was discarded, and is raised again because its operation may have left invalid values"
+)
+#: These libraries log the exceptions that they cannot deliver.
+_LOGGERS = ("asyncio", "concurrent.futures")
+#: Instructions that use or drop the result of a call.
+_USES = ("CALL", "PRECALL", "STORE_", "POP_TOP")
+
+#: The exception that each thread has yet to raise again, by `Thread.ident`.
+_due: dict[int, BaseException] = {}
+os.register_at_fork(after_in_child=_due.clear)
+
+
+class _UnraisableHook(functools.partial[None]):
+    """Marks `sys.unraisablehook` as ours."""
+
+
+def watch(error: BaseException) -> BaseException:
+    """Return the exception of a failed access, and notice if it is discarded."""
+    vars(error)["_is_failed_access"] = True
+    if not isinstance(sys.unraisablehook, _UnraisableHook):
+        sys.unraisablehook = _UnraisableHook(_on_unraisable, sys.unraisablehook)
+    if sys.version_info >= (3, 12):  # 3.11 does not even create an exception that C clears
+        DSMError.__del__ = _on_free  # type: ignore[attr-defined]
+    return error
+
+
+def watch_logs() -> None:
+    """Notice the exceptions that asyncio and thread pools log.  This takes the lock of `logging`."""
+    for name in _LOGGERS:
+        logging.getLogger(name).addFilter(_on_log)
+
+
+def is_due() -> bool:
+    """Return whether the calling thread has to raise an exception again."""
+    return threading.get_ident() in _due
+
+
+def take_due() -> BaseException | None:
+    """Remove and return the exception that the calling thread has to raise again."""
+    error = _due.pop(threading.get_ident(), None)
+    if error is not None and _NOTE not in getattr(error, "__notes__", ()):
+        error.add_note(_NOTE)
+    return error
+
+
+def exit_process(error: BaseException) -> NoReturn:
+    """End the process at once, because even its remaining exit functions could save invalid values."""
+    try:
+        for stream in sys.stdout, sys.stderr:
+            with contextlib.suppress(Exception):
+                stream.flush()
+        message = (
+            "dsm: exiting with status 1, because a memory access failed and its error was discarded: "
+            f"{type(error).__name__}: {error}\n"
+        )
+        os.write(2, message.encode(errors="backslashreplace"))
+    finally:
+        os._exit(1)
+
+
+# -- noticing --------------------------------------------------------------------------------------------
+
+
+def _is_watched(error: object) -> bool:
+    return hasattr(error, "_is_failed_access")
+
+
+def on_thread_end(error: BaseException | None) -> None:
+    """Handle the uncaught exception of the calling thread, which Python has printed."""
+    # A program may close its node while its daemon threads are still running.
+    is_expected = isinstance(error, ClosedError) and threading.current_thread().daemon
+    if error is not None and _is_watched(error) and not is_expected:
+        _raise_in_main_thread(error)
+
+
+def _on_unraisable(previous: Callable[[Any], object], ignored: Any) -> None:
+    try:
+        previous(ignored)
+    finally:
+        if hasattr(ignored.exc_value, "_is_failed_access"):  # Python may have cleared this module
+            _raise_in(_caller(sys._getframe()), ignored.exc_value)
+
+
+def _caller(hook: FrameType) -> FrameType | None:
+    """Return the frame that Python has interrupted.  A program's hook may lie between two of ours."""
+    frame: FrameType | None = hook
+    while frame is not None:
+        if frame.f_code is hook.f_code:
+            hook = frame
+        frame = frame.f_back
+    return hook.f_back
+
+
+def _on_log(record: logging.LogRecord) -> bool:
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None and _is_watched(error):
+        exit_process(error)  # an event loop would only log it again
+    return True
+
+
+def _on_free(error: DSMError, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+    """Recognize an exception that has ended a function but never reached its caller, so C has cleared it."""
+    if is_finalizing():  # Python may have cleared this module
+        return
+    trace, caller = error.__traceback__, sys._getframe().f_back
+    if trace is None or caller is None or not _is_watched(error):
+        return
+    last = trace.tb_frame
+    is_task = last.f_code.co_flags & inspect.CO_COROUTINE
+    if last.f_back is caller and last.f_lasti == trace.tb_lasti and not is_task:
+        _raise_in(caller, error)
+
+
+# -- raising ---------------------------------------------------------------------------------------------
+
+
+def _raise_in_main_thread(error: BaseException) -> None:
+    main = threading.main_thread()
+    if main.ident is None or not main.is_alive():
+        exit_process(error)
+    if _due.setdefault(main.ident, error) is error:
+        safepoints.make_pending(main.ident)
+
+
+def _raise_in(frame: FrameType | None, error: BaseException) -> None:
+    """Raise an exception when a frame of this thread continues.  A pending one could hit a finalizer."""
+    if frame is None or this_thread.is_service:
+        exit_process(error)
+    _due.setdefault(threading.get_ident(), error)
+    instructions = list(dis.get_instructions(frame.f_code))
+    uses = {each.offset for each in instructions if each.opname.startswith(_USES)}
+    # A `with` statement returns to its first line to call `__exit__`, which must not be skipped.
+    handlers = (each.positions for each in instructions if each.opname == "WITH_EXCEPT_START")
+    exits = {at.lineno for at in handlers if at and at.lineno and at.lineno <= (frame.f_lineno or 0)}
+
+    def trace(frame: FrameType, event: str, value: object) -> Any:
+        is_skipped = frame.f_lineno in exits or (event == "opcode" and frame.f_lasti not in uses)
+        if is_skipped and event != "return":
+            return trace
+        frame.f_trace_opcodes = False
+        if due := take_due():
+            raise due  # this also ends the tracing
+        sys.settrace(None)
+        return None
+
+    frame.f_trace, frame.f_trace_opcodes = trace, True
+    sys.settrace(lambda *event: None)
