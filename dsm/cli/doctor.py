@@ -20,7 +20,7 @@ from typing import Any
 
 from dsm import config, inspection, limits
 from dsm.capacity import find_capacity
-from dsm.cli import machine
+from dsm.cli import internals, machine
 from dsm.cli.machine import BAD, NOTE, OK, Finding
 from dsm.errors import DSMError, UsageError
 from dsm.etcd import EtcdClient
@@ -82,6 +82,7 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
         "processors": machine.processors,
         "pager": machine.pager,
         "compiler": machine.compiler,
+        "internals": internals.check,
         "clock": machine.clock,
         "maps": machine.memory_maps,
         "files": machine.files,

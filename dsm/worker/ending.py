@@ -36,7 +36,21 @@ def install() -> None:
     """Register the functions that run when this process or a forked child exits."""
     _join_children_last()
     atexit.register(_at_exit)
-    threading._shutdown = functools.partial(_join_threads, threading._shutdown)  # type: ignore[attr-defined]
+    if hasattr(threading, "_shutdown"):
+        threading._shutdown = functools.partial(_join_threads, threading._shutdown)
+
+
+def knows_multiprocessing() -> bool:
+    """Return whether `_join_threads` can see the outcome of a child.  If not, each child counts as failed."""
+    from multiprocessing.process import BaseProcess
+
+    code = getattr(getattr(BaseProcess, "_bootstrap", None), "__code__", None)
+    return code is not None and "exitcode" in code.co_varnames and "_shutdown" in code.co_names
+
+
+def _is_failed_child() -> bool:
+    is_child = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)() is not None
+    return _failed_child == os.getpid() or (is_child and not knows_multiprocessing())
 
 
 def _join_children_last() -> None:
@@ -44,8 +58,9 @@ def _join_children_last() -> None:
     postponed: list[Callable[[], None]] = []
 
     def postpone(util: ModuleType) -> None:
-        atexit.unregister(util._exit_function)
-        postponed.append(util._exit_function)
+        if function := getattr(util, "_exit_function", None):
+            atexit.unregister(function)
+            postponed.append(function)
 
     def run() -> None:
         for function in postponed:
@@ -72,10 +87,12 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         return
     # sys.exit(1) gives the same status as an exception, but does not make `_bootstrap` import traceback.
     exited = "traceback" in frame.f_code.co_varnames and "traceback" not in frame.f_locals
-    if frame.f_locals.get("exitcode") == 1 and not exited:
+    if _is_failed_child() or (frame.f_locals.get("exitcode") == 1 and not exited):
         _failed_child = os.getpid()
         _report(failed=True)
     shutdown()
+    if node := current_node():
+        node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
         _report(failed=False)
 
@@ -88,7 +105,8 @@ def _at_exit() -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(node._attachment.session))
     if used := node._used_features:
         used.stop()
-    _report(failed=_failed_child == os.getpid() or (hasattr(sys, "last_value") and not hasattr(sys, "ps1")))
+    has_raised = hasattr(sys, "last_exc" if sys.version_info >= (3, 12) else "last_value")
+    _report(failed=_is_failed_child() or (has_raised and not hasattr(sys, "ps1")))
 
 
 def _report(failed: bool) -> None:

@@ -22,6 +22,8 @@ _SET_HANDLER = 304
 _FLAGS_AT = {1: 11, 2: 16}
 #: Positions of tp_dealloc and tp_alloc after the object header of a type, in words.
 _TP_DEALLOC, _TP_ALLOC = 4, 36
+#: Their numbers for PyType_GetSlot.
+_SLOT_NUMBERS = {_TP_DEALLOC: 52, _TP_ALLOC: 47}
 _GIL_FUNCTIONS = ("PyGILState_Ensure", "PyGILState_Release", "PyEval_SaveThread", "PyEval_RestoreThread")
 
 
@@ -45,10 +47,23 @@ def keep(array: np.ndarray[Any, Any]) -> None:
     lib.dsm_numpy_keep(array.__array_interface__["data"][0])
 
 
+def knows_numpy() -> bool:
+    """Return whether the fields that the hook uses are in their expected places."""
+    if _MAJOR not in _FLAGS_AT:
+        return False
+    header, dtype = object.__basicsize__, np.dtype(object)
+    if ffi.cast("uint8_t *", id(dtype) + header)[_FLAGS_AT[_MAJOR]] != dtype.flags & 0xFF:
+        return False
+    signature = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_int)
+    get_slot = signature(("PyType_GetSlot", ctypes.pythonapi))
+    slots = ffi.cast("uintptr_t *", id(np.ndarray) + header)
+    return all(slots[at] == get_slot(np.ndarray, number) for at, number in _SLOT_NUMBERS.items())
+
+
 @functools.cache
 def shared_handler() -> object:
     """Install the hook, and return the capsule that numpy accepts as a handler."""
-    if _MAJOR not in _FLAGS_AT:
+    if not knows_numpy():
         raise UsageError(
             f"cannot place new arrays in shared memory: numpy {np.__version__} has an unknown binary "
             "interface. Use numpy 1.26 or 2.x, or node.from_array()"

@@ -20,6 +20,7 @@ _LAYOUTS = {
     (3, 12): ((56, 0), 0, 8, 56),
     (3, 13): ((72,), 0, 8, 56),
     (3, 14): ((72,), 0, 8, 56),
+    (3, 15): ((72,), 0, 8, 56),
 }
 #: Where a frame object keeps the address of the interpreter's frame.
 _FRAME_IN_OBJECT = object.__basicsize__ + _WORD
@@ -32,12 +33,17 @@ _FUNCTIONS = {
 }
 
 
+def knows_frames() -> bool:
+    """Return whether this interpreter's frames have a known layout."""
+    layout = _LAYOUTS.get(sys.version_info[:2])
+    return layout is not None and "t" not in sys.abiflags and _matches(*layout)
+
+
 def describe_frames() -> None:
     """Give the shim the layout of this interpreter's frames, if it is known."""
-    known = _LAYOUTS.get(sys.version_info[:2])
-    if known is None or "t" in sys.abiflags or not _matches(*known):
+    if not knows_frames():
         return
-    path, code, previous, instruction = known
+    path, code, previous, instruction = _LAYOUTS[sys.version_info[:2]]
     example, word = describe_frames.__code__, ctypes.c_size_t.from_address
     fields = {word(id(example) + at).value: at for at in range(0, CodeType.__basicsize__, _WORD)}
     layout = _native.ffi.new("struct dsm_frame_layout *", {"path": path, "steps": len(path)})

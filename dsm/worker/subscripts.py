@@ -38,7 +38,7 @@ _OFFSETS = {
 
 def wrap() -> None:
     """Announce the fancy indices of shared arrays from now on.  Call this once per process."""
-    if "t" in sys.abiflags or not (slots := _find_slots()):
+    if "t" in sys.abiflags or not (slots := find_slots()):
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
     objects |= {"before_load": _before_load, "before_store": _before_store, "none": None}
@@ -50,7 +50,7 @@ def wrap() -> None:
     lib.dsm_subscripts_wrap(ffi.new("struct dsm_subscript_abi *", _OFFSETS | pointers), slots, slots + 1)
 
 
-def _find_slots() -> Any:
+def find_slots() -> Any:
     """Return a pointer to ndarray's two subscript slots; None if objects have an unknown layout."""
     array = np.zeros(1)
     pair = array, None

@@ -6,6 +6,7 @@ provide mutual exclusion between them, each needs its own token.  A token is nev
 
 from __future__ import annotations
 
+import concurrent.futures
 import contextlib
 import contextvars
 import itertools
@@ -88,6 +89,13 @@ def _token_of(future: Any) -> TaskToken:
     return token
 
 
+def knows_thread_pools() -> bool:
+    """Return whether calls in asyncio's thread pool are recognized.  If not, their thread owns the locks."""
+    with concurrent.futures.ThreadPoolExecutor(1, "asyncio") as pool:
+        future = pool.submit(_pool_call)
+        return future.result() is future
+
+
 def _pool_call() -> Any:
     """Return the future of the call that this thread is running for asyncio, or None.
 
@@ -103,13 +111,15 @@ def _pool_call() -> Any:
         return None
     if called.f_code.co_qualname != "_WorkItem.run":  # the pool's initializer
         return None
-    item = called.f_locals.get("self")
-    if item is None:
+    item: Any = called.f_locals.get("self")
+    try:
+        function = item.task[0] if hasattr(item, "task") else item.fn  # `task` since Python 3.14
+        future = item.future
+    except (AttributeError, LookupError, TypeError):  # see `knows_thread_pools`
         return None
-    function = item.task[0] if hasattr(item, "task") else item.fn  # `task` since Python 3.14
     # `to_thread` submits partial(context.run, ...); `run_in_executor(None, ...)` is recognized by the
     # thread's name.
     context = getattr(getattr(function, "func", None), "__self__", None)
     if isinstance(context, contextvars.Context) or threading.current_thread().name.startswith("asyncio_"):
-        return item.future
+        return future
     return None

@@ -1,0 +1,51 @@
+"""The checks of ``dsm doctor`` for the internals of Python and numpy that dsm uses.
+
+Workers and nodes make the same checks, and fall back to a slower or stricter behaviour if one fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dsm.cli.machine import NOTE, OK, Finding
+
+
+def check() -> Iterator[Finding]:
+    """Run the self-checks, and name the fallback of each one that fails."""
+    try:
+        from dsm.worker import ending, numpyhook, safepoints, sourcelines, subscripts
+        from dsm.worker.synchronization import owners
+    except ImportError:  # another check reports that the shim is missing
+        return
+    uses = {
+        "return events": (
+            safepoints.can_watch_returns,
+            "the error of a function's last memory access may be raised in its caller",
+        ),
+        "frames": (sourcelines.knows_frames, "hints and the dashboard show no source lines"),
+        "multiprocessing": (
+            ending.knows_multiprocessing,
+            "a child process counts as dead unless it calls node.close()",
+        ),
+        "thread pools": (
+            owners.knows_thread_pools,
+            "a lock from asyncio.to_thread belongs to the pool's thread",
+        ),
+        "array subscripts": (subscripts.find_slots, "fancy indices fetch one page at a time"),
+        "array allocation": (numpyhook.knows_numpy, "node.numpy_memory() raises UsageError"),
+        "OpenSSL": (_knows_openssl, "encrypted messages pass through Python, which is slower"),
+    }
+    passed = [name for name, (is_known, _) in uses.items() if is_known()]
+    if passed:
+        yield Finding(OK, f"self-checks passed: {', '.join(passed)}")
+    for name, (_, fallback) in uses.items():
+        if name not in passed:
+            yield Finding(NOTE, f"the self-check for {name} failed, so {fallback}")
+
+
+def _knows_openssl() -> bool:
+    try:
+        from dsm.tls.native import load_openssl
+    except ImportError:  # this Python has no `ssl` module
+        return False
+    return load_openssl()

@@ -1,0 +1,51 @@
+"""The self-checks for the internals of Python and numpy, and their fallbacks."""
+
+import subprocess
+import sys
+
+import pytest
+
+from dsm.cli import internals
+
+
+def notes():
+    """Leave out OpenSSL, which some builds of Python link statically."""
+    return [each.text for each in internals.check() if each.verdict != "ok" and "OpenSSL" not in each.text]
+
+
+def test_a_supported_python_passes_all_checks():
+    assert notes() == []
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "value"),
+    [
+        ("frames", "dsm.worker.sourcelines._LAYOUTS", {}),
+        ("multiprocessing", "multiprocessing.process.BaseProcess._bootstrap", lambda self: 0),
+        ("thread pools", "concurrent.futures.thread.__name__", "renamed"),
+        ("array subscripts", "dsm.worker.subscripts._LOAD", 3),
+        ("array allocation", "dsm.worker.numpyhook._SLOT_NUMBERS", {5: 52}),
+    ],
+)
+def test_a_changed_internal_is_reported_with_its_fallback(monkeypatch, name, target, value):
+    monkeypatch.setattr(target, value)
+    [note] = notes()
+    assert note.startswith(f"the self-check for {name} failed, so ")
+
+
+UNKNOWN_CHILD = """
+import dsm, multiprocessing
+from dsm.worker import ending
+ending.knows_multiprocessing = lambda: False
+lock = dsm.attach().lock("lock")
+child = multiprocessing.get_context("fork").Process(target=lock.acquire)
+child.start()
+child.join()
+lock.acquire()
+"""
+
+
+def test_a_child_with_an_unknown_outcome_counts_as_dead(monkeypatch):
+    monkeypatch.setenv("DSM_PRIVATE", "1")
+    result = subprocess.run([sys.executable, "-c", UNKNOWN_CHILD], capture_output=True, text=True, timeout=60)
+    assert "OwnerDiedError" in result.stderr
