@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
 import subprocess
 import sys
 import uuid
+from unittest.mock import Mock
 
 import pytest
 
@@ -85,3 +87,11 @@ def test_memory():
     assert found["MemTotal"] % 1024 == 0
     assert "HugePages_Total" not in found, "a number of pages, not of bytes"
     assert proc.max_map_count() > 0
+
+
+@pytest.mark.parametrize("name", ["ESRCH", "EINVAL", "ENOENT", "EMFILE"])
+def test_a_reaped_process_has_no_pidfd_whichever_error_the_kernel_returns(monkeypatch, name):
+    monkeypatch.setattr(os, "pidfd_open", Mock(side_effect=OSError(getattr(errno, name), name)))
+    with pytest.raises(OSError) as raised:
+        proc.open_pidfd(NOBODY)
+    assert (raised.type is ProcessLookupError) == (name != "EMFILE")

@@ -22,7 +22,7 @@ if __name__ == "__main__":
     gc.disable()  # until the manager is ready
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # importing numpy would start a spinning thread for each core
 
-from dsm import config, log
+from dsm import config, log, proc
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.resources import shortage
@@ -175,7 +175,7 @@ def _watch_exit(manager: Manager, pid: int, then: Callable[[], None]) -> bool:
         then()
 
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = proc.open_pidfd(pid)
     except ProcessLookupError:
         return False
     manager.loop.watch(pidfd, exited)

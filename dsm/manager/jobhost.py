@@ -107,7 +107,7 @@ class JobHost:
     def _watch(self, task: int) -> None:
         if task not in self._tasks:
             with contextlib.suppress(ProcessLookupError):
-                self._tasks[task] = os.pidfd_open(task)
+                self._tasks[task] = proc.open_pidfd(task)
                 self._loop.watch(self._tasks[task], lambda _: self._task_exited(task))
 
     def _task_exited(self, task: int) -> None:

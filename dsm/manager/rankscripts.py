@@ -48,7 +48,7 @@ class RankScripts:
         with contextlib.suppress(OSError):  # the rank then ends with its worker
             for ancestor in proc.lineage(session.pid)[1:]:
                 if ancestor.parent == self._daemon and rank not in self._running:
-                    self._running[rank] = os.pidfd_open(ancestor.pid)
+                    self._running[rank] = proc.open_pidfd(ancestor.pid)
                     self._loop.watch(self._running[rank], partial(self._exited, rank, self._running[rank]))
 
     def remove_worker(self, session: WorkerSession) -> None:
@@ -64,7 +64,7 @@ class RankScripts:
                 return
             for rank in tasks.keys() - ranks:
                 with contextlib.suppress(ProcessLookupError):
-                    pidfd = os.pidfd_open(tasks[rank])
+                    pidfd = proc.open_pidfd(tasks[rank])
                     self._loop.watch(pidfd, partial(self._exited, rank, pidfd))
                     ranks.add(rank)
             self._client.ask(-1, meta.HostReport("launched", local_size, tuple(ranks)), lambda _: None)
