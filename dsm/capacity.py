@@ -82,10 +82,28 @@ def memory_cgroups(proc: str = "/proc") -> Iterator[str]:
     mounts = re.findall(rf"^\S+ \S+ \S+ (\S+) (\S+) .* - {kind}", _read(f"{proc}/self/mountinfo"), re.M)
     for mount in reversed(mounts):  # a later mount hides an earlier one
         root, point = (re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), each) for each in mount)
-        parts = [part for part in os.path.relpath(path, root).split("/") if part != "."]
-        if ".." not in parts:
+        if (parts := _below_mount(path, root, point)) is not None:
             yield from (os.path.join(point, *parts[:depth]) for depth in range(len(parts), -1, -1))
             return
+
+
+def _below_mount(path: str, root: str, point: str) -> list[str] | None:
+    """Return the names that lead from a mount of the cgroup `root` to `path`; None if it is outside."""
+    parts, above = ([part for part in each.split("/") if part] for each in (path, root))
+    while parts and above and parts[0] == above[0]:
+        del parts[0], above[0]
+    if ".." in parts or set(above) - {".."}:
+        return None
+    if not above:
+        return parts
+    import glob  # rarely needed
+
+    # The mount starts above this cgroup namespace, and the kernel hides the names in between.
+    pattern = os.path.join(*["*"] * len(above), *map(glob.escape, parts), "cgroup.procs")
+    for found in glob.iglob(pattern, root_dir=point, include_hidden=True):
+        if str(os.getpid()) in _read(f"{point}/{found}").split():
+            return found.split("/")[:-1]
+    return []
 
 
 def _numbers(path: str) -> dict[str, int]:

@@ -1,5 +1,7 @@
 """The memory of the machine or cgroup, read from imitations of the kernel's files."""
 
+import os
+
 import pytest
 
 from dsm.capacity import Capacity, find_capacity
@@ -41,6 +43,20 @@ def test_the_lowest_limit_of_any_ancestor_counts(tmp_path, file):
 def test_a_container_may_see_only_part_of_the_hierarchy(tmp_path):
     write(tmp_path / "v 1/job", memory_limit_in_bytes=5 * MIB)
     assert find(tmp_path, "4:cpu,memory:/docker/x/job\n0::/", "/docker/x").total == 5 * MIB
+
+
+@pytest.mark.parametrize(("path", "root"), [("/", "/../.."), ("/ours", "/.."), ("/../ours", "/../..")])
+@pytest.mark.parametrize(("mount", "controller"), [("v2", "0:"), ("v 1", "4:memory")])
+def test_a_cgroup_namespace_may_keep_the_mount_of_the_host(tmp_path, path, root, mount, controller):
+    write(tmp_path / mount / "a/ours", memory_max=MIB, cgroup_procs=f"{os.getpid()}0")
+    write(tmp_path / mount / "b/ours", cgroup_procs=f"0\n{os.getpid()}")
+    write(tmp_path / mount / "b", memory_max=3 * MIB)
+    assert find(tmp_path, f"{controller}:{path}", root).total == 3 * MIB
+
+
+def test_the_mount_of_another_cgroup_does_not_count(tmp_path):
+    write(tmp_path / "v2", memory_max=MIB)
+    assert find(tmp_path, "0::/job", "/../job").cgroup == ""
 
 
 def test_version_1_reveals_the_limit_of_a_hidden_ancestor(tmp_path):
