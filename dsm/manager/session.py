@@ -239,10 +239,8 @@ class Sessions:
     def _begin(self, sock: socket.socket) -> None:
         pid, uid = peer_of(sock)
         if uid != os.geteuid():
-            self._log.warn(
-                "refused processes",
-                f"refused process {pid}: it runs as user {uid}, but this node runs as user {os.geteuid()}",
-            )
+            # `dsm status` has to connect to learn who owns a socket.  A worker reports the error itself.
+            logger.debug("refused process %d: it runs as another user (%d)", pid, uid)
             sock.close()
             return
         if len(self._unattached) >= MAX_UNATTACHED:
