@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import json
 import socket
+from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,6 +17,12 @@ from dsm.errors import NodeLostError
 _FIRST_TIMEOUT_S = 1.0
 _LAST_TIMEOUT_S = 8.0
 _CHECK_TIMEOUT_S = 3.0
+#: The most keys in one reply.  The gateway of etcd up to 3.4.16 refuses replies above 4 MiB.
+PAGE_KEYS = 512
+
+
+class _ReplyTooLargeError(OSError):
+    """The endpoint works, but the reply exceeds the limit of its gateway."""
 
 
 class EtcdClient:
@@ -53,6 +60,21 @@ class EtcdClient:
         self._timeout_s = max(_FIRST_TIMEOUT_S, self._timeout_s * 0.9)
         return answer
 
+    def read_pages(self, page: dict[str, Any], range_end: str, revision: str) -> Iterator[dict[str, str]]:
+        """Yield the entries of a range's first `page`, and then read the others at the same `revision`."""
+        yield from page.get("kvs", ())
+        body: dict[str, Any] = {"range_end": range_end, "revision": revision, "limit": PAGE_KEYS}
+        while page.get("more"):
+            body["key"] = b64encode(b64decode(page["kvs"][-1]["key"]) + b"\0").decode()
+            try:
+                page = self.call("kv/range", body)
+            except _ReplyTooLargeError:  # a request can limit only the number of keys, not their size
+                if body["limit"] == 1:
+                    raise
+                body["limit"] //= 2
+            else:
+                yield from page.get("kvs", ())
+
     def stream(self, method: str, body: object, silence_s: float) -> Iterator[dict[str, Any]]:
         """Send a request, and yield its answers until none has come for `silence_s`."""
         with self._exchange(method, body, silence_s) as response, contextlib.suppress(TimeoutError):
@@ -72,6 +94,8 @@ class EtcdClient:
             connection.request("POST", f"/v3/{method}", json.dumps(body).encode())
             with connection.getresponse() as response:
                 yield response
+        except _ReplyTooLargeError:
+            raise
         except (OSError, ValueError, http.client.HTTPException) as error:
             self.close()
             self.endpoint = (self.endpoint + 1) % len(self._endpoints)
@@ -103,5 +127,6 @@ def _parse(text: bytes) -> dict[str, Any]:
     if not isinstance(answer, dict):
         raise ValueError(answer)
     if "header" not in answer and "result" not in answer:
-        raise OSError(str(answer.get("message", answer))[:200])
+        message = str(answer.get("message", answer))[:200]
+        raise _ReplyTooLargeError(message) if "message larger than max" in message else OSError(message)
     return answer

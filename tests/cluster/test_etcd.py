@@ -3,14 +3,19 @@
 import os
 import signal
 import socket
+from base64 import b64encode
 from contextlib import closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 
 import dsm
 from dsm.cli.diagnosis import diagnose
+from dsm.etcd import EtcdClient, _parse
 from dsm.inspection import ask_status
 from dsm.launch.etcd import PrivateEtcd
+from dsm.manager.metadata.journal import EtcdRequest
+from dsm.manager.metadata.keyspace import Keyspace
 from dsm.testing import Cluster
 from helpers.companies import kill_node, wait_protected
 from helpers.etcd import call, needs_etcd, stored
@@ -177,3 +182,27 @@ def test_an_unreachable_etcd_is_reported_at_the_start():
         unused.bind(("127.0.0.1", 0))
         with pytest.raises(dsm.NodeLostError, match=r"cannot use etcd at .*Connection refused"):
             Cluster(metadata=f"etcd://127.0.0.1:{unused.getsockname()[1]}")
+
+
+def test_a_takeover_reads_one_revision_through_a_gateway_that_limits_replies(etcd, monkeypatch):
+    lease = call(etcd.url, "lease/grant", {"TTL": 60})["ID"]
+
+    def put(key, value):
+        key, value = (b64encode(each).decode() for each in (f"/dsm/00/{key}".encode(), value))
+        call(etcd.url, "kv/put", {"key": key, "value": value, "lease": lease})
+
+    def parse_limited(text):
+        if len(text) > 20_000:
+            put("data/9", b"changed during the read")
+            text = b'{"code": 8, "message": "grpc: received message larger than max"}'
+        return _parse(text)
+
+    entries = {f"data/{number}": os.urandom(2000) for number in range(30)}
+    for key, value in entries.items():
+        put(key, value)
+    monkeypatch.setattr("dsm.etcd._parse", parse_limited)
+    keys = Keyspace(Mock(), etcd.url, b"\0")
+    with closing(EtcdClient(etcd.url)) as client:
+        found = keys._execute(client, EtcdRequest("", {}))
+    keys.close(set())
+    assert found == entries

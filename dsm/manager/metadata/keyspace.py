@@ -20,7 +20,7 @@ from typing import Any
 
 from dsm.config import etcd_endpoints
 from dsm.errors import NodeLostError
-from dsm.etcd import EtcdClient
+from dsm.etcd import PAGE_KEYS, EtcdClient
 from dsm.log import logger
 from dsm.loop import Loop
 from dsm.manager.metadata.election import REPORTS
@@ -154,13 +154,17 @@ class Keyspace:
             compare = {"target": "VERSION", "result": "EQUAL", "version": 0}
             if "grantedTTL" not in client.call("lease/timetolive", {"ID": self._lease}):
                 client.call("lease/grant", {"ID": self._lease, "TTL": LEASE_S})
-        read = {"request_range": self._range(request.read)}
+        keys = self._range(request.read)
+        # The transaction's own reply must fit.  Only a read of all keys includes data, which can be large.
+        read = {"request_range": {**keys, "limit": PAGE_KEYS if request.read else 1}}
         body = {
             "compare": [{"key": self._key(HEAD), **compare}],
             "success": [*(self._write(key, value) for key, value in request.writes.items()), read],
             "failure": [read],
         }
-        found = client.call("kv/txn", body, timeout_s)["responses"][-1]["response_range"].get("kvs", ())
+        answer = client.call("kv/txn", body, timeout_s)
+        first = answer["responses"][-1]["response_range"]
+        found = client.read_pages(first, keys["range_end"], answer["header"]["revision"])
         return {
             b64decode(each["key"]).decode().removeprefix(self._prefix): b64decode(each.get("value", ""))
             for each in found
