@@ -95,5 +95,6 @@ def _counters(peers: list[PeerView]) -> Iterator[Metric]:
     for peer in peers:
         counts = peer.latency_ns_log2
         buckets = [(repr((2 << power) / 1e9), count) for power, count in enumerate(accumulate(counts))]
-        latency.add_metric([str(peer.node)], [*buckets[9:34], ("+Inf", sum(counts))], None)  # 1 µs to 17 s
+        seconds = peer.counters.get("fault_ns", 0) / 1e9
+        latency.add_metric([str(peer.node)], [*buckets[9:34], ("+Inf", sum(counts))], seconds)  # 1 µs to 17 s
     yield latency

@@ -78,6 +78,14 @@ def test_names_stay_text_in_metrics(site):
     assert [it.value > 0 for it in families["dsm_faults_write"]] == [True, True]
 
 
+def test_the_metrics_give_the_mean_duration_of_a_fault(site):
+    families = {it.name: it.samples for it in parser.text_string_to_metric_families(site.get("/metrics"))}
+    *buckets, count, total = (it for it in families["dsm_fault_seconds"] if it.labels["node"] == "1")
+    assert (count.name, total.name) == ("dsm_fault_seconds_count", "dsm_fault_seconds_sum")
+    longest = next(float(it.labels["le"]) for it in buckets if it.value == count.value)
+    assert longest / 2 <= total.value <= longest * count.value
+
+
 def test_the_openapi_document_describes_the_answers(site):
     validator, jsonschema = map(pytest.importorskip, ("openapi_spec_validator", "jsonschema"))
     document = site.get("/openapi.json")
