@@ -59,31 +59,42 @@ def _run(command: list[str], timeout_s: float = _ANSWER_S, **options: Any) -> by
     return bytes(done.stdout)
 
 
+def _run_on_all_hosts(command: list[str], timeout_s: float, stdin: bytes = b"") -> None:
+    """Run a command once on each host of this Slurm step."""
+    # srun would take this step's variables as options.
+    environment = {k: v for k, v in os.environ.items() if not re.match("SRUN_|SLURM_(?!CONF)", k)}
+    srun = (
+        "srun --jobid={SLURM_JOB_ID} --nodelist={SLURM_STEP_NODELIST} --nodes={SLURM_STEP_NUM_NODES} "
+        "--ntasks={SLURM_STEP_NUM_NODES} --overlap --mpi=none"
+    )
+    _run([*srun.format_map(os.environ).split(), *command], timeout_s, input=stdin, env=environment)
+
+
 class _SlurmCourier:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         self._path = invitationfile.local_copy(launchers.cluster_wide_name(job))
+        assert job.daemon is not None
+        #: True in a heterogeneous step, of which sbcast reaches only the first component.
+        self._has_components = "+" in "".join(proc.command_line(job.daemon))
 
     def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
+        cleanup.callback(self._recall)
+        if self._has_components:
+            write = 'umask 077; exec dd status=none conv=excl of="$0"'
+            _run_on_all_hosts(["sh", "-c", write, self._path], _ANSWER_S, invitation.encode().encode())
+            return
         step = "--jobid={SLURM_JOB_ID}.{SLURM_STEP_ID}".format_map(os.environ)
         # With SBCAST_FORCE, sbcast would write into a file that another user has created.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("SBCAST_")}
         with open(os.memfd_create("dsm-invitation"), "wb", buffering=0) as file:
             os.fchmod(file.fileno(), 0o600)  # the copies get this mode
             file.write(invitation.encode().encode())
-            cleanup.callback(self._recall)
             _run(["sbcast", step, "/dev/stdin", self._path], stdin=file, env=environment)
 
     def _recall(self) -> None:
         """Delete the copies in another job step, because some hosts may have no node."""
-        # srun would take this step's variables as options.
-        environment = {k: v for k, v in os.environ.items() if not re.match("SRUN_|SLURM_(?!CONF)", k)}
-        command = (
-            "srun --jobid={SLURM_JOB_ID} --nodelist={SLURM_STEP_NODELIST} --nodes={SLURM_STEP_NUM_NODES} "
-            "--ntasks={SLURM_STEP_NUM_NODES} --overlap --mpi=none rm -f"
-        )
         with contextlib.suppress(OSError, KeyError):
-            words = [*command.format_map(os.environ).split(), self._path]
-            _run(words, _RECALL_S, stdin=subprocess.DEVNULL, env=environment)
+            _run_on_all_hosts(["rm", "-f", self._path], _RECALL_S)
 
     def receive(self) -> Invitation | None:
         try:
