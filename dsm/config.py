@@ -8,6 +8,7 @@
 ``DSM_SPILL``                        directory for pages that do not fit in memory
 ``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
 ``DSM_JOIN_TIMEOUT``                 how many seconds a rank waits for the other hosts of its job
+``DSM_TORCHRUN``                     on or off: whether the ranks of torchrun form one cluster
 ``DSM_REPLICAS``                     default number of backups of each page
 ``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
 ``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
@@ -98,6 +99,17 @@ def join_timeout(environ: Mapping[str, str]) -> float:
         DSM_JOIN_TIMEOUT is not a number of seconds.
     """
     return min(_seconds(environ, "DSM_JOIN_TIMEOUT", RENDEZVOUS_TIMEOUT_S) or math.inf, MAX_RENDEZVOUS_S)
+
+
+def torchrun(environ: Mapping[str, str]) -> bool:
+    """Return whether the ranks of torchrun form one cluster; by default, they do not.
+
+    Raises
+    ------
+    UsageError
+        DSM_TORCHRUN is neither on nor off.
+    """
+    return bool(environ.get("DSM_TORCHRUN")) and _switch(environ, "DSM_TORCHRUN")
 
 
 def host_failure_grace(environ: Mapping[str, str]) -> float:

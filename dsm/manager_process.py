@@ -131,6 +131,22 @@ def peer_of(connection: socket.socket) -> tuple[int, int]:
     return pid, uid
 
 
+def rank_variables(address: str, rank: int | None, size: int | None) -> dict[str, str]:
+    """Return the variables that place a rank and its children on the node at `address`."""
+    scope = ",".join([address, os.environ.get("SLURM_JOB_ID", ""), os.environ.get("SLURM_STEP_ID", "")])
+    return {"DSM_NODE": address, "DSM_RANK": str(rank), "DSM_SIZE": str(size), "DSM_NODE_SCOPE": scope}
+
+
+def is_of_outer_job(address: str) -> bool:
+    """Return whether sbatch or srun has copied the `rank_variables` for `address` into a new job."""
+    scope, job = os.environ.get("DSM_NODE_SCOPE", ""), os.environ.get("SLURM_JOB_ID")
+    if not job or not scope.startswith(f"{address},"):
+        return False
+    if os.environ.get("SLURM_STEP_NUM_TASKS", "1") == "1":  # a step of one task counts as a child process
+        return not scope.startswith(f"{address},{job},")
+    return scope != f"{address},{job},{os.environ.get('SLURM_STEP_ID', '')}"
+
+
 def manager_command() -> list[str]:
     """Return the command that starts a manager, without its options."""
     return [sys.executable, *MANAGER_ARGUMENTS]
@@ -236,7 +252,9 @@ def wait_ready(descriptor: int, timeout_s: float) -> Ready:
     return parse_ready(line)
 
 
-def start_private(listener: socket.socket | None = None, owner: int | None = None, ranks: int = 0) -> str:
+def start_private(
+    listener: socket.socket | None = None, owner: int | None = None, ranks: int = 0, rank_variable: str = ""
+) -> str:
     """Start a manager that exits when its last worker leaves; return the address of its socket.
 
     Parameters
@@ -247,6 +265,8 @@ def start_private(listener: socket.socket | None = None, owner: int | None = Non
         A process id.  The manager keeps running at least until that process has attached or exited.
     ranks
         Number of ranks in the job; 0 without a launcher.
+    rank_variable
+        The variable in which the launcher passes each process its rank.
 
     Raises
     ------
@@ -256,6 +276,8 @@ def start_private(listener: socket.socket | None = None, owner: int | None = Non
         The error that the manager reported.  Either exception includes the manager's error output.
     """
     options = ["--private", "--ranks", str(ranks)]
+    if rank_variable:
+        options += ["--rank-variable", rank_variable]
     if owner is not None:
         options += ["--owner", str(owner)]
     return start_detached(ManagerStart(options, listener), [], manager_environment()).socket

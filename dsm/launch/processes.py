@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from dsm import proc
 from dsm.loop import Loop
+from dsm.manager_process import rank_variables
 from dsm.parent import kill_on_parent_death
 
 #: How many seconds a worker has to exit after SIGTERM before it is killed.
@@ -139,6 +140,7 @@ def worker_environment(socket: str, rank: int, size: int, local_size: int) -> di
 
     ====================  ====================================================================
     ``DSM_NODE``          local socket of the node's manager
+    ``DSM_NODE_SCOPE``    the Slurm job and step in which DSM_NODE applies
     ``DSM_RANK``          the worker's rank
     ``DSM_SIZE``          number of ranks
     ``DSM_PROGRESS``      on if standard error is a terminal, unless already set
@@ -155,7 +157,7 @@ def worker_environment(socket: str, rank: int, size: int, local_size: int) -> di
         key: value for key, value in os.environ.items() if key not in ("DSM_SECRET", "DSM_SECRET_FILE")
     }
     environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
-    environment.update(DSM_NODE=socket, DSM_RANK=str(rank), DSM_SIZE=str(size))
+    environment.update(rank_variables(socket, rank, size))
     environment["DSM_PROGRESS"] = os.environ.get("DSM_PROGRESS") or ("on" if os.isatty(2) else "off")
     if size > 1:
         processors = len(os.sched_getaffinity(0))

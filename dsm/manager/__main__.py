@@ -63,6 +63,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--report-fd", type=int, help="with replicas, report each epoch to this pipe")
     parser.add_argument("--private", action="store_true", help="exit when the last worker has left")
     parser.add_argument("--owner", type=int, help="with --private: stay until this process attaches or exits")
+    parser.add_argument("--rank-variable", default="", help="the launcher's variable for a process's rank")
     parser.add_argument("--drain-after", type=int, help="drain the node once this process has exited")
     parser.add_argument("--socket-fd", type=int, help="use this bound socket as the local socket")
     parser.add_argument(
@@ -241,7 +242,7 @@ def main(argv: list[str]) -> int:
     if options.drain_after:
         _drain_after(manager, options.drain_after)
     if options.ranks and owner:
-        manager.follow_job(owner, options.host_plan)
+        manager.follow_job(owner, options.rank_variable, options.host_plan)
     _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.freeze()

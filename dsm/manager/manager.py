@@ -354,10 +354,10 @@ class Manager:
         self.sessions.on(control.ListNodes, self._list_nodes)
         self.sessions.on(control.CountWorkers, self._count_workers)
 
-    def follow_job(self, daemon: int, plan: HostPlan | None = None) -> None:
+    def follow_job(self, daemon: int, variable: str, plan: HostPlan | None = None) -> None:
         """Watch the ranks that a launcher's daemon has started.  With a `plan`, stop when the job ends."""
         local_size = plan.local_size if plan else self._ranks
-        self.scripts = RankScripts(self.loop, self._client, self.members.node, daemon, local_size)
+        self.scripts = RankScripts(self.loop, self._client, self.members.node, daemon, variable, local_size)
         if plan is not None:
             self._host = JobHost(plan, self.loop, self.sessions, self.members, self._client, self._finish)
             self.on_empty = self._host.review

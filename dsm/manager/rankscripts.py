@@ -22,19 +22,20 @@ from dsm.wire import membership as meta
 
 #: Seconds after which the launcher has surely started all ranks of this host.
 _LAUNCH_S = 5.0
-_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID")
 
 
 class RankScripts:
     """Watches the scripts that a launcher started.  A script is watched once its descendant attaches."""
 
     def __init__(
-        self, loop: Loop, client: CoordinatorClient, node: int, daemon: int, local_size: int
+        self, loop: Loop, client: CoordinatorClient, node: int, daemon: int, variable: str, local_size: int
     ) -> None:
         self._loop = loop
         self._client = client
         self._node = node
         self._daemon = daemon
+        #: The variable in which the launcher passes each process its rank.
+        self._variable = variable
         #: Rank -> pidfd of its running script.
         self._running: dict[int, int] = {}
         #: The ranks that have attached to this node at some time.
@@ -71,17 +72,14 @@ class RankScripts:
 
     def _tasks(self) -> dict[int, int] | None:
         """Return the process of each running rank; None if a process hides its rank."""
-        outer = proc.environment(self._daemon)  # launchers can be nested
-        names = [name for name in _RANK_VARIABLES if os.environ.get(name) not in (None, outer.get(name))]
-        names = names or [name for name in _RANK_VARIABLES if name in os.environ]
         tasks = {}
         for child in proc.children(self._daemon):
             variables = proc.environment(child.pid)
-            if not names or ((child.is_fork or "PATH" not in variables) and proc.is_alive(child.pid)):
+            if (child.is_fork or "PATH" not in variables) and proc.is_alive(child.pid):
                 return None
             is_of_job = variables.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
-            if is_of_job and child.pid != os.getpid() and variables.get(names[0], "").isdecimal():
-                tasks[int(variables[names[0]])] = child.pid
+            if is_of_job and child.pid != os.getpid() and variables.get(self._variable, "").isdecimal():
+                tasks[int(variables[self._variable])] = child.pid
         return tasks
 
     def _exited(self, rank: int, pidfd: int, _: int) -> None:

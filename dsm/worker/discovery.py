@@ -4,8 +4,8 @@ Under Dask or Ray, `locate` selects the node.  Otherwise, the first matching rul
 
 1. ``DSM_PRIVATE=1``: a separate private node for this program.
 2. ``DSM_NODE=@dsm-…``: that node.  A parent's ``private:@dsm-…`` is ignored once its node has ended,
-   and in a job on several hosts.
-3. Under mpirun, mpiexec or srun (`launchers`): the job's node on this host (`rendezvous`).
+   and in a job on several hosts.  A rank's value is ignored in the Slurm jobs that it starts.
+3. Under a launcher such as srun (`launchers`): the job's node on this host (`rendezvous`).
 4. The node of this program or of the nearest ancestor that has one (`relatives`).
 5. A new private node for this program.
 
@@ -26,7 +26,14 @@ from collections.abc import Callable, Iterable, Iterator
 
 from dsm import config, proc
 from dsm.errors import NodeLostError, UsageError
-from dsm.manager_process import START_TIMEOUT_S, claim_address, cluster_address, start_private
+from dsm.manager_process import (
+    START_TIMEOUT_S,
+    claim_address,
+    cluster_address,
+    is_of_outer_job,
+    rank_variables,
+    start_private,
+)
 from dsm.worker import current, launchers, relatives
 from dsm.worker.attachment import Attachment
 from dsm.worker.faulterrors import Raiser
@@ -115,7 +122,7 @@ class _NodeSearch:
 
     def _named(self) -> Attachment | None:
         value = os.environ.get("DSM_NODE")
-        if not value:
+        if not value or is_of_outer_job(value):
             return None
         private, address = value.startswith("private:"), value.removeprefix("private:")
         if not address.startswith("@") or len(address) < 2:
@@ -166,7 +173,7 @@ class _NodeSearch:
                 return Rendezvous(job, place).attach(self._raiser)
 
             def start(listener: socket.socket) -> None:
-                start_private(listener, job.daemon, job.size)
+                start_private(listener, job.daemon, job.size, job.rank_variable)
 
             return self._meet(place.address, lambda: [place], start)
         raise UsageError(
@@ -191,6 +198,7 @@ class _NodeSearch:
             if found := self._first(place for place in self._of_relatives() if place.address != address):
                 return found
             self._check_network()
+            launchers.warn_if_launched()
             for pid in relatives.descendants_with_nodes(main):
                 warnings.warn(
                     f"this program shares no arrays with its child process {pid}, which attached first and "
@@ -241,5 +249,5 @@ def _export(found: Attachment) -> Attachment:
     if place.private:
         os.environ["DSM_NODE"] = f"private:{place.address}"
     elif not place.guest:
-        os.environ.update(DSM_NODE=place.address, DSM_RANK=str(place.rank), DSM_SIZE=str(place.size))
+        os.environ.update(rank_variables(place.address, place.rank, place.size))
     return found

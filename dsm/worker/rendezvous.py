@@ -1,4 +1,4 @@
-"""Attaches a rank of a job that srun, mpirun or mpiexec runs on several hosts.
+"""Attaches a rank of a job that a launcher such as srun runs on several hosts.
 
 On each host, the first rank to bind the node's address starts the node.  The host of rank 0 starts the first
 node.  Its invitation reaches the other hosts by a broadcast if the program has initialized mpi4py, and
@@ -72,6 +72,8 @@ class Rendezvous:
         self._problems: dict[str, str] = {}
 
     def _courier_delay(self, channel: str | None, timeout_s: float) -> float:
+        if not self._job.has_courier:
+            return math.inf
         if self._place.guest and self._job.command != "srun":  # only the rank itself may use PMI or PMIx
             return math.inf
         if channel:
@@ -131,6 +133,8 @@ class Rendezvous:
         from dsm.invitation import start_first, start_invited
         from dsm.worker import invitationfile
 
+        if not self._uses_file and not self._job.has_courier:
+            raise UsageError(f"this launcher cannot use DSM_RENDEZVOUS=launcher. {invitationfile.ADVICE}")
         if not self._uses_file and self._courier_time == math.inf:
             raise UsageError(
                 "a child process cannot use DSM_RENDEZVOUS=launcher. Call dsm.attach() before you start "
@@ -217,6 +221,7 @@ class Rendezvous:
         variable = "" if job.command == "mpirun" else job.rank_variable
         plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, files)
         options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
+        options += ["--rank-variable", job.rank_variable]
         with listener.dup() as copy:
             yield ManagerStart(options, copy, timeout_s=_left(self._deadline))
 

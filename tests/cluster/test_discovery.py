@@ -15,7 +15,7 @@ import pytest
 import dsm
 from dsm import proc
 from dsm.testing import Cluster
-from dsm.worker import launchers
+from dsm.worker import launchers, rankcounts
 
 HEAD = """
 import multiprocessing, os, subprocess, sys
@@ -261,6 +261,11 @@ def test_a_rank_finds_the_arrays_of_one_that_has_exited(run, launcher):
         ({"PMI_RANK": "0", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2"}, "cannot see the launcher"),
         (STEP, "cannot see the launcher"),
         (STEP | {"SLURM_PROCID": "2"}, "SLURM_PROCID is 2"),
+        ({"PALS_RANKID": "1", "PMI_SIZE": "2", "PALS_LOCAL_SIZE": "2"}, "cannot see the launcher"),
+        ({"PALS_RANKID": "1"}, "Set PMI_SIZE"),
+        ({"PALS_RANKID": "1", "PALS_APINFO": __file__}, "unknown format"),
+        ({"PMI_ID": "1", "PMI_PORT": "malformed", "MPI_LOCALNRANKS": "2"}, "Set PMI_SIZE"),
+        ({"DSM_TORCHRUN": "please"}, "DSM_TORCHRUN is 'please'"),
         ({"DSM_PRIVATE": "please"}, "DSM_PRIVATE is 'please'"),
     ],
 )
@@ -289,3 +294,44 @@ def test_dsm_run_inside_a_step_has_its_own_ranks(run):
         print(node.rank, node.size, os.environ["DSM_NODE"] == address)
     """
     assert run(main, DSM_PRIVATE="1", **STEP)[-3:] == ["0", "1", "True"]
+
+
+@pytest.mark.parametrize(
+    ("command", "per_host", "is_job"),
+    [("/spool/job7/slurm_script", "1(x2)", False), ("program", "2", False), ("program", "1(x2)", True)],
+)
+def test_a_nested_batch_script_is_recognized_if_its_daemon_is_hidden(monkeypatch, command, per_host, is_job):
+    inherited = STEP | {"SLURM_STEP_TASKS_PER_NODE": per_host}
+    set_variables(monkeypatch, inherited | {"SLURM_PROCID": "0", "SLURM_GTIDS": "0"})
+    monkeypatch.setattr(proc, "command_line", lambda _: ["sh", command])
+    assert bool(launchers.find_job([proc.origin("self")._replace(parent=1 << 30)])) == is_job
+
+
+@pytest.mark.parametrize(
+    ("settings", "remedy"),
+    [
+        ("RANK=0 WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none", "set DSM_TORCHRUN=1"),
+        ("PMIX_RANK=1", "use `dsm run`"),
+        ("WORLD_SIZE=2 DSM_PRIVATE=1", ""),
+        ("WORLD_SIZE=1 PMIX_RANK=0 PMI_SIZE=large", ""),
+    ],
+)
+def test_a_rank_that_runs_alone_is_warned_once(monkeypatch, recwarn, settings, remedy):
+    set_variables(monkeypatch, dict(each.split("=") for each in settings.split()))
+    for _ in range(2):
+        dsm.attach().close()
+    assert [remedy in str(each.message) for each in recwarn] == ([True] if remedy else [])
+
+
+@pytest.mark.parametrize(
+    ("mapping", "local_size", "size"),
+    [("(0,1,1)", 3, 3), ("(0,12,4)", 4, 48), ("[(0,1,2),1]x2,0", 5, 7), ("[[(0,2,1)]x2,2]x3", 6, 15)],
+)
+def test_the_mapping_of_hydra_gives_the_size(mapping, local_size, size):
+    assert rankcounts.size_of_mapping(f"rc=0 value=(vector,{mapping}) found=1\n", 0, local_size) == size
+
+
+@pytest.mark.parametrize("answer", ["", "rc=1", "rc=0 value=(vector,(0,2,1))"])
+def test_an_incomplete_mapping_is_refused(answer):
+    with pytest.raises(ValueError, match="every rank"):
+        rankcounts.size_of_mapping(answer, 0, 3)

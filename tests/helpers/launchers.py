@@ -19,13 +19,14 @@ SlurmctldPidFile={directory}/controller.pid
 SlurmdPidFile={directory}/%n.pid
 SlurmdSpoolDir={directory}/%n
 SlurmdParameters=config_overrides
-SchedulerParameters=batch_sched_delay=0
+SchedulerParameters=batch_sched_delay=0,bf_interval=1
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 MailProg=/bin/true
 KillWait=2
-NodeName=alpha,beta CPUs=32
+MessageTimeout=60
+{nodes} CPUs=32
 PartitionName=main Nodes=ALL Default=YES
 """
 
@@ -120,8 +121,15 @@ def ssh(hosts):
 
 
 @contextlib.contextmanager
-def slurm(hosts):
-    """Start a controller, two compute nodes, and a MUNGE daemon with its own key and socket."""
+def slurm(hosts, count=0):
+    """Start a controller, two compute nodes, and a MUNGE daemon with its own key and socket.
+
+    With a `count`, that many compute nodes run on alpha instead.
+    """
+    nodes, places = "NodeName=alpha,beta", list(enumerate(hosts.names))
+    if count:
+        nodes = f"NodeName=n[1-{count}] NodeHostname=alpha Port=[17001-{17000 + count}]"
+        places = [(0, f"n{number + 1}") for number in range(count)]
     for program in ("munged", "slurmctld", "slurmd", "srun"):
         _find(program, "install the packages slurm-wlm and munge")
     directory = hosts.home.parent / "slurm"
@@ -129,7 +137,7 @@ def slurm(hosts):
     directory.parent.chmod(0o711)  # munged requires a path to its socket that all users can follow
     (directory / "key").touch(0o600)
     (directory / "key").write_bytes(os.urandom(128))
-    (directory / "slurm.conf").write_text(SLURM_SETTINGS.format(directory=directory))
+    (directory / "slurm.conf").write_text(SLURM_SETTINGS.format(directory=directory, nodes=nodes))
     (directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # v2 would ask systemd for a scope
     launcher = Launcher(
         hosts, "srun -N 2 -n {size} --ntasks-per-node {half}", SLURM_CONF=f"{directory}/slurm.conf"
@@ -143,7 +151,7 @@ def slurm(hosts):
         daemon("munged", "--foreground", f"--socket={directory}/munge", *files)
         wait_until((directory / "pid").exists, 30, "munged listens")
         daemon("slurmctld", "-D")
-        for host, name in enumerate(hosts.names):
+        for host, name in places:
             daemon("slurmd", "-D", "-N", name, host=host)
         wait_until(lambda: launcher.run("sinfo", "-ho", "%t").stdout == "idle\n", 30, "the nodes are idle")
         launcher.daemons = hosts.processes()
