@@ -92,8 +92,7 @@ static void send_next(struct dsm_exchanges *all, struct dsm_path *path) {
                                     .count = (uint32_t)(made.end - made.first),
                                     .request = made.request,
                                     .page = made.first};
-  /* The slot is not used again until the partner has answered or died, even if the engine adopts the exchange. */
-  dsm_path_send_frames(path, made.partner, &header, (struct dsm_extent){all->payloads[slot], -1, 0});
+  dsm_path_send(path, made.partner, &header, all->payloads[slot], false);
 }
 
 bool dsm_exchange_advance(struct dsm_exchanges *all, struct dsm_path *path) {

@@ -83,8 +83,7 @@ bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
  * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
 void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
                    bool later);
-/* The same, but without a copy of the payload, which must stay in place until it is sent, like frames
- * (ordering rule 11). */
+/* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
 void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
                           struct dsm_extent frames);
 /* Call the `arrival` hooks. */
