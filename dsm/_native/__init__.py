@@ -56,7 +56,7 @@ BUCKETS = 40
 #: A worker's counters, in the order in which they are stored on its board.
 COUNTERS = (
     "faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns",
-    "fault_ns",
+    "fault_ns", "latency_sum_ns",
 )  # fmt: skip
 
 #: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's board.

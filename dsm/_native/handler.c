@@ -216,6 +216,7 @@ SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
   uint32_t bucket = 63u - (uint32_t)__builtin_clzll(ns | 1);
   add_relaxed(need == DSM_WRITE ? &board->faults_write : &board->faults_read, 1);
   add_relaxed(&board->fault_ns, ns);
+  add_relaxed(&board->latency_sum_ns, ns);
   add_relaxed(&board->latency[bucket < DSM_BUCKETS ? bucket : DSM_BUCKETS - 1], 1);
 }
 

@@ -524,7 +524,7 @@ int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *ou
   struct dsm_worker_board *from = board->members[worker].board;
   _Atomic uint64_t *const counters[] = {&from->faults_read,     &from->faults_write, &from->faults_local,
                                         &from->mprotects,       &from->merges,       &from->poisoned,
-                                        &from->expired_late_ns, &from->fault_ns};
+                                        &from->expired_late_ns, &from->fault_ns,     &from->latency_sum_ns};
   const uint32_t named = sizeof counters / sizeof counters[0];
   uint32_t count = 0;
   for (; count < named && count < max; count++) out[count] = load_relaxed(counters[count]);

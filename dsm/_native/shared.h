@@ -252,6 +252,7 @@ struct dsm_worker_board {
   _Atomic uint64_t poisoned;        /* faults that ended in an error */
   _Atomic uint64_t expired_late_ns; /* total time that access lasted beyond its expiry and guard time */
   _Atomic uint64_t fault_ns;        /* total time of the faults and announcements that asked the manager */
+  _Atomic uint64_t latency_sum_ns;  /* total time of only the faults, which `latency` counts */
   _Atomic uint64_t latency[DSM_BUCKETS];
   struct dsm_command commands[DSM_COMMANDS]; /* a ring */
   struct dsm_slot slots[DSM_SLOTS];

@@ -86,7 +86,7 @@ def _gauge(name: str, about: str, labels: list[str], rows: Iterable[tuple[list[A
 
 
 def _counters(peers: list[PeerView]) -> Iterator[Metric]:
-    for name in sorted({name for peer in peers for name in peer.counters}):
+    for name in sorted({name for peer in peers for name in peer.counters} - {"latency_sum_ns"}):
         counter = CounterMetricFamily(f"dsm_{name}", f"node.statistics().{name}", labels=["node"])
         for peer in peers:
             counter.add_metric([str(peer.node)], peer.counters.get(name, 0))
@@ -95,6 +95,6 @@ def _counters(peers: list[PeerView]) -> Iterator[Metric]:
     for peer in peers:
         counts = peer.latency_ns_log2
         buckets = [(repr((2 << power) / 1e9), count) for power, count in enumerate(accumulate(counts))]
-        seconds = peer.counters.get("fault_ns", 0) / 1e9
+        seconds = peer.counters.get("latency_sum_ns", 0) / 1e9
         latency.add_metric([str(peer.node)], [*buckets[9:34], ("+Inf", sum(counts))], seconds)  # 1 µs to 17 s
     yield latency
