@@ -7,7 +7,7 @@
  *
  * A long call is split into pieces, in a way that depends on the descriptor (plan_pieces).  A piece that is short or
  * fails ends the call, and the caller gets the bytes moved so far, as it would from the kernel.  If a page cannot be
- * fetched, the call fails with EFAULT; poison never reaches a file.
+ * fetched, the call fails with EFAULT; poison is never copied.
  *
  * Every function in this file is async-signal-safe.
  */
@@ -190,7 +190,7 @@ SIGNAL_SAFE static bool is_pinned(const struct transfer *transfer) {
   return true;
 }
 
-/* A page that is poisoned for another thread causes no fault.  So check for poison first, and repeat the copy if a page
+/* A poisoned page causes no fault in a thread with an error.  So check for poison first, and repeat the copy if a page
  * of the region was poisoned in the meantime. */
 SIGNAL_SAFE static bool copy_part(struct iovec part, char *bounce, bool input) {
   struct dsm_region *region = dsm_registry_find((uint64_t)part.iov_base);

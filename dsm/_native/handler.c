@@ -13,7 +13,7 @@
  *      handler returns, and the kernel runs the instruction again.
  *
  * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).  So does a thread
- * that writes to a region that is read-only for this process.
+ * that writes to a region that is read-only for this process.  Meanwhile, the other threads wait in this handler.
  *
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.

@@ -56,8 +56,8 @@ SIGNAL_SAFE static void profile_returns(unsigned long ident) {
 SIGNAL_SAFE void dsm_monitor_returns(bool on) {
   if (!python.set_events || python.is_finalizing()) return;
   void *arguments[] = {python.tool, on ? python.return_events : python.no_events};
-  if (!python.set_events(python.monitoring, arguments, 2))
-    python.clear_error(); /* the result is None, which is immortal */
+  /* The result is None, which is immortal. */
+  if (!python.set_events(python.monitoring, arguments, 2)) python.clear_error();
 }
 
 SIGNAL_SAFE int dsm_make_pending(unsigned long ident) {
@@ -91,7 +91,7 @@ static int run_check(void *check) {
   return result ? 0 : -1;
 }
 
-/* If Python's queue of calls is full, it is full of these checks. */
+/* Ignore a full queue of calls: the daemon thread also delivers the error. */
 SIGNAL_SAFE void dsm_check_in_main_thread(void) {
   if (python.check && !python.is_finalizing()) python.call_soon(run_check, python.check);
 }

@@ -21,7 +21,7 @@
  *
  * Poison causes no fault, so other threads would use it unnoticed.  Therefore, every thread without an error is
  * *suspended* in the fault handler while any page is poisoned.  The failed thread may need a lock that one of them
- * holds, so they restore all pages after SUSPENSION_NS and continue.  The failed thread then faults again.
+ * holds, so after SUSPENSION_NS, a suspended thread restores all pages, and all threads continue.
  *
  * An operation on a huge array can run for minutes after it has failed, so its error is printed early.
  */
@@ -204,8 +204,8 @@ SIGNAL_SAFE static void begin_suspension(void) {
   store_ordered(&suspension.is_on, 1);
   if (!dsm_signal_other_threads()) {
     dsm_die(
-        "dsm: cannot report that a page is unavailable: suspending the other threads needs /proc, membarrier and "
-        "a free file descriptor\n");
+        "dsm: cannot report that a page is unavailable: the other threads cannot be suspended. Mount /proc, allow "
+        "membarrier, or raise `ulimit -n`\n");
   }
   store_ordered(&suspension.ends_at, dsm_now() + SUSPENSION_NS);
 }
@@ -221,7 +221,7 @@ SIGNAL_SAFE static void end_suspension(void) {
   dsm_futex_wake(&suspension.is_on);
 }
 
-/* Take the lock at a time when pages may be poisoned. */
+/* Wait until the other threads have had their turn, then take the lock. */
 SIGNAL_SAFE static void lock_after_respite(void) {
   for (lock_errors(); dsm_now() < suspension.respite_until; lock_errors()) {
     unlock_errors();

@@ -249,7 +249,7 @@ struct dsm_worker_board {
   _Atomic uint64_t faults_local; /* faults served from the wanted table, without the manager */
   _Atomic uint64_t mprotects;
   _Atomic uint64_t merges;          /* memory maps freed to stay below the limit */
-  _Atomic uint64_t poisoned;        /* faults that ended in an error */
+  _Atomic uint64_t poisoned;        /* faults that were answered with poison */
   _Atomic uint64_t expired_late_ns; /* total time that access lasted beyond its expiry and guard time */
   _Atomic uint64_t fault_ns;        /* total time of the faults and announcements that asked the manager */
   _Atomic uint64_t latency_sum_ns;  /* total time of only the faults, which `latency` counts */

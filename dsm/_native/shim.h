@@ -322,7 +322,7 @@ struct dsm_worker_options {
   int error_fd;            /* eventfd that is written to when Python must raise an error */
   int64_t spin_ns;         /* how long a thread polls before it sleeps */
   uint64_t map_limit;      /* memory maps that regions may use: vm.max_map_count minus a reserve */
-  uint64_t error_pause_ns; /* how long a thread whose fault failed waits for its exception */
+  uint64_t error_pause_ns; /* how long a failed thread that is unknown to Python waits for its exception */
 };
 
 /* Map the boards, install the SIGSEGV handler and start the service thread.  The caller keeps the descriptors open.

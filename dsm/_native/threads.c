@@ -1,8 +1,8 @@
 /* Sending all other threads of this process into the fault handler, where poison.c suspends them.
  *
- * The signal is SIGSEGV with a value of our own.  The program cannot block it (libc.c), while the shim blocks it
- * whenever it holds a lock.  Such a thread gets the signal before it returns to the program, so no thread has to
- * answer.  The kernel may merge the signal with a real fault, which enters the same handler.
+ * The signal is SIGSEGV with a value of our own.  The program cannot block it (libc.c).  The shim blocks it
+ * while it holds a lock, but unblocks it before it returns to the program.  So no acknowledgement is needed.
+ * The kernel may merge the signal with a real fault, which enters the same handler.
  */
 #include "worker.h"
 

@@ -378,7 +378,7 @@ SIGNAL_SAFE bool dsm_is_suspension(const siginfo_t *info);
 
 /* Return once no page is poisoned, or at once if this thread has an error. */
 SIGNAL_SAFE void dsm_wait_while_poisoned(void);
-/* Poison the page of a failed access, so that the thread can continue, and queue an error for Python.  Does nothing if
+/* Queue an error for Python, then poison the page of the failed access, so that the thread continues.  Does nothing if
  * the page by now has the access `need` (0: poison it in any case). */
 SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer);
 /* The status of this thread's error that Python has yet to raise; 0 if there is none. */

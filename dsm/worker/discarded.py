@@ -5,10 +5,10 @@ The failed operation may have stored poison, so the program must not continue un
 * Python only prints the exceptions of finalizers, callbacks and generators that it closes, and C code can
   clear an exception.  A trace function then raises it in the calling function.
 * If the exception ends a thread, the main thread gets it.
-* The process exits with status 1 if asyncio only logs the exception, or if no function is left to raise it
-  in, as after an `atexit` function.
+* The process exits with status 1 if asyncio or a thread pool only logs the exception, or if no function is
+  left to raise it in, as after an `atexit` function.
 
-Each failed access wraps `sys.unraisablehook` if necessary, because the program may have replaced it.
+Each failed access installs the hooks if necessary, because the program may have replaced them.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _NOTE = (
     "dsm: this error was discarded, and is raised again because its operation may have left invalid values"
 )
 #: These libraries log the exceptions that they cannot deliver.
-_LOGGERS = ("asyncio", "concurrent.futures")
+_LOGGERS = (logging.getLogger("asyncio"), logging.getLogger("concurrent.futures"))
 #: Instructions that use or drop the result of a call.
 _USES = ("CALL", "PRECALL", "STORE_", "POP_TOP")
 
@@ -42,24 +42,26 @@ _due: dict[int, BaseException] = {}
 os.register_at_fork(after_in_child=_due.clear)
 
 
-class _UnraisableHook(functools.partial[None]):
-    """Marks `sys.unraisablehook` as ours."""
+class _Hook(functools.partial[None]):
+    """The type by which `_wrap` recognizes its own hooks."""
+
+
+def _wrap(owner: object, name: str, hook: Callable[..., None]) -> None:
+    previous = getattr(owner, name, None)
+    if previous is not None and not isinstance(previous, _Hook):
+        setattr(owner, name, _Hook(hook, previous))
 
 
 def watch(error: BaseException) -> BaseException:
-    """Return the exception of a failed access, and notice if it is discarded."""
+    """Mark and return the exception of a failed access, so that dsm notices if it is discarded."""
     vars(error)["_is_failed_access"] = True
-    if not isinstance(sys.unraisablehook, _UnraisableHook):
-        sys.unraisablehook = _UnraisableHook(_on_unraisable, sys.unraisablehook)
+    _wrap(sys, "unraisablehook", _on_unraisable)
+    for logger in _LOGGERS:  # a filter would not run if the program has disabled the logger
+        _wrap(logger, "error", _on_log)
+        _wrap(logger, "critical", _on_log)
     if sys.version_info >= (3, 12):  # 3.11 does not even create an exception that C clears
         DSMError.__del__ = _on_free  # type: ignore[attr-defined]
     return error
-
-
-def watch_logs() -> None:
-    """Notice the exceptions that asyncio and thread pools log.  This takes the lock of `logging`."""
-    for name in _LOGGERS:
-        logging.getLogger(name).addFilter(_on_log)
 
 
 def is_due() -> bool:
@@ -93,15 +95,22 @@ def exit_process(error: BaseException) -> NoReturn:
 # -- noticing --------------------------------------------------------------------------------------------
 
 
-def _is_watched(error: object) -> bool:
-    return hasattr(error, "_is_failed_access")
+def _failed_access(error: BaseException | None) -> BaseException | None:
+    """Return the marked exception among `error`, its causes and its members."""
+    errors = [] if error is None else [error]
+    for each in errors:
+        if hasattr(each, "_is_failed_access"):
+            return each
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        errors += (it for it in (*members, each.__cause__, each.__context__) if it and it not in errors)
+    return None
 
 
-def on_thread_end(error: BaseException | None) -> None:
+def on_thread_end(uncaught: BaseException | None) -> None:
     """Handle the uncaught exception of the calling thread, which Python has printed."""
+    error = None if isinstance(uncaught, SystemExit) else _failed_access(uncaught)
     # A program may close its node while its daemon threads are still running.
-    is_expected = isinstance(error, ClosedError) and threading.current_thread().daemon
-    if error is not None and _is_watched(error) and not is_expected:
+    if error and not (isinstance(error, ClosedError) and threading.current_thread().daemon):
         _raise_in_main_thread(error)
 
 
@@ -109,8 +118,10 @@ def _on_unraisable(previous: Callable[[Any], object], ignored: Any) -> None:
     try:
         previous(ignored)
     finally:
-        if hasattr(ignored.exc_value, "_is_failed_access"):  # Python may have cleared this module
-            _raise_in(_caller(sys._getframe()), ignored.exc_value)
+        error = callable(_failed_access) and _failed_access(ignored.exc_value)  # None during the shutdown
+        # A finalizer's unrelated exception has the one that the program is handling as its context.
+        if error and error is not _failed_access(sys.exception()):
+            _raise_in(_caller(sys._getframe()), error)
 
 
 def _caller(hook: FrameType) -> FrameType | None:
@@ -123,11 +134,11 @@ def _caller(hook: FrameType) -> FrameType | None:
     return hook.f_back
 
 
-def _on_log(record: logging.LogRecord) -> bool:
-    error = record.exc_info[1] if record.exc_info else None
-    if error is not None and _is_watched(error):
+def _on_log(log: Callable[..., None], *arguments: object, exc_info: Any = None, **options: object) -> None:
+    log(*arguments, exc_info=exc_info, **options)
+    logged = sys.exc_info() if exc_info is True else exc_info
+    if isinstance(logged, tuple) and (error := _failed_access(logged[1])):
         exit_process(error)  # an event loop would only log it again
-    return True
 
 
 def _on_free(error: DSMError, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
@@ -135,7 +146,7 @@ def _on_free(error: DSMError, is_finalizing: Callable[[], bool] = sys.is_finaliz
     if is_finalizing():  # Python may have cleared this module
         return
     trace, caller = error.__traceback__, sys._getframe().f_back
-    if trace is None or caller is None or not _is_watched(error):
+    if trace is None or caller is None or _failed_access(error) is not error:
         return
     last = trace.tb_frame
     is_task = last.f_code.co_flags & inspect.CO_COROUTINE

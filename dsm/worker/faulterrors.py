@@ -135,7 +135,6 @@ class Raiser:
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         _PageFault.raiser = self
         safepoints.install(_PageFault, self.check)
-        discarded.watch_logs()
         atexit.register(self.check)  # C code may have cleared an exception before Python created it
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             _native.lib.dsm_watch_interrupts()
@@ -170,9 +169,11 @@ class Raiser:
 
     def check(self) -> None:
         """Raise the calling thread's pending error, if there is one."""
-        error = self._take_own()
-        if error is not None:
-            raise error
+        if error := self._take_own():
+            try:
+                raise error
+            finally:
+                del error  # `discarded` must see when it is freed, so avoid a cycle through the traceback
 
     def collect(self) -> BaseException:
         """Return the exception for the calling thread's error."""
@@ -204,8 +205,8 @@ class Raiser:
                 discarded.exit_process(self._exception(error))  # an earlier thread had the same identifier
         if due := discarded.take_due():
             safepoints.remove_if_unused()
-            return discarded.watch(due)
-        return discarded.watch(self._exception(taken[0])) if taken else None
+        exception = self._exception(taken[0]) if taken else due
+        return discarded.watch(exception) if exception else None
 
     def _deliver(self) -> bool:
         with contextlib.suppress(BlockingIOError):

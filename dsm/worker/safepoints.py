@@ -4,7 +4,7 @@ Python raises a pending exception at a *safe point*: the start or end of a call,
 iteration.  ``dsm/_native/pending.c`` adds a safe point to every return while an exception is pending, and
 this module gives it the parts of the interpreter that it needs.
 
-These parts are checked first.  If they are unknown, the caller of a function may get its exception instead.
+If their self-check fails, a function's exception may be raised in its caller.
 """
 
 from __future__ import annotations

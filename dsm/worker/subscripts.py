@@ -38,7 +38,7 @@ _OFFSETS = {
 
 def wrap() -> None:
     """Announce the fancy indices of shared arrays from now on.  Call this once per process."""
-    if "t" in sys.abiflags or not (slots := find_slots()):
+    if not (slots := find_slots()):
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
     objects |= {"before_load": _before_load, "before_store": _before_store, "none": None}
@@ -52,6 +52,8 @@ def wrap() -> None:
 
 def find_slots() -> Any:
     """Return a pointer to ndarray's two subscript slots; None if objects have an unknown layout."""
+    if "t" in sys.abiflags:
+        return None
     array = np.zeros(1)
     pair = array, None
     get_slot = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_int)

@@ -44,6 +44,17 @@ for _ in numbers():
     "traced": "sys.settrace(lambda *_: None); weakref.finalize(set(), inner)",
     "profiled": "sys.setprofile(lambda *_: None); weakref.finalize(set(), inner)",
     "thread": "thread = threading.Thread(target=inner); thread.start(); thread.join()",
+    "wrapped in a thread": """
+def wrap():
+    try:
+        inner()
+    except Exception as error:
+        errors = [error]
+    raise ExceptionGroup("failed", errors)
+thread = threading.Thread(target=wrap); thread.start(); thread.join()""",
+    "done callback": """
+from concurrent.futures import Future
+future = Future(); future.add_done_callback(inner); future.cancel()""",
     "pool": "import concurrent.futures as futures; futures.ThreadPoolExecutor().submit(inner).result()",
     "coroutine": """
 import asyncio
@@ -59,7 +70,8 @@ async def main():
     await asyncio.sleep(0)
 asyncio.run(main())""",
     "loop callback": """
-import asyncio
+import asyncio, logging
+logging.disable()
 loop = asyncio.new_event_loop()
 loop.call_soon(inner); loop.call_soon(loop.stop); loop.run_forever()""",
 }
