@@ -17,6 +17,8 @@ from dsm.checkpointfiles.manifest import FILE_NAME, Manifest, encode_manifest, r
 from dsm.errors import UsageError
 
 _LOCK = "dsm.lock"
+#: Errors of file systems without locks, such as Lustre with noflock, or NFS without its lock service.
+_NO_LOCKS = (errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP)
 _COMPLETE = re.compile(r"dsm-([0-9]{6,})")
 _PARTIAL = re.compile(r"dsm-partial-[0-9a-f]{16}")
 _OWN_FILE = re.compile(rf"region-[0-9]+\.npy|{re.escape(FILE_NAME)}")
@@ -28,6 +30,8 @@ class CheckpointDirectory:
     def __init__(self, path: str) -> None:
         self.path = Path(path)
         self._lock_fd: int | None = None
+        #: False once `lock` has found that the file system cannot keep other jobs out.
+        self.supports_locks = True
 
     def open(self, resume: bool) -> Path | None:
         """Create and lock the directory; return the checkpoint to resume from, if there is one."""
@@ -64,6 +68,9 @@ class CheckpointDirectory:
         try:
             fcntl.lockf(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
+            if error.errno in _NO_LOCKS:
+                self.supports_locks = False
+                return
             self.unlock()
             is_taken = error.errno in (errno.EAGAIN, errno.EACCES)
             reason = "another job is using it" if is_taken else f"locking it failed ({error.strerror})"
@@ -107,9 +114,11 @@ class CheckpointDirectory:
         for path in list(self.path.glob("dsm-partial-*")):
             if _PARTIAL.fullmatch(path.name) and not path.is_symlink():
                 with contextlib.suppress(OSError):
-                    for name in filter(_OWN_FILE.fullmatch, os.listdir(path)):
-                        (path / name).unlink()
-                    path.rmdir()
+                    # Another job may be writing it.  Its commit must fail, not succeed with missing files.
+                    doomed = path if self.supports_locks else path.rename(self._partial_path())
+                    for name in filter(_OWN_FILE.fullmatch, os.listdir(doomed)):
+                        (doomed / name).unlink()
+                    doomed.rmdir()
 
     def _complete(self) -> dict[int, Path]:
         matches = map(_COMPLETE.fullmatch, os.listdir(self.path))
@@ -132,5 +141,8 @@ def _sync(directory: Path) -> None:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # some file systems cannot sync a directory
+            raise
     finally:
         os.close(fd)

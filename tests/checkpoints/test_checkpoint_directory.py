@@ -1,7 +1,10 @@
 """A checkpoint directory survives interruptions, refuses what it cannot use, and keeps the user's files."""
 
+import contextlib
+import errno
 import itertools
 import os
+from unittest import mock
 
 import pytest
 
@@ -100,3 +103,38 @@ def test_settings_must_be_valid_and_need_a_directory(name):
         config.checkpoints({name: "1"})
     with pytest.raises(UsageError, match=f"{name} is 'soon'"):
         config.checkpoints({name: "soon", "DSM_CHECKPOINT": "saved"})
+
+
+@pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])
+def test_the_file_system_needs_no_locks(directory, monkeypatch, number):
+    monkeypatch.setattr("fcntl.lockf", mock.Mock(side_effect=OSError(number, "no locks")))
+    save(directory, 1)
+    save(directory, 2)
+    assert read_manifest(directory.open(resume=True)).step == 2
+    assert sorted(os.listdir(directory.path)) == ["dsm-000002", "dsm.lock"]
+
+
+def test_without_locks_a_half_deleted_checkpoint_cannot_be_committed(directory, monkeypatch):
+    monkeypatch.setattr("fcntl.lockf", mock.Mock(side_effect=OSError(errno.ENOSYS, "no locks")))
+    save(directory, 1)
+    data_path(partial := directory.begin(), 0).write_text("2")
+    other = CheckpointDirectory(str(directory.path))
+    with mock.patch("os.rmdir"):
+        other.begin()
+    other.unlock()
+    with pytest.raises(FileNotFoundError):
+        directory.commit(partial, Manifest("a.py", 2, {}, [], []))
+    assert read_manifest(directory.open(resume=True)).step == 1
+
+
+@pytest.mark.parametrize(("number", "step"), [(errno.EINVAL, 2), (errno.EIO, 1)])
+def test_only_an_unsupported_sync_of_a_directory_is_ignored(directory, monkeypatch, number, step):
+    def fsync(fd):
+        if os.path.isdir(fd):
+            raise OSError(number, os.strerror(number))
+
+    save(directory, 1)
+    monkeypatch.setattr(os, "fsync", fsync)
+    with contextlib.suppress(OSError):
+        save(directory, 2)
+    assert read_manifest(directory.open(resume=True)).step == step

@@ -67,6 +67,11 @@ class CheckpointSchedule:
 
     def _open(self) -> str | None:
         newest = self._directory.open(self._settings.resume)
+        if not self._directory.supports_locks:
+            self._report(
+                f"cannot lock {self._directory.path}: its file system has no locks. Checkpoints still work, "
+                "but make sure that no other job uses this directory"
+            )
         if newest is None:
             return None
         program = read_manifest(newest).program
