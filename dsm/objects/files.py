@@ -27,7 +27,7 @@ def pieces(view: memoryview) -> Iterator[memoryview]:
 
 
 def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: Iterable[memoryview]) -> None:
-    """Write an object.  An existing file is replaced only once the new file is complete."""
+    """Write an object.  An existing file is replaced only once the new file is on disk."""
     target = os.path.realpath(path)
     if os.path.exists(target) and not os.path.isfile(target):
         raise UsageError(f"cannot save to {str(path)!r}: it is not a regular file. Choose another path")
@@ -46,6 +46,8 @@ def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: 
                     file.write(data)
                     crc = zlib.crc32(data, crc)
             file.write(crc.to_bytes(_CRC_BYTES, "little"))
+            file.flush()
+            os.fsync(file.fileno())
         os.replace(temporary, target)
     finally:
         with contextlib.suppress(FileNotFoundError):
