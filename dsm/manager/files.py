@@ -202,6 +202,8 @@ def _write_draft(question: files.WriteStripes, frames_fd: int) -> None:
     with contextlib.ExitStack() as stack:
         found = open_regular(question.path, lambda status: status.st_size >= question.offset + length)
         stack.callback(os.close, found)
+        # Read-ahead could cache several file blocks as one large page, which NFS would write back whole.
+        os.posix_fadvise(found, 0, 0, os.POSIX_FADV_RANDOM)
         if os.pread(found, len(mark), 0) != mark:
             raise FileNotFoundError(question.path)
         stack.callback(os.close, draft := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))

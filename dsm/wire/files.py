@@ -9,6 +9,9 @@ from dsm.types import Offset, SourceFile
 
 #: A region is saved in *stripes* of this size, or of one page if that is larger.
 STRIPE_BYTES = 256 * 1024
+#: Only one host writes each aligned *file block* of this size, the largest page size of Linux on any host.
+#: An NFS client writes whole pages back, and would overwrite another host's part of a page with stale bytes.
+FILE_BLOCK_BYTES = 64 * 1024
 #: Maximum number of stripes that one question covers.
 MAX_STRIPES = 512
 #: A file that is being saved starts with this prefix and a random token.  Managers write to no other file.

@@ -2,7 +2,8 @@
 
 The calling worker creates a draft and lets every node's manager write the stripes that it has, so no other
 worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes that
-are split among nodes, and the stripes of nodes that cannot open the draft.
+are split among nodes, and the stripes of nodes that cannot open the draft.  Managers write only whole file
+blocks, so the caller also writes the blocks at their borders.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import numpy as np
 from dsm import dtypes, proc
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.wire import files
-from dsm.wire.files import Stripe
+from dsm.wire.files import FILE_BLOCK_BYTES, Stripe
 from dsm.worker import npy, numpyhook, paging
 from dsm.worker.draft import Draft
 from dsm.worker.loading import ask_node, check_path
@@ -34,6 +35,7 @@ _BUFFER_BYTES = 1 << 20
 _CALLER, _HOLE = -1, -2
 
 Array = np.ndarray[Any, Any]
+Ranges = list[tuple[int, int]]
 
 
 class _SilentWriterError(Exception):
@@ -97,9 +99,7 @@ def _pieces(array: Array) -> Iterator[Array]:
             yield from _pieces(array[row : row + step])
 
 
-def _delegate(
-    region: Region, base: int, nbytes: int, draft: Draft, offset: int, bar: ProgressBar
-) -> list[tuple[int, int]]:
+def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int, bar: ProgressBar) -> Ranges:
     """Let the nodes write the `nbytes` at `base` in a region; return the remaining ranges, relative to it."""
     token, host, path = os.urandom(16), proc.host_identity(), os.fsencode(draft.path)
     draft.write(files.DRAFT_PREFIX + token, 0)
@@ -107,6 +107,9 @@ def _delegate(
     plan = _plan(region, base, base + nbytes)
     remaining = plan.pop(_CALLER, [])
     bar.advance(sum(stop - start for start, stop in plan.pop(_HOLE, [])))
+    for node, parts in plan.items():
+        plan[node], edges = _whole_blocks(parts, offset - base)
+        remaining += edges
     results: SimpleQueue[tuple[int, int, bool] | Exception] = SimpleQueue()
     ended = threading.Event()
 
@@ -142,19 +145,30 @@ def _delegate(
     return sorted((start - base, stop - base) for start, stop in remaining)
 
 
-def written_ranges(region: Region, low: int, high: int) -> list[tuple[int, int]]:
+def _whole_blocks(parts: Ranges, shift: int) -> tuple[Ranges, Ranges]:
+    """Split ranges into writes of whole file blocks, and the rest.  Byte 0 is at `shift` in the file."""
+    writes, edges = [], []
+    for start, stop in parts:
+        low = min(stop, start + -(start + shift) % FILE_BLOCK_BYTES)
+        high = max(low, stop - (stop + shift) % FILE_BLOCK_BYTES)
+        writes += [(at, min(at + _PART_BYTES, high)) for at in range(low, high, _PART_BYTES)]
+        edges += [(start, low), (high, stop)]
+    return writes, [(start, stop) for start, stop in edges if start < stop]
+
+
+def written_ranges(region: Region, low: int, high: int) -> Ranges:
     """Return the parts (start, stop) of a range of bytes that may not be zero, without touching a page."""
     return sorted(part for node, parts in _plan(region, low, high).items() if node != _HOLE for part in parts)
 
 
-def _plan(region: Region, low: int, high: int) -> dict[int, list[tuple[int, int]]]:
+def _plan(region: Region, low: int, high: int) -> dict[int, Ranges]:
     """Divide a range of a region's bytes into parts (start, stop), by the node that writes them."""
     size = max(files.STRIPE_BYTES, region.page_size)
     first = low // size
-    plan: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    plan: dict[int, Ranges] = defaultdict(list)
     for stripe, node in enumerate(_writers(region, first, -(-high // size) - first).tolist(), first):
         parts, start = plan[node], max(low, stripe * size)
-        if parts and parts[-1][1] == start and start % _PART_BYTES:
+        if parts and parts[-1][1] == start:
             start = parts.pop()[0]
         parts.append((start, min(high, (stripe + 1) * size)))
     return plan

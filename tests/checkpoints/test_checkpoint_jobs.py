@@ -211,3 +211,33 @@ def test_an_array_keeps_its_writer(python):
     for _ in range(2):
         python(*RUN, "-n", "2", program=program)
     assert "'a' has writer=1" in python("program.py", DSM_CHECKPOINT="saved", DSM_RESUME="1", status=1).stderr
+
+
+def test_bytes_lost_at_a_border_leave_the_previous_checkpoint(python, tmp_path):
+    program = """
+        from unittest import mock
+        node = dsm.attach()
+        node.array("a", 600_000, fill=1)
+        node.step = 1
+        # Lose one item: before the block with the border, before the border, and after it.
+        for step, rank, offset in ((2, 0, 2**21 - 8), (3, 1, 2**21 + 120), (4, 1, 2**21 + 128)):
+            def fsync(fd):
+                if node.rank == rank and os.fstat(fd).st_size > offset:
+                    os.pwrite(fd, bytes(8), offset)
+            with mock.patch("os.fsync", fsync):
+                node.step = step
+    """
+    job = python(*RUN, "-n", "2", program=program)
+    assert job.stderr.count("region-0.npy ('a') does not contain the bytes that were saved") == 3
+    assert sorted(os.listdir(tmp_path / "saved")) == ["dsm-000001", "dsm.lock"]
+
+
+def test_a_job_warns_and_saves_on_a_file_system_without_locks(python, tmp_path):
+    program = """
+        import errno
+        from unittest import mock
+        with mock.patch("fcntl.lockf", side_effect=OSError(errno.ENOSYS, "no locks")):
+            dsm.attach().step = 1
+    """
+    assert python(*RUN, program=program).stderr.count("its file system has no locks") == 1
+    assert read_manifest(tmp_path / "saved/dsm-000001").step == 1

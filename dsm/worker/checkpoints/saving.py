@@ -1,12 +1,13 @@
 """Saves a checkpoint while all ranks are between two steps.
 
-The lowest rank lists the cluster's contents and creates the files, all ranks write their shares, and the
-lowest rank commits the checkpoint.
+The lowest rank lists the cluster's contents and creates the files.  All ranks write their shares, and then
+read back the borders between them.  Finally, the lowest rank commits the checkpoint.
 """
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import msgspec
 
@@ -27,6 +28,7 @@ from dsm.worker.synchronization import Atomic
 def save(team: Team, directory: CheckpointDirectory, program: str, step: int) -> None:
     """Save a checkpoint together with the other ranks; raise `TeamError` if that fails."""
     manifest = Manifest(program, step, {}, [], [])
+    written: list[tuple[Path, SavedRegion, datafiles.WrittenShare]] = []
 
     def prepare() -> object:
         regions = _describe(team, manifest)
@@ -37,12 +39,16 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int) ->
         return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
 
     def write() -> list[int]:
-        checksums = []
         for index, saved in enumerate(msgspec.convert(described, list[SavedRegion])):
             share = datafiles.share_of(saved, team.position, len(team.ranks))
             path = data_path(directory.path / name, index)
-            checksums.append(datafiles.write_share(team.context, numbers[index], path, saved, share))
-        return checksums
+            result = datafiles.write_share(team.context, numbers[index], path, saved, share)
+            written.append((path, saved, result))
+        return [result.checksum for _, _, result in written]
+
+    def read_back() -> None:
+        for path, saved, result in written:
+            datafiles.check_borders(path, saved, result.borders)
 
     def commit() -> None:
         for saved, checksum in zip(manifest.regions, datafiles.combine_checksums(shares), strict=True):
@@ -52,6 +58,7 @@ def save(team: Team, directory: CheckpointDirectory, program: str, step: int) ->
     try:
         name, numbers, described = team.first(prepare)
         shares = team.each(write)
+        team.each(read_back)
         team.first(commit)
     except BaseException:
         directory.remove_partial()
