@@ -1,6 +1,6 @@
 """Descriptions of regions, heaps and synchronization objects that all processes of a cluster share."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -61,6 +61,15 @@ class SourceFile(msgspec.Struct, frozen=True):
     offset: Offset
 
 
+class FileOrigin(msgspec.Struct, frozen=True):
+    """The file that a region was loaded from, on demand or not."""
+
+    path: bytes
+    #: The loading worker's host.  Other hosts may have their own copies, with other modification times.
+    host: str
+    modified_ns: int
+
+
 class RegionOptions(msgspec.Struct, frozen=True):
     """The options that a region was created with."""
 
@@ -89,6 +98,8 @@ class RegionOptions(msgspec.Struct, frozen=True):
     #: True if a "release" region starts with the single-writer protocol.  The creator only allows this; the
     #: coordinator decides.
     starts_single: bool = False
+    #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
+    origin: FileOrigin | Literal["checkpoint"] | None = None
 
     @property
     def starts_as_zeros(self) -> bool:

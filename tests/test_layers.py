@@ -27,6 +27,7 @@ FLOORS = {
     "dsm.vector_time": 0,
     "dsm.properties": 0,
     "dsm.arguments": 0.5,
+    "dsm.masks": 0.5,
     "dsm.dtypes": 0.75,
     "dsm.wire": 1,
     "dsm.coherence": 1,

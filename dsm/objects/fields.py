@@ -19,6 +19,7 @@ import numpy as np
 from dsm.arguments import short_repr
 from dsm.dtypes import check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import UsageError
+from dsm.masks import unmasked_array
 from dsm.objects.memory import byte_view
 from dsm.wire.depot import Natural
 from dsm.wire.objects import ALIGNMENT
@@ -81,14 +82,11 @@ def _encode(value: Any) -> tuple[Any, Any]:
         return "arrow", sink.getvalue()
     if isinstance(value, np.ma.MaskedArray):
         raise ValueError("its mask would be lost. Pass the data and the mask as two fields")
-    if isinstance(value, list | tuple):
-        array = np.asarray(value)
-        if array.dtype.kind in "SU" and array.tolist() != np.asarray(value, object).tolist():
-            raise ValueError(
-                "an array of strings would change some of its items. Pass them as separate fields"
-            )
-        return "array", array
-    return "array", value
+    array = unmasked_array(value, "use its value")
+    has_strings = isinstance(value, list | tuple) and array.dtype.kind in "SU"
+    if has_strings and array.tolist() != np.asarray(value, object).tolist():
+        raise ValueError("an array of strings would change some of its items. Pass them as separate fields")
+    return "array", array
 
 
 def _damaged(error: Exception) -> UsageError:

@@ -7,6 +7,7 @@ import threading
 from typing import Any, Final, Protocol
 
 from dsm.errors import NotPermittedError, UsageError
+from dsm.masks import check_unmasked
 from dsm.wire.objects import Action, ObjectBlock, ObjectRecord
 
 #: CRC-32 of the tag, size of the metadata, whether the metadata is JSON, size of the data.
@@ -15,6 +16,7 @@ HEADER: Final = struct.Struct("<IH?xQ")
 
 def byte_view(buffer: Any, what: str) -> memoryview:
     """Return the bytes of a contiguous array or buffer, without copying them."""
+    check_unmasked(buffer, f"use {what}")
     try:
         if hasattr(buffer, "__array_interface__") and hasattr(buffer, "flags") and buffer.flags.c_contiguous:
             buffer = buffer.reshape(-1).view("u1")  # memoryview rejects some dtypes, such as dates

@@ -7,6 +7,7 @@ touched.  Otherwise the worker that creates the region copies the whole file int
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable
 from contextlib import closing
 
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 from dsm import proc
 from dsm.arguments import short_repr
 from dsm.errors import PageTimeoutError, UsageError
-from dsm.types import RegionOptions, SourceFile
+from dsm.types import FileOrigin, RegionOptions, SourceFile
 from dsm.wire import files
 from dsm.worker import npy, paging
 from dsm.worker.progress import ProgressBar
@@ -56,8 +57,17 @@ def load_region(
         options = options_for(header)
         source = _describe(path, fd, status, header.offset)
         is_lazy = header.nbytes > _READ_BYTES and _all_can_read(regions, source)
-        region, created = regions.create(replace(options, source=source if is_lazy else None), ready=False)
+        origin = FileOrigin(source.path, proc.host_identity(), source.modified_ns)
+        options = replace(options, source=source if is_lazy else None, origin=origin)
+        region, created = regions.create(options, ready=False)
         if not created:
+            if contents := _other_contents(region, origin):
+                warnings.warn(
+                    f"{path!r} was not loaded: the array {region.name!r} already exists, and keeps its "
+                    f"values from {contents}. Use another name, or call node.destroy({region.name!r}) first",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
             return region
         try:
             if not is_lazy:
@@ -72,6 +82,20 @@ def load_region(
         return region
     finally:
         os.close(fd)
+
+
+def _other_contents(region: Region, requested: FileOrigin) -> str | None:
+    """Describe where a region's values came from, unless that is the requested file or a checkpoint."""
+    origin = region.options.origin
+    if origin is None:
+        return "node.array() or node.from_array()"
+    if origin == "checkpoint":
+        return None
+    if origin.path != requested.path:
+        return repr(os.fsdecode(origin.path))
+    if origin.host == requested.host and origin.modified_ns != requested.modified_ns:
+        return "an earlier version of that file"
+    return None
 
 
 def source_for(regions: RegionTable, path: str, offset: int) -> SourceFile | None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments, dtypes
+from dsm import arguments, dtypes, masks
 from dsm.errors import UsageError
 from dsm.properties import heap_options
 from dsm.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
@@ -331,10 +331,10 @@ class Node(DepotCalls):
         Raises
         ------
         UsageError, LimitError, AddressRangeError
-            For the same reasons as in `array`.
+            For the same reasons as in `array`.  An array with masked values also raises `UsageError`.
         """
         with numpyhook.private():
-            source = np.asarray(array)
+            source = masks.unmasked_array(array, "share the array")
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
             order="F" if source.flags.fnc else "C", max_staleness=max_staleness, replicas=replicas,
@@ -365,7 +365,8 @@ class Node(DepotCalls):
 
         If every node can keep the file open, pages are read when they are first touched.  Otherwise this call
         copies the whole file.  Stores never change the file, and you may delete or replace it afterwards.  An
-        existing array keeps its values, and must have the file's shape and dtype.
+        existing array keeps its values, and must have the file's shape and dtype.  Unless it came from this
+        file or from a checkpoint, the call issues a `RuntimeWarning`.
 
         Parameters
         ----------
@@ -405,7 +406,8 @@ class Node(DepotCalls):
         Parameters
         ----------
         path
-            The file's exact path; no suffix is added.
+            The file's exact path; no suffix is added.  The suffix of another format, such as .npz, causes a
+            `RuntimeWarning`.
         array
             A shared array, a view of one, or anything else that `numpy.asarray` accepts.
 
@@ -414,7 +416,7 @@ class Node(DepotCalls):
         OSError
             The file cannot be written, for example because the disk is full.
         UsageError
-            `path` is not a regular file, or the array contains Python objects.
+            `path` is not a regular file, or the array contains Python objects or masked values.
         PageLostError, PageTimeoutError, ClosedError
             A page cannot be read.
         """

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import threading
+import warnings
 from _queue import SimpleQueue  # the program may have its own queue.py
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -18,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from dsm import dtypes, proc
+from dsm import dtypes, masks, proc
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.wire import files
 from dsm.wire.files import FILE_BLOCK_BYTES, Stripe
@@ -33,6 +34,11 @@ _PART_BYTES = 16 << 20
 _BUFFER_BYTES = 1 << 20
 #: In place of a node: the caller writes the stripe, or it stays a hole in the file.
 _CALLER, _HOLE = -1, -2
+#: Suffixes that make other programs expect something other than a .npy file.
+_OTHER_FORMATS = (
+    ".npz", ".zip", ".gz", ".bz2", ".xz", ".zst", ".csv", ".tsv", ".txt", ".json", ".h5", ".hdf5", ".nc",
+    ".mat", ".fits", ".zarr", ".parquet", ".pkl", ".pickle", ".pt", ".safetensors", ".png", ".tif", ".tiff",
+)  # fmt: skip
 
 Array = np.ndarray[Any, Any]
 Ranges = list[tuple[int, int]]
@@ -47,8 +53,15 @@ def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release:
     path = check_path(path)
     if isinstance(data, str):
         raise UsageError(f"cannot save the string {data!r}. Pass an array, such as node.open({data!r})")
+    if path.lower().endswith(_OTHER_FORMATS):
+        warnings.warn(
+            f"{path!r} will be a .npy file despite its suffix: node.save() writes no other format. Use the "
+            "suffix .npy, or pass the array to a function for that format, such as np.savez()",
+            RuntimeWarning,
+            stacklevel=3,
+        )
     with numpyhook.private():
-        array = np.asarray(data)
+        array = masks.unmasked_array(data, "save the array")
         dtypes.check_dtype(array.dtype)
         found = paging.region_of(array, regions) if array.flags.forc and array.nbytes else None
         if found and found[0].options.consistency == "release":

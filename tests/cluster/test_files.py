@@ -8,6 +8,7 @@ import os
 import pickle
 import signal
 import subprocess
+import warnings
 from unittest import mock
 
 import numpy as np
@@ -224,3 +225,44 @@ def test_progress_is_shown_only_on_a_terminal(monkeypatch, capfd, is_terminal):
     monkeypatch.setattr(os, "isatty", lambda fd: is_terminal)
     progress.ProgressBar("saving", "data/a.npy", 4096).advance(1024)
     assert ("saving a.npy [#####  " in capfd.readouterr().err) == is_terminal
+
+
+def _warnings_of(node, method, *arguments):
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        getattr(node, method)(*arguments)
+    assert all((each.category, each.filename) == (RuntimeWarning, __file__) for each in caught)
+    return "\n".join(str(each.message) for each in caught)
+
+
+@pytest.mark.parametrize("values", [VALUES, VALUES[:4]], ids=["on demand", "copied"])
+def test_loading_another_file_under_an_existing_name_warns(workers, tmp_path, values):
+    jan, feb, link = (str(tmp_path / f"{name}.npy") for name in ("jan", "feb", "link"))
+    np.save(jan, values)
+    np.save(feb, -values)
+    os.symlink(jan, link)
+    assert workers[0].call(_warnings_of, "load", jan, jan) == ""
+    assert workers[1].call(_warnings_of, "load", link, jan) == ""
+    warning = workers[1].call(_warnings_of, "load", feb, jan)
+    assert f"{feb!r} was not loaded" in warning
+    assert f"values from {jan!r}" in warning
+    assert np.array_equal(workers[1].call(read_array, jan), values)
+
+
+def test_loading_a_changed_file_warns_unless_it_is_on_another_host(workers, path):
+    workers[0].call(load_array, path)
+    os.utime(path, (1, 1))
+    assert "an earlier version" in workers[1].call(_warnings_of, "load", path, path)
+    assert workers[1].call(_patched, _another_host, _warnings_of, "load", path, path) == ""
+
+
+def test_loading_under_the_name_of_a_created_array_warns(workers, path):
+    workers[0].call(_warnings_of, "array", path, VALUES.shape, VALUES.dtype)
+    assert "values from node.array()" in workers[1].call(_warnings_of, "load", path, path)
+
+
+@pytest.mark.parametrize(
+    ("name", "warns"), [("a.npz", True), ("a.CSV", True), ("a.npy", False), ("a.1", False)]
+)
+def test_saving_with_the_suffix_of_another_format_warns(workers, tmp_path, name, warns):
+    assert ("despite its suffix" in workers[0].call(_warnings_of, "save", tmp_path / name, [1])) == warns
+    assert np.load(tmp_path / name).tolist() == [1]

@@ -121,7 +121,7 @@ class _Resumption:
         if default := default_replicas(os.environ):
             replicas = max(replicas or 0, default)
         options = msgspec.convert(saved, RegionOptions, from_attributes=True)
-        return msgspec.structs.replace(options, home=home, replicas=replicas)
+        return msgspec.structs.replace(options, home=home, replicas=replicas, origin="checkpoint")
 
     def _read(self, numbers: list[int]) -> None:
         self._open_heaps()

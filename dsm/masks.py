@@ -1,0 +1,46 @@
+"""Refuses masked values.  dsm stores no masks, so placeholders such as -999 would become data.
+
+The module imports numpy only when it gets an array, because remote clients start without numpy.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from dsm.errors import UsageError
+from dsm.types import MAX_DIMENSIONS
+
+if TYPE_CHECKING:
+    import numpy as np
+
+
+def check_unmasked(value: object, action: str) -> None:
+    """Raise `UsageError` if an array, or a nested list of arrays, has masked values."""
+    if _is_masked(value, MAX_DIMENSIONS):
+        raise UsageError(
+            f"cannot {action}: it has masked values, and dsm does not store masks. Replace them, as in "
+            "a.filled(np.nan), or pass the data and the mask separately"
+        )
+
+
+def unmasked_array(value: Any, action: str) -> np.ndarray[Any, Any]:
+    """Return ``numpy.asarray(value)``; raise `UsageError` if that would unmask a value."""
+    import numpy as np
+
+    check_unmasked(value, action)
+    array = np.asanyarray(value)
+    if array is not value:  # a netCDF variable, for example, converts itself to a masked array
+        check_unmasked(array, action)
+    return np.asarray(array)
+
+
+def _is_masked(value: Any, depth: int) -> bool:
+    # Both numpy and astropy have `filled`.  An attribute named mask could also be a field or a method.
+    if hasattr(type(value), "filled"):
+        import numpy as np
+
+        return bool(np.count_nonzero(getattr(value, "mask", False)))
+    if not depth or not isinstance(value, (list, tuple)):
+        return False
+    kinds = {cls for cls in set(map(type, value)) if issubclass(cls, (list, tuple)) or hasattr(cls, "filled")}
+    return bool(kinds) and any(_is_masked(item, depth - 1) for item in value if type(item) in kinds)
