@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 import uuid
+import warnings
 from dataclasses import dataclass
 from typing import Any, overload
 
@@ -27,6 +28,9 @@ from dsm.worker.paging import expired, region_of
 from dsm.worker.readonly import ReadOnlyArray
 from dsm.worker.regionlabels import label
 from dsm.worker.regions import Region, array_in
+
+#: The subclasses of ndarray that this process has warned about.
+_copied_classes: set[type] = set()
 
 
 @dataclass(frozen=True)
@@ -173,7 +177,24 @@ def reduce(what: Any) -> Any:
         return _reduce_array(what)
     if cls.__name__ in ("UntypedStorage", "TypedStorage") and cls.__module__ == "torch.storage":
         return _reduce_storage(what)
+    if issubclass(cls, np.ndarray) and cls not in _copied_classes:
+        _warn_if_shared(what)
     return NotImplemented
+
+
+def _warn_if_shared(array: np.ndarray[Any, Any]) -> None:
+    node: Node | None = current_node()
+    found = region_of(np.asarray(array), node._regions) if node is not None else None
+    if found is None or _holds_objects(found[0]):
+        return
+    warnings.warn(
+        f"this {type(array).__name__} is sent as a copy, so the receiver's writes will not reach "
+        f"{label(found[0].number)}. Send np.asarray(a) and wrap it again in the task, or send a.copy() "
+        "if the task only reads",
+        RuntimeWarning,
+        stacklevel=1,  # the caller is a pickler, often in a thread of the pool
+    )
+    _copied_classes.add(type(array))
 
 
 def _reduce_array(array: np.ndarray[Any, Any]) -> Any:

@@ -73,6 +73,17 @@ def test_subclasses_and_the_writeable_flag_survive(node):
     assert again.x[1, 1] == 5
 
 
+@pytest.mark.parametrize("cls", [np.ma.MaskedArray, np.memmap])
+def test_copying_a_subclass_over_shared_memory_warns_once(node, monkeypatch, cls):
+    monkeypatch.setattr("dsm.worker.reference._copied_classes", set())
+    wrapped = node.array("wrapped", 4).view(cls)
+    ForkingPickler.dumps(wrapped.copy())
+    pickle.dumps(wrapped)
+    with pytest.warns(RuntimeWarning, match=f"{cls.__name__} is sent as a copy.*'wrapped'"):
+        ForkingPickler.dumps(wrapped)
+    ForkingPickler.dumps(wrapped[1:])
+
+
 def test_plain_pickle_copies(node):
     a = node.array(None, 5)
     again = pickle.loads(pickle.dumps(a))
