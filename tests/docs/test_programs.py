@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import subprocess
 import sys
@@ -9,8 +10,39 @@ import sys
 import pytest
 
 from helpers import documentation
+from helpers.matrix import EVERYTHING
 
 PROGRAMS = [program for path in documentation.PAGES for program in documentation.read(path)[0]]
+#: The output of the jobs whose result depends on the number of workers.
+OUTPUTS = {
+    "share.py": lambda n: "[" + " ".join(f"{rank}. {rank}." for rank in range(n)) + "]",
+    "count.py": lambda n: "[" + " ".join([str(10 * n)] * 10) + f"] {n}",
+    "bank.py": lambda n: "\n".join(f"{each * n} in version {n}" for each in (1, -10, 10)),
+    "tasks.py": lambda n: str(100 * n),
+}
+
+
+def _with_workers(job, workers):
+    """Return a job with another number of workers.  If its ranks have fixed roles, it must refuse to run."""
+    words = list(job.command)
+    words[words.index("-n") + 1] = str(workers)
+    for option, most in (("--nodes", workers), ("--replicas", workers - 1)):
+        if option in words:
+            at = words.index(option) + 1
+            words[at] = str(min(int(words[at]), most))
+    if "\nassert node.size == " in job.text:
+        return dataclasses.replace(job, command=tuple(words), status=1, prints="…assert node.size == …")
+    prints = OUTPUTS[job.name](workers) if job.name in OUTPUTS else job.prints
+    return dataclasses.replace(job, command=tuple(words), prints=prints)
+
+
+def _variants():
+    """Yield every job with 1, 3 and 4 workers.  Only `make matrix` checks the refusals."""
+    for job in (program for program in PROGRAMS if "-n" in program.command):
+        for workers in (1, 3, 4):
+            variant = _with_workers(job, workers)
+            if variant.command != job.command and (EVERYTHING or variant.status == 0):
+                yield pytest.param(variant, id=f"{job.page}:{job.name}:{workers} workers")
 
 
 def _words(program):
@@ -24,7 +56,9 @@ def _words(program):
     return environment, [*launcher, *words[1:]]
 
 
-@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: f"{program.page}:{program.name}")
+@pytest.mark.parametrize(
+    "program", [*PROGRAMS, *_variants()], ids=lambda program: f"{program.page}:{program.name}"
+)
 def test_program(program, tmp_path):
     (tmp_path / program.name).write_text(program.text)
     environment, command = _words(program)

@@ -41,6 +41,7 @@ def test_the_first_program_runs_alone_and_with_dsm_run(tmp_path):
     assert _end(_start("python first.py", tmp_path)) == "333332833333500000 from 1 workers\n"
     (run,) = [command for command in commands if command.startswith("dsm run -n")]
     assert _end(_start(run, tmp_path)) == "333332833333500000 from 4 workers\n"
+    assert _end(_start(run.replace("-n 4", "-n 3"), tmp_path)) == "333332833333500000 from 3 workers\n"
 
 
 @pytest.mark.parametrize(
