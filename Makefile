@@ -42,7 +42,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large nfs dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -131,6 +131,9 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
 	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill $(PYTEST_ARGS)
+
+nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (needs qemu)
+	@tests/nfs/run.sh
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)
