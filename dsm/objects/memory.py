@@ -19,7 +19,8 @@ def byte_view(buffer: Any, what: str) -> memoryview:
     check_unmasked(buffer, f"use {what}")
     try:
         if hasattr(buffer, "__array_interface__") and hasattr(buffer, "flags") and buffer.flags.c_contiguous:
-            buffer = buffer.reshape(-1).view("u1")  # memoryview rejects some dtypes, such as dates
+            # memoryview rejects some dtypes, such as dates, and subclasses may reject the view.
+            buffer = buffer.__array__().reshape(-1).view("u1")
         view = memoryview(buffer)
         return view.cast("B") if view.nbytes else memoryview(bytearray())
     except (TypeError, ValueError) as error:

@@ -51,7 +51,7 @@ def test_a_call_refuses_a_masked_array_only_if_a_value_is_masked(worker, tmp_pat
     with pytest.raises(dsm.UsageError, match=r"masked values.*filled"):
         worker.call(_call, name, MASKED.mask, tmp_path / "a.npy")
     assert not list(tmp_path.iterdir())
-    worker.call(_call, name, np.ma.nomask, tmp_path / "a.npy")
+    worker.call(_call, name, False, tmp_path / "a.npy")
 
 
 @pytest.mark.parametrize(
