@@ -27,6 +27,10 @@ printf '%s\n' 'tcp tpi_cots_ord v inet tcp - -' 'local tpi_cots_ord - loopback -
 printf '%s\n' 'sunrpc 111/tcp portmapper rpcbind' 'nfs 2049/tcp' > /etc/services
 echo 'tcp 6 TCP' > /etc/protocols
 
+# Both hosts can see the server's files directly.
+mount -t tmpfs export /export
+mv /start/saved /export
+
 mkfifo /run/beta
 unshare -mnu sh -c 'echo $$ > /run/beta; exec sleep 1000' &
 read -r pid < /run/beta
@@ -40,8 +44,6 @@ $on_beta sh -ec "$network" beta veth1 10.0.0.2
 cat /proc/sys/kernel/random/uuid > /run/boot_id
 $on_beta mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
 
-mount -t tmpfs export /export
-mv /start/saved /export
 mount -t nfsd nfsd /proc/fs/nfsd
 touch /var/lib/nfs/etab /var/lib/nfs/rmtab
 (
