@@ -37,9 +37,9 @@ def _with_workers(job, workers):
 
 
 def _variants():
-    """Yield every job with 1, 3 and 4 workers.  Only `make matrix` checks the refusals."""
+    """Yield every job with 1, 3 and 4 workers.  The default run has only some of them, and no refusals."""
     for job in (program for program in PROGRAMS if "-n" in program.command):
-        for workers in (1, 3, 4):
+        for workers in (1, 3, 4) if EVERYTHING or job.page == "tutorial.md" else (3,):
             variant = _with_workers(job, workers)
             if variant.command != job.command and (EVERYTHING or variant.status == 0):
                 yield pytest.param(variant, id=f"{job.page}:{job.name}:{workers} workers")
