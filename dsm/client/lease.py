@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import UsageError, WireError
 from dsm.limits import MAX_LEASE_ROWS
+from dsm.masks import check_unmasked
 from dsm.memory.leasehandle import LeaseHandle
 from dsm.memory.leasetoken import parse_token
 from dsm.units import bytes_of, milliseconds_of
@@ -192,6 +193,7 @@ def contiguous(data: Any) -> memoryview:
     UsageError
         The object does not have contiguous bytes.
     """
+    check_unmasked(data, "write the array to a lease")
     try:
         return memoryview(data).cast("B")
     except (TypeError, ValueError) as error:

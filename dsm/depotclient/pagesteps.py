@@ -17,6 +17,7 @@ from dsm.arguments import check_count, check_name, check_timeout
 from dsm.depot.cache import PageCache, Steps, Versioned, commit, lock_expired
 from dsm.depotclient.session import DepotClient
 from dsm.errors import ConflictError, DSMError, NotOwnerError, TooLargeError, UsageError, WaitTimeoutError
+from dsm.masks import check_unmasked
 from dsm.units import bytes_of, milliseconds_of, show_bytes
 from dsm.wire import pages as wire
 from dsm.wire.depot import Withdraw
@@ -59,6 +60,7 @@ def _natural(value: Any, name: str) -> int:
 
 
 def _as_bytes(data: Any) -> bytes:
+    check_unmasked(data, "write the array to a page")
     with contextlib.suppress(TypeError, ValueError, AttributeError):
         if not hasattr(data, "dtype"):
             return bytes(memoryview(data))

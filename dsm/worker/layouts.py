@@ -20,6 +20,7 @@ from dsm.config import default_replicas
 from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
 from dsm.limits import MAX_RANK
+from dsm.masks import check_unmasked
 from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionOptions
 
 #: Maximum size of a numpy array in bytes.
@@ -127,6 +128,7 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
     """
     if type(fill) in (int, bool) and fill == 0:
         return b""
+    check_unmasked(fill, "use this fill")
     item = np.zeros((), dtype)
     try:
         _check_integers(fill, dtype.base)
@@ -249,7 +251,7 @@ def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool
     requested.
     """
     requested = msgspec.structs.replace(
-        requested, source=existing.source, starts_single=existing.starts_single
+        requested, source=existing.source, origin=existing.origin, starts_single=existing.starts_single
     )
     if not contents:
         requested = msgspec.structs.replace(requested, fill=existing.fill)

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments, dtypes, units
+from dsm import arguments, dtypes, masks, units
 from dsm.callbacks import check_callback
 from dsm.errors import ClosedError, LeaseExpiredError, TooLargeError, UsageError
 from dsm.limits import MAX_REGION_BYTES
@@ -211,6 +211,7 @@ class Lease(LeaseHandle):
         LeaseExpiredError
             The lease has ended.
         """
+        masks.check_unmasked(data, "write the array to a lease")
         try:
             source = np.frombuffer(memoryview(data).cast("B"), "u1")
         except (TypeError, ValueError) as error:
