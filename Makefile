@@ -18,12 +18,13 @@ FUZZ_SECONDS ?= 60
 PYTEST_ARGS ?=
 BENCH_ARGS ?= basic
 REVISION ?= HEAD
-VERSIONS ?= 3.14 3.13 3.12 3.11
+VERSIONS ?= 3.15 3.14 3.13 3.12 3.11
 
 SHIM_SOURCES := $(wildcard dsm/_native/*.c dsm/_native/*.h dsm/_native/build_shim.py)
 LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
-VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,errors fork handlers safe_points) tests/cluster/test_exit.py
+VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,discarded errors fork handlers other_threads safe_points) \
+	tests/cluster/test_exit.py tests/cli/test_internals.py
 
 # Variables of the caller must not change what the interpreter in .venv imports.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV

@@ -13,7 +13,7 @@
  *      handler returns, and the kernel runs the instruction again.
  *
  * If the manager answers with an error, the thread gets a poisoned page and an exception (poison.c).  So does a thread
- * that writes to a region that is read-only for this process.  Meanwhile, the other threads wait in this handler.
+ * that writes to a region that is read-only for this process.  Meanwhile, the other threads may wait in this handler.
  *
  * Every function in this file is async-signal-safe.  The handler runs with every signal blocked, and on the thread's
  * alternate stack if it has one.
@@ -38,6 +38,7 @@ struct fault {
   uint64_t page;
   uint64_t ip;
   const sigset_t *mask;
+  ucontext_t *context;
   uint32_t need; /* DSM_READ or DSM_WRITE */
 };
 
@@ -197,7 +198,7 @@ SIGNAL_SAFE static enum outcome map_page(struct dsm_region *region, uint64_t pag
 
 SIGNAL_SAFE static void fail(const struct fault *fault, uint32_t status, uint32_t peer) {
   abandon_copy();
-  dsm_poison(fault->region, fault->address, fault->need, status, peer);
+  dsm_poison(fault->region, fault->address, fault->need, status, peer, fault->context);
 }
 
 SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) {
@@ -206,7 +207,7 @@ SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) 
   abandon_copy();
   /* The kernel refused to map the page, although its applied byte may claim that it is mapped.  DSM_NONE poisons the
    * page in any case. */
-  dsm_poison(fault->region, fault->address, DSM_NONE, load_relaxed(&dsm_worker.status_limit), 0);
+  dsm_poison(fault->region, fault->address, DSM_NONE, load_relaxed(&dsm_worker.status_limit), 0, fault->context);
 }
 
 /* ---- asking for the page ---- */
@@ -271,7 +272,7 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
   uint32_t refusal = fault->need == DSM_WRITE ? load_relaxed(&fault->region->refusal) : 0;
   if (refusal) { /* the level may be DSM_WRITE because of another worker, so DSM_NONE forces the poison */
     abandon_copy();
-    dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0);
+    dsm_poison(fault->region, fault->address, DSM_NONE, refusal, 0, fault->context);
     return;
   }
   bool marked = false;
@@ -285,13 +286,13 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
   finish(fault, outcome);
 }
 
-SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *context) {
+SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, ucontext_t *context) {
   if (info->si_code <= 0) return false; /* sent by a process, not caused by a fault */
   uint64_t address = (uint64_t)info->si_addr;
   struct dsm_region *region = dsm_registry_find(address);
   enum access access = region ? access_of(context) : ACCESS_EXECUTE;
   if (access == ACCESS_EXECUTE) return false;
-  struct fault fault = {.region = region, .address = address, .ip = dsm_instruction(context)};
+  struct fault fault = {.region = region, .address = address, .ip = dsm_instruction(context), .context = context};
   fault.page = (address - region->address) >> region->page_shift;
   if (access == ACCESS_UNKNOWN) access = is_readable(region, fault.page) ? ACCESS_WRITE : ACCESS_READ;
   fault.need = access == ACCESS_WRITE ? DSM_WRITE : DSM_READ;
@@ -303,7 +304,7 @@ SIGNAL_SAFE static bool serve_if_ours(const siginfo_t *info, const ucontext_t *c
 SIGNAL_SAFE void dsm_handle_fault(int signal, siginfo_t *info, void *context) {
   int saved = errno;
   dsm_wait_while_poisoned();
-  if (!dsm_is_suspension(info) && !serve_if_ours(info, context)) {
+  if (!dsm_take_suspension(info) && !serve_if_ours(info, context)) {
     if (info->si_code > 0) abandon_copy();
     dsm_chain_call(signal, info, context);
   }

@@ -1,7 +1,8 @@
-/* The functions of libc that the shim replaces in a worker (redirect.c).  They have three purposes:
+/* The functions of libc that the shim replaces in a worker (redirect.c).  They have four purposes:
  *
  *   - Our handlers for SIGSEGV and SIGSYS stay installed when the program installs its own (chain.c).
  *   - No thread blocks these two signals, because the kernel would kill the process at the thread's first fault.
+ *   - The signal that suspends a thread (threads.c) does not truncate its transfers.
  *   - Vectored and asynchronous I/O works on regions (bounce.c), although the seccomp filter cannot handle it.
  *
  * In every other case, a replacement calls the original.
@@ -59,6 +60,44 @@ SIGNAL_SAFE static int our_pthread_sigmask(int how, const sigset_t *mask, sigset
 SIGNAL_SAFE static int our_sigprocmask(int how, const sigset_t *mask, sigset_t *previous) {
   sigset_t copy;
   return sigprocmask(how, without_ours(how, mask, &copy), previous);
+}
+
+/* ---- transfers that a suspension has interrupted ---- */
+
+/* Many callers ignore a short count, as Python does for unbuffered output.  Return whether to transfer the rest. */
+static bool was_cut_short(ssize_t count, size_t bytes, uint32_t suspensions) {
+  return count > 0 && (size_t)count < bytes && suspensions != dsm_suspension_count();
+}
+
+static ssize_t our_write(int fd, const char *buffer, size_t bytes) {
+  for (ssize_t done = 0, count;; done += count) {
+    uint32_t before = dsm_suspension_count();
+    count = write(fd, buffer + done, bytes - (size_t)done);
+    if (!was_cut_short(count, bytes - (size_t)done, before)) return count < 0 && done ? done : done + count;
+  }
+}
+
+static ssize_t our_send(int fd, const char *buffer, size_t bytes, int flags) {
+  for (ssize_t done = 0, count;; done += count) {
+    uint32_t before = dsm_suspension_count();
+    count = send(fd, buffer + done, bytes - (size_t)done, flags);
+    if (!was_cut_short(count, bytes - (size_t)done, before)) return count < 0 && done ? done : done + count;
+  }
+}
+
+static bool waits_for_all(int fd, int flags) {
+  int type = 0;
+  return flags == MSG_WAITALL && !getsockopt(fd, SOL_SOCKET, SO_TYPE, &type, &(socklen_t){sizeof type}) &&
+         type == SOCK_STREAM;
+}
+
+static ssize_t our_recv(int fd, char *buffer, size_t bytes, int flags) {
+  for (ssize_t done = 0, count;; done += count) {
+    uint32_t before = dsm_suspension_count();
+    count = recv(fd, buffer + done, bytes - (size_t)done, flags);
+    bool continues = was_cut_short(count, bytes - (size_t)done, before) && waits_for_all(fd, flags);
+    if (!continues) return count < 0 && done ? done : done + count;
+  }
 }
 
 /* ---- vectored system calls ---- */
@@ -178,6 +217,9 @@ const struct dsm_redirection dsm_libc_replacements[] = {
 #endif
     {pthread_sigmask, our_pthread_sigmask},
     {sigprocmask, our_sigprocmask},
+    {write, our_write},
+    {send, our_send},
+    {recv, our_recv},
     {readv, our_readv},
     {writev, our_writev},
     {preadv, our_preadv},

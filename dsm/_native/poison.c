@@ -19,15 +19,16 @@
  * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
  * pending (pending.c).
  *
- * Poison causes no fault, so other threads would use it unnoticed.  Therefore, every thread without an error is
- * *suspended* in the fault handler while any page is poisoned.  The failed thread may need a lock that one of them
- * holds, so after SUSPENSION_NS, a suspended thread restores all pages, and all threads continue.
+ * Other threads must not use the poison unnoticed.  If possible, a protection key makes them fault on it (pkey.c).
+ * Otherwise, every thread without an error is *suspended* in the fault handler.  The failed thread may need a lock that
+ * one of them holds, so after SUSPENSION_NS, a suspended thread restores all pages, and all threads continue.
  *
  * An operation on a huge array can run for minutes after it has failed, so its error is printed early.
  */
 #include "worker.h"
 
 #include <sys/mman.h>
+#include <sys/syscall.h>
 
 #define ERRORS 256
 #define RUNS 32        /* more pages than one instruction can access */
@@ -48,6 +49,7 @@ enum state { FREE, QUEUED, TAKEN, PENDING, RAISED };
 struct run {
   struct dsm_region *region;
   uint64_t first, end; /* OS pages of the region */
+  int key;             /* the protection key of the poison; 0: none */
 };
 
 struct error {
@@ -65,8 +67,8 @@ static _Atomic uint32_t open_errors; /* number of errors that are not FREE */
 static _Atomic int locked;           /* held to poison or restore pages, never to wait for a thread */
 
 static struct {
-  _Atomic uint32_t is_on; /* set before a page is poisoned, and cleared after all are restored */
-  _Atomic uint64_t ends_at;
+  _Atomic uint32_t is_on;   /* true whenever there is poison without a key */
+  _Atomic uint64_t ends_at; /* UINT64_MAX while a thread begins or ends it */
   uint64_t respite_until;
 } suspension;
 
@@ -78,14 +80,16 @@ SIGNAL_SAFE static void unlock_errors(void) { store_release(&locked, 0); }
 
 /* ---- poisoning ---- */
 
-/* Poison OS pages [first, end).  Returns 1 or a negative errno.  The memory is filled before it is moved into place, so
+/* Poison a run.  Returns 1 or a negative errno.  The memory is filled before it is moved into place, so
  * no thread sees anything but 0xFF. */
-SIGNAL_SAFE static int cover(struct dsm_region *region, uint64_t first, uint64_t end) {
-  uint64_t address = region->address + first * dsm_worker.os_page, bytes = (end - first) * dsm_worker.os_page;
+SIGNAL_SAFE static int cover(const struct run *run) {
+  uint64_t address = run->region->address + run->first * dsm_worker.os_page;
+  uint64_t bytes = (run->end - run->first) * dsm_worker.os_page;
   void *memory = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (memory == MAP_FAILED) return -errno;
   memset(memory, 0xff, bytes);
-  if (mremap(memory, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, (void *)address) != MAP_FAILED) return 1;
+  bool is_ready = !run->key || syscall(SYS_pkey_mprotect, memory, bytes, PROT_READ | PROT_WRITE, run->key) == 0;
+  if (is_ready && mremap(memory, bytes, bytes, MREMAP_MAYMOVE | MREMAP_FIXED, (void *)address) != MAP_FAILED) return 1;
   int result = -errno;
   munmap(memory, bytes);
   return result;
@@ -96,8 +100,9 @@ SIGNAL_SAFE static bool is_served(uint8_t applied, uint32_t need) {
 }
 
 /* Poison one OS page of an open region.  Returns 0 if the page is mapped by now with the access that failed. */
-SIGNAL_SAFE static int cover_open(struct dsm_region *region, uint64_t os_page, uint32_t need) {
-  uint64_t page = os_page * dsm_worker.os_page >> region->page_shift;
+SIGNAL_SAFE static int cover_open(const struct run *run, uint32_t need) {
+  struct dsm_region *region = run->region;
+  uint64_t page = run->first * dsm_worker.os_page >> region->page_shift;
   uint8_t applied = dsm_page_lock(region, page);
   bool poisoned = applied & DSM_POISONED;
   int result = 0;
@@ -105,7 +110,7 @@ SIGNAL_SAFE static int cover_open(struct dsm_region *region, uint64_t os_page, u
     /* Both counters must change before the page does: see dsm_region_poison_count. */
     atomic_fetch_add(&region->poisoned_pages, !poisoned);
     atomic_fetch_add(&region->poisonings, 1);
-    result = cover(region, os_page, os_page + 1);
+    result = cover(run);
     if (result == 1) {
       applied |= DSM_POISONED;
     } else {
@@ -119,7 +124,7 @@ SIGNAL_SAFE static int cover_open(struct dsm_region *region, uint64_t os_page, u
 /* Returns 1 if the pages were poisoned, 0 if the instruction may now succeed, or a negative errno. */
 SIGNAL_SAFE static int poison_run(const struct run *run, uint32_t state, uint32_t need) {
   if (!dsm_region_enter(run->region, state)) return 0;
-  int result = state == DSM_OPEN ? cover_open(run->region, run->first, need) : cover(run->region, run->first, run->end);
+  int result = state == DSM_OPEN ? cover_open(run, need) : cover(run);
   dsm_region_leave(run->region);
   return result;
 }
@@ -200,6 +205,7 @@ SIGNAL_SAFE static void restore(struct dsm_region *region, uint64_t first, uint6
 
 SIGNAL_SAFE static void begin_suspension(void) {
   if (load_relaxed(&suspension.is_on)) return;
+  uint64_t start = dsm_now();
   store_ordered(&suspension.ends_at, UINT64_MAX);
   store_ordered(&suspension.is_on, 1);
   if (!dsm_signal_other_threads()) {
@@ -207,10 +213,12 @@ SIGNAL_SAFE static void begin_suspension(void) {
         "dsm: cannot report that a page is unavailable: the other threads cannot be suspended. Mount /proc, allow "
         "membarrier, or raise `ulimit -n`\n");
   }
-  store_ordered(&suspension.ends_at, dsm_now() + SUSPENSION_NS);
+  uint64_t now = dsm_now(); /* with many threads, leave the failed one as much time as the signals took */
+  store_ordered(&suspension.ends_at, now + (now - start) + SUSPENSION_NS);
 }
 
-SIGNAL_SAFE static void end_suspension(void) {
+/* Remove all poison, and end the suspension.  Threads that still need poison fault again. */
+SIGNAL_SAFE static void restore_all(void) {
   for (struct error *error = errors; error < errors + ERRORS; error++) {
     for (uint32_t i = 0; i < error->runs && i < RUNS; i++) {
       restore(error->run[i].region, error->run[i].first, error->run[i].end);
@@ -238,18 +246,17 @@ SIGNAL_SAFE static bool may_see_poison(uint64_t thread) {
 }
 
 SIGNAL_SAFE void dsm_wait_while_poisoned(void) {
-  while (load_ordered(&suspension.is_on) && !may_see_poison(dsm_thread_id())) {
+  for (uint64_t slice = SUSPENSION_NS; load_ordered(&suspension.is_on) && !may_see_poison(dsm_thread_id());) {
     uint64_t now = dsm_now(), end = load_ordered(&suspension.ends_at);
     if (now < end) {
-      dsm_futex_wait(&suspension.is_on, 1, end - now < SUSPENSION_NS ? end - now : SUSPENSION_NS);
-      continue;
-    }
-    lock_errors();
-    if (load_relaxed(&suspension.is_on) && load_relaxed(&suspension.ends_at) == end) {
-      end_suspension();
+      int result = dsm_futex_wait(&suspension.is_on, 1, end == UINT64_MAX ? slice : end - now);
+      slice = result == -ETIMEDOUT ? 2 * slice : SUSPENSION_NS;
+    } else if (atomic_compare_exchange_strong(&suspension.ends_at, &end, UINT64_MAX)) {
+      lock_errors();
+      restore_all();
       suspension.respite_until = dsm_now() + RESPITE_NS;
+      unlock_errors();
     }
-    unlock_errors();
   }
 }
 
@@ -362,13 +369,14 @@ SIGNAL_SAFE static bool still_fails(struct dsm_region *region, uint64_t page, ui
 }
 
 /* If this poisons nothing, the instruction succeeds or faults again. */
-SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *region, uint64_t address, uint32_t need) {
+SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *region, uint64_t address, uint32_t need,
+                                      int key) {
   uint64_t first = (address - region->address) / dsm_worker.os_page;
-  struct run run = {region, first, first + 1};
+  struct run run = {region, first, first + 1, key};
   uint32_t state = load_ordered(&region->state);
   if (state != DSM_OPEN && state != DSM_CLOSED) return;
   lengthen_run(&run, error, state);
-  begin_suspension();
+  if (!key) begin_suspension();
   int result = poison_run(&run, state, need);
   if (result == -ENOMEM && dsm_maps_use_reserve()) result = poison_run(&run, state, need);
   if (result == 0) return;
@@ -377,8 +385,8 @@ SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *re
   add_run(error, &run);
 }
 
-SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status,
-                            uint32_t peer) {
+SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer,
+                            ucontext_t *context) {
   struct dsm_error report = {.thread = dsm_thread_id(), .address = address, .region = region->number};
   report.ident = (uint64_t)pthread_self();
   report.status = status;
@@ -401,7 +409,8 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
     lock_after_respite();
   }
   if (load_relaxed(&error->state) != FREE && error->report.thread == report.thread) {
-    poison_locked(error, region, address, need);
+    /* Only a thread that calls dsm_error_raised itself can return its right to the key. */
+    poison_locked(error, region, address, need, dsm_returns_to_python() ? dsm_pkey_grant(context) : 0);
     store_ordered(&error->left, 1);
   }
   unlock_errors();
@@ -466,7 +475,8 @@ int dsm_error_raised(const struct dsm_error *report) {
     dsm_futex_wake(&error->state);
     wait_until_left(error);
     lock_errors();
-    end_suspension();
+    restore_all();
+    if (report->thread == dsm_thread_id()) dsm_pkey_revoke();
     store_ordered(&error->state, FREE);
     atomic_fetch_sub(&open_errors, 1);
     unlock_errors();
@@ -502,6 +512,7 @@ void dsm_poison_reset(void) {
     errors[i].runs = 0;
   }
   store_relaxed(&suspension.is_on, 0);
+  dsm_pkey_revoke();
   store_relaxed(&open_errors, 0);
   store_ordered(&locked, 0);
 }

@@ -12,10 +12,15 @@
 #include <sys/syscall.h>
 
 static char marker;
+THREAD_LOCAL volatile uint32_t suspensions;
 
-SIGNAL_SAFE bool dsm_is_suspension(const siginfo_t *info) {
-  return info->si_code == SI_QUEUE && info->si_value.sival_ptr == &marker;
+SIGNAL_SAFE bool dsm_take_suspension(const siginfo_t *info) {
+  if (info->si_code != SI_QUEUE || info->si_value.sival_ptr != &marker) return false;
+  suspensions++;
+  return true;
 }
+
+SIGNAL_SAFE uint32_t dsm_suspension_count(void) { return suspensions; }
 
 SIGNAL_SAFE static uint64_t number_in(const char *name) {
   uint64_t number = 0;

@@ -15,6 +15,7 @@
  *   maps.c       staying below the kernel's limit of memory maps
  *   pending.c    making an exception pending in a Python thread
  *   threads.c    sending all other threads into the fault handler
+ *   pkey.c       making poison inaccessible to other threads
  *   poison.c     pages that could not be served, and the errors that Python raises for them
  *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
  *   unblock.c    unblocking these signals in existing threads
@@ -372,15 +373,23 @@ SIGNAL_SAFE void dsm_check_in_main_thread(void);
 /* After a success, each other thread enters the fault handler before it runs any more code of the program.  Only one
  * thread at a time may call this. */
 SIGNAL_SAFE bool dsm_signal_other_threads(void);
-SIGNAL_SAFE bool dsm_is_suspension(const siginfo_t *info);
+SIGNAL_SAFE bool dsm_take_suspension(const siginfo_t *info); /* false for any other signal */
+SIGNAL_SAFE uint32_t dsm_suspension_count(void);             /* how many this thread has taken */
+
+/* ---- pkey.c ---- */
+
+/* Let this thread access memory with the returned key once its handler returns.  0 if no key is available. */
+SIGNAL_SAFE int dsm_pkey_grant(ucontext_t *context);
+void dsm_pkey_revoke(void);
 
 /* ---- poison.c ---- */
 
-/* Return once no page is poisoned, or at once if this thread has an error. */
+/* Return once no suspension is in progress, or immediately if this thread has an error. */
 SIGNAL_SAFE void dsm_wait_while_poisoned(void);
 /* Queue an error for Python, then poison the page of the failed access, so that the thread continues.  Does nothing if
  * the page by now has the access `need` (0: poison it in any case). */
-SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer);
+SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer,
+                            ucontext_t *context);
 /* The status of this thread's error that Python has yet to raise; 0 if there is none. */
 SIGNAL_SAFE uint32_t dsm_thread_error(uint32_t *peer);
 void dsm_poison_retry(void); /* restore pages for which there were no memory maps before */

@@ -78,7 +78,7 @@ def take_due() -> BaseException | None:
 
 
 def exit_process(error: BaseException) -> NoReturn:
-    """End the process at once, because even its remaining exit functions could save invalid values."""
+    """End the process immediately, because even its remaining exit functions could save invalid values."""
     try:
         for stream in sys.stdout, sys.stderr:
             with contextlib.suppress(Exception):

@@ -7,7 +7,6 @@ import signal
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -294,30 +293,6 @@ def test_an_interrupt_while_a_pending_error_is_discarded_is_raised_alone():
     finally:
         signal.signal(signal.SIGALRM, before)
         gc.enable()
-
-
-@pytest.mark.parametrize("size", [1, 5000], ids=["with the lock", "without the lock"])
-@pytest.mark.parametrize("use", [np.sum, lambda a: a.fill(1)], ids=["read", "write"])
-@pytest.mark.parametrize("is_closed", [False, True], ids=["lost", "closed"])
-def test_every_thread_that_uses_a_failed_page_gets_an_error(node, needs_fake, size, use, is_closed):
-    a = lost(node, f"common-{size}", size)
-    if is_closed:
-        node.destroy(a)
-    with ThreadPoolExecutor(4) as pool:
-        futures = [pool.submit(use, a) for _ in range(100)]
-    errors = {type(future.exception()) for future in futures}
-    assert errors == {dsm.ClosedError if is_closed else dsm.PageLostError}
-
-
-def test_other_threads_keep_running_and_get_no_error(node, needs_fake):
-    a, good = lost(node, "long", 2000 * 512), node.array(None, 5000)
-    good[:], additions = 0, 0
-    with ThreadPoolExecutor(1) as pool:
-        failing = pool.submit(a.sum)
-        while not failing.done():
-            good += 1
-            additions += 1
-    assert isinstance(failing.exception(), dsm.PageLostError) and (good == additions).all()
 
 
 def test_a_native_threads_error_is_raised_in_a_caller_that_holds_the_lock(run_worker, needs_fake):

@@ -1,0 +1,61 @@
+"""Only threads that get an exception see poison, and the others are not harmed."""
+
+import pytest
+
+START = """
+import ctypes, os, select, socket
+from concurrent.futures import ThreadPoolExecutor
+import dsm, numpy as np
+node, pool = dsm.attach(), ThreadPoolExecutor(4)
+def lost(size):
+    return node.array(f"status-3-others-{os.getpid()}-{size}", size)
+"""
+USE_UP_KEYS = "while getattr(ctypes.CDLL(None), 'pkey_alloc', min)(0, 1) > 0: pass\n"
+
+
+@pytest.fixture(params=["", USE_UP_KEYS], ids=["protection key", "suspension"])
+def run(request, run_worker, needs_fake):
+    def run(program):
+        result = run_worker(START + request.param + program)
+        assert result.returncode == 0, result.stderr
+
+    return run
+
+
+@pytest.mark.parametrize("error", ["PageLostError", "ClosedError"])
+def test_every_thread_that_uses_a_failed_page_gets_an_error(run, error):
+    run(f"""
+for a in lost(1), lost(5000):  # with and without the interpreter's lock
+    if dsm.{error} is dsm.ClosedError:
+        node.destroy(a)
+    futures = [pool.submit(use, a) for use in [np.sum, lambda a: a.fill(1)] * 50]
+    assert all(type(future.exception()) is dsm.{error} for future in futures)
+""")
+
+
+def test_a_thread_that_uses_other_pages_continues(run):
+    run("""
+good, additions = node.array(None, 5000), 0
+failing = pool.submit(lost(2000 * 512).sum)
+while not failing.done():
+    good += 1
+    additions += 1
+assert isinstance(failing.exception(), dsm.PageLostError) and (good == additions).all()
+""")
+
+
+def test_a_blocked_transfer_is_not_truncated(run):
+    run("""
+(near, far), data = socket.socketpair(), bytes(2_000_000)
+def fail():
+    assert pool.submit(lost(1).sum).exception()
+for transfer in near.send, lambda data: os.write(near.fileno(), data):
+    sending = pool.submit(transfer, data)
+    select.select([far], [], [])
+    fail()
+    receiving = pool.submit(far.recv, len(data) + 1, socket.MSG_WAITALL)
+    sent = sending.result()
+    fail()
+    near.send(b"!")
+    assert sent == len(data) and receiving.result() == data + b"!"
+""")
