@@ -95,7 +95,11 @@ def _write_file(path: str, array: Array, found: tuple[Region, int] | None) -> No
         else:
             flat = items.reshape(-1).view(np.uint8)
             for start, stop in _delegate(*found, len(flat), draft, len(header), bar):
-                write(flat[start:stop], start)
+                for low in range(start, stop, _BUFFER_BYTES):
+                    part = flat[low : min(low + _BUFFER_BYTES, stop)]
+                    if found[0].options.consistency == "bounded":  # only the owner's copy is never stale
+                        paging.prefetch(part, found[0]._table, True)
+                    write(part, low)
         draft.write(header, 0)
         draft.commit()
 

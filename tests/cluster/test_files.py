@@ -266,3 +266,21 @@ def test_loading_under_the_name_of_a_created_array_warns(workers, path):
 def test_saving_with_the_suffix_of_another_format_warns(workers, tmp_path, name, warns):
     assert ("despite its suffix" in workers[0].call(_warnings_of, "save", tmp_path / name, [1])) == warns
     assert np.load(tmp_path / name).tolist() == [1]
+
+
+def save_with_a_stale_copy(node, path):
+    array = node.array("stale", 100_000, consistency="bounded", max_staleness=60)
+    for value in 1, 2:
+        if node.rank == 1:
+            array[:] = value
+        node.barrier()
+        array.sum()
+        node.barrier()
+    if node.rank == 0:
+        node.save(path, array)
+
+
+def test_the_file_of_a_bounded_array_has_the_latest_values(tmp_path):
+    with Cluster(nodes=2) as cluster:
+        cluster.all(save_with_a_stale_copy, tmp_path / "a.npy")
+    assert (np.load(tmp_path / "a.npy") == 2).all()
