@@ -2,7 +2,7 @@
  *
  *   - Our handlers for SIGSEGV and SIGSYS stay installed when the program installs its own (chain.c).
  *   - No thread blocks these two signals, because the kernel would kill the process at the thread's first fault.
- *   - The signal that suspends a thread (threads.c) does not truncate its transfers.
+ *   - A failed access neither truncates other threads' transfers (threads.c) nor passes on its key (pkey.c).
  *   - Vectored and asynchronous I/O works on regions (bounce.c), although the seccomp filter cannot handle it.
  *
  * In every other case, a replacement calls the original.
@@ -62,14 +62,21 @@ SIGNAL_SAFE static int our_sigprocmask(int how, const sigset_t *mask, sigset_t *
   return sigprocmask(how, without_ours(how, mask, &copy), previous);
 }
 
-/* ---- transfers that a suspension has interrupted ---- */
+/* ---- other threads during a failed access ---- */
+
+/* A new thread inherits its parent's rights.  If the parent needs the key again, it faults. */
+static int our_pthread_create(pthread_t *thread, const pthread_attr_t *attributes, void *(*run)(void *),
+                              void *argument) {
+  dsm_pkey_revoke();
+  return pthread_create(thread, attributes, run, argument);
+}
 
 /* Many callers ignore a short count, as Python does for unbuffered output.  Return whether to transfer the rest. */
-static bool was_cut_short(ssize_t count, size_t bytes, uint32_t suspensions) {
+SIGNAL_SAFE static bool was_cut_short(ssize_t count, size_t bytes, uint32_t suspensions) {
   return count > 0 && (size_t)count < bytes && suspensions != dsm_suspension_count();
 }
 
-static ssize_t our_write(int fd, const char *buffer, size_t bytes) {
+SIGNAL_SAFE static ssize_t our_write(int fd, const char *buffer, size_t bytes) {
   for (ssize_t done = 0, count;; done += count) {
     uint32_t before = dsm_suspension_count();
     count = write(fd, buffer + done, bytes - (size_t)done);
@@ -77,7 +84,7 @@ static ssize_t our_write(int fd, const char *buffer, size_t bytes) {
   }
 }
 
-static ssize_t our_send(int fd, const char *buffer, size_t bytes, int flags) {
+SIGNAL_SAFE static ssize_t our_send(int fd, const char *buffer, size_t bytes, int flags) {
   for (ssize_t done = 0, count;; done += count) {
     uint32_t before = dsm_suspension_count();
     count = send(fd, buffer + done, bytes - (size_t)done, flags);
@@ -85,13 +92,13 @@ static ssize_t our_send(int fd, const char *buffer, size_t bytes, int flags) {
   }
 }
 
-static bool waits_for_all(int fd, int flags) {
+SIGNAL_SAFE static bool waits_for_all(int fd, int flags) {
   int type = 0;
   return flags == MSG_WAITALL && !getsockopt(fd, SOL_SOCKET, SO_TYPE, &type, &(socklen_t){sizeof type}) &&
          type == SOCK_STREAM;
 }
 
-static ssize_t our_recv(int fd, char *buffer, size_t bytes, int flags) {
+SIGNAL_SAFE static ssize_t our_recv(int fd, char *buffer, size_t bytes, int flags) {
   for (ssize_t done = 0, count;; done += count) {
     uint32_t before = dsm_suspension_count();
     count = recv(fd, buffer + done, bytes - (size_t)done, flags);
@@ -217,6 +224,7 @@ const struct dsm_redirection dsm_libc_replacements[] = {
 #endif
     {pthread_sigmask, our_pthread_sigmask},
     {sigprocmask, our_sigprocmask},
+    {pthread_create, our_pthread_create},
     {write, our_write},
     {send, our_send},
     {recv, our_recv},

@@ -1,11 +1,11 @@
 /* A memory protection key (pkeys(7)) that makes poison accessible only to threads with an error.
  *
  * Each thread has its own rights to a key, and by default none.  They are in the register PKRU, which the kernel
- * restores from the signal frame when a handler returns (Intel SDM 1, 13.5.7).  The caller holds the lock of poison.c.
+ * restores from the signal frame when a handler returns (Intel SDM 1, 13.5.7).
  */
 #include "worker.h"
 
-#if defined(__x86_64__)
+#if defined(__x86_64__) && defined(__GLIBC__)
 
 #include <cpuid.h>
 #include <sys/syscall.h>
@@ -14,7 +14,7 @@
 #define DESCRIPTION_AT 464 /* where the kernel describes the frame's XSAVE area */
 #define PRESENT_AT 512     /* a bit for each component that is not in its initial state */
 
-static int key; /* 0 before the first use, and -1 if there is none */
+static _Atomic int key; /* 0 before the first use, and -1 if there is none */
 static uint32_t pkru_at;
 
 SIGNAL_SAFE int dsm_pkey_grant(ucontext_t *context) {

@@ -409,7 +409,7 @@ SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_
     lock_after_respite();
   }
   if (load_relaxed(&error->state) != FREE && error->report.thread == report.thread) {
-    /* Only a thread that calls dsm_error_raised itself can return its right to the key. */
+    /* Only a thread that calls dsm_error_raised itself can revoke its own access to the key. */
     poison_locked(error, region, address, need, dsm_returns_to_python() ? dsm_pkey_grant(context) : 0);
     store_ordered(&error->left, 1);
   }

@@ -36,13 +36,13 @@ SIGNAL_SAFE static bool signal_thread(uint64_t thread) {
 
 /* Returns the sum of all thread ids, or 0 after a failure.  Sets `has_own` if the calling thread is listed. */
 SIGNAL_SAFE static uint64_t signal_listed(int directory, bool *has_own) {
-  static _Alignas(struct dirent64) char entries[4096]; /* the stack may be small */
+  static _Alignas(struct dirent) char entries[4096]; /* the stack may be small */
   uint64_t sum = 0, own = dsm_thread_id();
   long length;
   lseek(directory, 0, SEEK_SET);
   while ((length = syscall(SYS_getdents64, directory, entries, sizeof entries)) > 0) {
-    for (long at = 0; at < length; at += ((const struct dirent64 *)(entries + at))->d_reclen) {
-      uint64_t thread = number_in(entries + at + offsetof(struct dirent64, d_name));
+    for (long at = 0; at < length; at += ((const struct dirent *)(entries + at))->d_reclen) {
+      uint64_t thread = number_in(entries + at + offsetof(struct dirent, d_name));
       if (thread && thread != own && !signal_thread(thread)) return 0;
       *has_own |= thread == own;
       sum += thread;

@@ -378,7 +378,8 @@ SIGNAL_SAFE uint32_t dsm_suspension_count(void);             /* how many this th
 
 /* ---- pkey.c ---- */
 
-/* Let this thread access memory with the returned key once its handler returns.  0 if no key is available. */
+/* Let this thread access memory with the returned key once its handler returns.  0 if no key is available.  Only
+ * one thread at a time may call this. */
 SIGNAL_SAFE int dsm_pkey_grant(ucontext_t *context);
 void dsm_pkey_revoke(void);
 

@@ -281,7 +281,7 @@ def test_all_regions_close_when_any_thread_notices_the_death_of_the_manager(run)
     helper.set_clock(time.monotonic_ns())  # stops what the service thread does once a second
     manager.kill()
     assert _native.worker_lost()
-    until(lambda: _native.region_poison_count(r.address) == -1, what="it is closed")
+    until(lambda: _native.region_closed_end(r.address), what="it is closed")
     helper.set_clock(0)
     assert r.bytes[0] == 255
     """,

@@ -18,6 +18,7 @@ LISTED = {
     "clock_gettime", "getpid", "memcpy", "memmove", "memset", "poll", "pthread_self", "pthread_sigmask",
     "sigaction", "sigaddset", "sigemptyset", "sigfillset", "strlen", "write", "fcntl", "fstat", "getsockopt",
     "lseek", "sigdelset", "siglongjmp", "signal", "sigprocmask", "sigismember", "raise", "open", "close",
+    "send", "recv",
 }  # fmt: skip
 #: ... functions of libc that only make a system call or compute something, ...
 SYSTEM_CALLS = {

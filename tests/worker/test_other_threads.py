@@ -1,5 +1,7 @@
 """Only threads that get an exception see poison, and the others are not harmed."""
 
+from pathlib import Path
+
 import pytest
 
 START = """
@@ -10,10 +12,13 @@ node, pool = dsm.attach(), ThreadPoolExecutor(4)
 def lost(size):
     return node.array(f"status-3-others-{os.getpid()}-{size}", size)
 """
+NEEDS_KEYS = pytest.mark.skipif("ospke" not in Path("/proc/cpuinfo").read_text(), reason="no protection keys")
 USE_UP_KEYS = "while getattr(ctypes.CDLL(None), 'pkey_alloc', min)(0, 1) > 0: pass\n"
 
 
-@pytest.fixture(params=["", USE_UP_KEYS], ids=["protection key", "suspension"])
+@pytest.fixture(
+    params=[pytest.param("", marks=NEEDS_KEYS), USE_UP_KEYS], ids=["protection key", "suspension"]
+)
 def run(request, run_worker, needs_fake):
     def run(program):
         result = run_worker(START + request.param + program)
@@ -59,3 +64,18 @@ for transfer in near.send, lambda data: os.write(near.fileno(), data):
     near.send(b"!")
     assert sent == len(data) and receiving.result() == data + b"!"
 """)
+
+
+@NEEDS_KEYS
+def test_a_thread_that_a_failed_operation_starts_inherits_no_key(run_worker, needs_fake):
+    program = """
+import _thread, functools, operator, queue
+rights = queue.Queue()
+def report():
+    rights.put([ctypes.CDLL(None).pkey_get(key) for key in range(1, 16)])
+try:  # no Python code runs between the two calls
+    list(map(operator.call, [lost(1).item, functools.partial(_thread.start_new_thread, report, ())]))
+except dsm.PageLostError:
+    print(set(rights.get()))
+"""
+    assert run_worker(START + program).stdout == "{1}\n"  # PKEY_DISABLE_ACCESS
