@@ -14,7 +14,7 @@
 #define DESCRIPTION_AT 464 /* where the kernel describes the frame's XSAVE area */
 #define PRESENT_AT 512     /* a bit for each component that is not in its initial state */
 
-static _Atomic int key; /* 0 before the first use, and -1 if there is none */
+static _Atomic int key; /* 0 before the first use, and -1 if no key is available */
 static uint32_t pkru_at;
 
 SIGNAL_SAFE int dsm_pkey_grant(ucontext_t *context) {

@@ -12,8 +12,8 @@
  *
  * Until its exception is raised, everything that the thread computes is void.  So further pages are poisoned for it
  * without another error and without a wait, even if they could be served.  Otherwise an operation on a thousand lost
- * pages would wait for each of them.  An error remembers the last RUNS places that were poisoned for its thread; older
- * ones are restored immediately.  So a loop over a terabyte of closed memory needs little memory and few memory maps.
+ * pages would wait for each of them.  After RUNS places have been poisoned for a thread, they are all restored
+ * before the next one.  So a loop over a terabyte of closed memory needs little memory and few memory maps.
  *
  * If the thread that faulted holds the interpreter's lock, no other Python thread can run, so waiting for one is
  * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
@@ -58,7 +58,7 @@ struct error {
   struct dsm_error report;
   uint64_t pending_since;
   uint64_t print_at; /* when to print the error if Python has not taken it by then */
-  uint32_t runs;     /* how many there were; the last RUNS are kept */
+  uint32_t runs;
   struct run run[RUNS];
 };
 
@@ -201,6 +201,12 @@ SIGNAL_SAFE static void restore(struct dsm_region *region, uint64_t first, uint6
   }
 }
 
+SIGNAL_SAFE static void restore_runs(struct error *error) {
+  for (const struct run *run = error->run; run < error->run + error->runs; run++)
+    restore(run->region, run->first, run->end);
+  error->runs = 0;
+}
+
 /* ---- suspending the other threads ---- */
 
 SIGNAL_SAFE static void begin_suspension(void) {
@@ -219,12 +225,7 @@ SIGNAL_SAFE static void begin_suspension(void) {
 
 /* Remove all poison, and end the suspension.  Threads that still need poison fault again. */
 SIGNAL_SAFE static void restore_all(void) {
-  for (struct error *error = errors; error < errors + ERRORS; error++) {
-    for (uint32_t i = 0; i < error->runs && i < RUNS; i++) {
-      restore(error->run[i].region, error->run[i].first, error->run[i].end);
-    }
-    error->runs = 0;
-  }
+  for (struct error *error = errors; error < errors + ERRORS; error++) restore_runs(error);
   store_ordered(&suspension.is_on, 0);
   dsm_futex_wake(&suspension.is_on);
 }
@@ -326,21 +327,13 @@ SIGNAL_SAFE static void deliver(struct error *error) {
 SIGNAL_SAFE static void lengthen_run(struct run *run, const struct error *error, uint32_t state) {
   if (state != DSM_CLOSED) return;
   uint64_t last = (run->region->end - run->region->address) / dsm_worker.os_page;
-  for (uint32_t i = error->runs > RUNS ? error->runs - RUNS : 0; i < error->runs; i++) {
-    const struct run *old = &error->run[i % RUNS];
+  for (uint32_t i = 0; i < error->runs; i++) {
+    const struct run *old = &error->run[i];
     if (old->region != run->region || old->end != run->first) continue;
     uint64_t length = 2 * (old->end - old->first);
     if (length > LONGEST_RUN) length = LONGEST_RUN;
     run->end = last - run->first < length ? last : run->first + length;
   }
-}
-
-/* Remember the run in the thread's error, in place of the oldest one. */
-SIGNAL_SAFE static void add_run(struct error *error, const struct run *run) {
-  struct run *place = &error->run[error->runs++ % RUNS];
-  const struct run oldest = *place;
-  *place = *run;
-  if (error->runs > RUNS) restore(oldest.region, oldest.first, oldest.end);
 }
 
 /* C code may have dropped the exception.  Raise it again. */
@@ -376,13 +369,14 @@ SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *re
   uint32_t state = load_ordered(&region->state);
   if (state != DSM_OPEN && state != DSM_CLOSED) return;
   lengthen_run(&run, error, state);
+  if (error->runs == RUNS) restore_runs(error); /* first, because the new run may be in the same large page */
   if (!key) begin_suspension();
   int result = poison_run(&run, state, need);
   if (result == -ENOMEM && dsm_maps_use_reserve()) result = poison_run(&run, state, need);
   if (result == 0) return;
   if (result < 0) dsm_die(NO_MAPS);
   add_relaxed(&dsm_worker.board->poisoned, 1);
-  add_run(error, &run);
+  error->run[error->runs++] = run;
 }
 
 SIGNAL_SAFE void dsm_poison(struct dsm_region *region, uint64_t address, uint32_t need, uint32_t status, uint32_t peer,
