@@ -42,6 +42,9 @@ R = TypeVar("R")
 MAX_DESCRIPTORS = 5
 
 #: Advice to include in an error message when the manager has exited.
+#: If a signal arrives just before a thread blocks on a lock, Python runs its handler only after the wait.
+_SIGNAL_CHECK_S = 1.0
+
 _AFTER_LOSS = "Its arrays are lost. Start the program again, or call dsm.attach() for a new node"
 
 
@@ -202,9 +205,12 @@ class ManagerSession:
 
     def _wait(self, waiting: _Waiting, timeout_s: float) -> None:
         """Wait for an answer.  If Python has stopped the watcher at shutdown, read the socket directly."""
-        while not waiting.answered.acquire(not sys.is_finalizing(), timeout_s):
+        slice_s = timeout_s if timeout_s >= 0 else _SIGNAL_CHECK_S
+        while not waiting.answered.acquire(timeout=0 if sys.is_finalizing() else slice_s):
             if timeout_s >= 0:
                 raise TimeoutError
+            if not sys.is_finalizing():
+                continue
             poll = select.poll()
             poll.register(self._socket, select.POLLIN)
             poll.poll()
