@@ -193,7 +193,8 @@ def _sort_the_other_half(node):
 def test_nearly_full_nodes_do_not_pass_pages_back_and_forth(single_writer, monkeypatch):
     monkeypatch.setenv("DSM_SINGLE_WRITER", single_writer)
     with Cluster(nodes=2, workers=1, memory="28M") as cluster:
-        assert sum(cluster.all(_sort_the_other_half)) <= 32 * MIB
+        # Depending on timing, up to about the whole array moves.  Thrashing moves it over ten times.
+        assert sum(cluster.all(_sort_the_other_half)) <= 64 * MIB
 
 
 def test_a_node_writes_four_times_its_limit_in_one_interval(uneven):
