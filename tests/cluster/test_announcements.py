@@ -108,13 +108,13 @@ def _alternate(node, batches):
         for _ in range(20_000):
             private[0]
         if not announced:
-            is_unwrapped = subscripts._find_slots()[0] != node.wrapper
+            is_unwrapped = subscripts.find_slots()[0] != node.wrapper
         announced.append(_read(node, rows)[2])
     return is_unwrapped, announced
 
 
 def _remember_wrapper(node):
-    node.wrapper = subscripts._find_slots()[0]
+    node.wrapper = subscripts.find_slots()[0]
 
 
 def test_the_wrappers_leave_a_loop_over_items_and_return_for_fancy_indices(pair):
