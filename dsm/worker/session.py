@@ -41,10 +41,10 @@ R = TypeVar("R")
 #: Maximum number of descriptors in an answer.
 MAX_DESCRIPTORS = 5
 
-#: Advice to include in an error message when the manager has exited.
 #: If a signal arrives just before a thread blocks on a lock, Python runs its handler only after the wait.
 _SIGNAL_CHECK_S = 1.0
 
+#: Advice to include in an error message when the manager has exited.
 _AFTER_LOSS = "Its arrays are lost. Start the program again, or call dsm.attach() for a new node"
 
 
