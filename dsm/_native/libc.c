@@ -2,7 +2,7 @@
  *
  *   - Our handlers for SIGSEGV and SIGSYS stay installed when the program installs its own (chain.c).
  *   - No thread blocks these two signals, because the kernel would kill the process at the thread's first fault.
- *   - A failed access neither truncates other threads' transfers (threads.c) nor passes on its key (pkey.c).
+ *   - After a failed access, suspended threads finish their transfers, and new threads cannot read poison (poison.c).
  *   - Vectored and asynchronous I/O works on regions (bounce.c), although the seccomp filter cannot handle it.
  *
  * In every other case, a replacement calls the original.

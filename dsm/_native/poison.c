@@ -12,8 +12,8 @@
  *
  * Until its exception is raised, everything that the thread computes is void.  So further pages are poisoned for it
  * without another error and without a wait, even if they could be served.  Otherwise an operation on a thousand lost
- * pages would wait for each of them.  After RUNS places have been poisoned for a thread, they are all restored
- * before the next one.  So a loop over a terabyte of closed memory needs little memory and few memory maps.
+ * pages would wait for each of them.  Once a thread has RUNS poisoned runs, its next failed access restores them
+ * all.  So a loop over a terabyte of closed memory needs little memory and few memory maps.
  *
  * If the thread that faulted holds the interpreter's lock, no other Python thread can run, so waiting for one is
  * useless.  The same is true of the main thread while Python shuts down.  Such a thread makes its own exception
@@ -238,7 +238,7 @@ SIGNAL_SAFE static void lock_after_respite(void) {
   }
 }
 
-/* An error becomes FREE only while no page is poisoned. */
+/* Unlike error_of, this includes RAISED errors: their poison stays until they become FREE. */
 SIGNAL_SAFE static bool may_see_poison(uint64_t thread) {
   for (const struct error *error = errors; error < errors + ERRORS; error++) {
     if (load_ordered(&error->state) != FREE && error->report.thread == thread) return true;
