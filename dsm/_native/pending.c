@@ -91,7 +91,7 @@ static int run_check(void *check) {
   return result ? 0 : -1;
 }
 
-/* Ignore a full queue of calls: the daemon thread also delivers the error. */
+/* Ignore a full queue of calls: the daemon thread or the check at exit also delivers the error. */
 SIGNAL_SAFE void dsm_check_in_main_thread(void) {
   if (python.check && !python.is_finalizing()) python.call_soon(run_check, python.check);
 }

@@ -418,6 +418,8 @@ struct dsm_interpreter {
 /* Call these two with the interpreter's lock. */
 int dsm_make_pending(unsigned long ident); /* returns 1 if the thread exists */
 void dsm_errors_settle(void);              /* stop monitoring returns if all errors were raised */
+/* Let the main thread look for errors at its next safe point.  This needs no interpreter lock. */
+void dsm_check_in_main_thread(void);
 /* Call this before the worker starts. */
 void dsm_error_hook(const struct dsm_interpreter *interpreter);
 /* Let Ctrl-C cancel a wait for memory (interrupt.c).  Call this only while SIGINT raises KeyboardInterrupt. */

@@ -365,8 +365,6 @@ SIGNAL_SAFE bool dsm_has_no_receiver(void);
 SIGNAL_SAFE void dsm_monitor_returns(bool on); /* the caller holds the interpreter's lock */
 /* Return whether this thread may run Python code again. */
 SIGNAL_SAFE bool dsm_returns_to_python(void);
-/* Let the main thread look for errors at its next safe point.  This needs no interpreter lock. */
-SIGNAL_SAFE void dsm_check_in_main_thread(void);
 
 /* ---- threads.c ---- */
 

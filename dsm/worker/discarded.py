@@ -64,11 +64,6 @@ def watch(error: BaseException) -> BaseException:
     return error
 
 
-def is_due() -> bool:
-    """Return whether the calling thread has to raise an exception again."""
-    return threading.get_ident() in _due
-
-
 def take_due() -> BaseException | None:
     """Remove and return the exception that the calling thread has to raise again."""
     error = _due.pop(threading.get_ident(), None)
@@ -162,7 +157,8 @@ def _raise_in_main_thread(error: BaseException) -> None:
     if main.ident is None or not main.is_alive():
         exit_process(error)
     if _due.setdefault(main.ident, error) is error:
-        safepoints.make_pending(main.ident)
+        # Not a pending exception: in Python 3.11, traced threads would spin until the main thread raised it.
+        safepoints.check_in_main_thread()
 
 
 def _raise_in(frame: FrameType | None, error: BaseException) -> None:

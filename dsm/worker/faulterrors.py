@@ -191,7 +191,7 @@ class Raiser:
             # Not `with`: Python 3.14 can raise a pending exception between taking the lock and entering the
             # block, and then never releases the lock.
             self._mutex.acquire()
-            if ident in self._taken or discarded.is_due():  # another thread may have made it pending
+            if ident in self._taken:  # another thread may have made it pending
                 _discard_pending()
             self._take_all()
             taken = self._finish(ident)
@@ -203,8 +203,7 @@ class Raiser:
         for error in taken:
             if error.ident == ident and error.thread != threading.get_native_id():
                 discarded.exit_process(self._exception(error))  # an earlier thread had the same identifier
-        if due := discarded.take_due():
-            safepoints.remove_if_unused()
+        due = discarded.take_due()
         exception = self._exception(taken[0]) if taken else due
         return discarded.watch(exception) if exception else None
 

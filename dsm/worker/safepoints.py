@@ -37,6 +37,8 @@ def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
 
 #: Makes the installed exception class pending in the thread with the given `Thread.ident`.
 make_pending = _holding_lock("dsm_make_pending", ctypes.c_int, ctypes.c_ulong)
+#: Makes the main thread call the installed `check` at its next safe point.
+check_in_main_thread = _holding_lock("dsm_check_in_main_thread", None)
 #: Removes the safe points from returns, unless a thread still has an error.
 remove_if_unused = _holding_lock("dsm_errors_settle", None)
 

@@ -23,7 +23,9 @@ def save():
 ACCESSES = {"store": "out[:] = lost", "call": "np.copyto(out, lost)"}
 #: numpy releases the interpreter's lock only for the larger size.
 SIZES = (1, 5000)
-#: Ways to call `inner`.  All of them can be nested.
+#: A nested event loop or garbage collection would not run.
+NOT_REENTRANT = ("asyncio", "gc.collect")
+#: Ways to call `inner`.
 SHAPES = {
     "function": "inner()",
     "generator": "list(inner() for _ in range(2))",
@@ -103,8 +105,10 @@ def assert_fails_unsaved(result):
 def test_a_generated_program_does_not_save_poison(run_worker, seed):
     rng, names = random.Random(seed), list(SHAPES)
     shapes = [names[seed % len(names)]]
-    if seed >= len(names):  # event loops cannot be nested
-        shapes += rng.choices([name for name in names if "asyncio" not in SHAPES[name]], k=2)
+    if seed >= len(names):
+        for _ in range(2):
+            used = [word for word in NOT_REENTRANT if any(word in SHAPES[each] for each in shapes)]
+            shapes.append(rng.choice([it for it in names if not any(word in SHAPES[it] for word in used)]))
         rng.shuffle(shapes)
     text = program(shapes, "run()\nsave()", rng.choice(list(ACCESSES)), rng.choice(SIZES))
     print(text)
@@ -128,6 +132,16 @@ for _ in range(3):
 """
     result = run_worker(program([shape], ending))
     assert (result.returncode, result.stdout) == (0, "0 True None\n" * 3), result.stderr
+
+
+@pytest.mark.parametrize("install", ["settrace", "setprofile"])
+def test_traced_threads_run_while_the_main_thread_has_yet_to_raise_an_error(run_worker, install):
+    ending = f"""
+threading.{install}(lambda *_: None)
+waiting = threading.Timer(0.1, run)
+waiting.start(); waiting.join(); save()
+"""
+    assert_fails_unsaved(run_worker(program(["thread"], ending, "call")))
 
 
 @pytest.mark.parametrize("access", ACCESSES)
