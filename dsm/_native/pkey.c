@@ -8,6 +8,7 @@
 #if defined(__x86_64__) && defined(__GLIBC__)
 
 #include <cpuid.h>
+#include <sys/mman.h>
 #include <sys/syscall.h>
 
 #define PKRU_COMPONENT 9
@@ -22,6 +23,8 @@ SIGNAL_SAFE int dsm_pkey_grant(ucontext_t *context) {
     uint32_t size, unused[2];
     __cpuid_count(0xd, PKRU_COMPONENT, size, pkru_at, unused[0], unused[1]);
     key = size ? (int)syscall(SYS_pkey_alloc, 0, 0) : -1;
+    /* A seccomp filter may allow one call but not the other. */
+    if (key > 0 && syscall(SYS_pkey_mprotect, NULL, (size_t)0, PROT_NONE, key) != 0) key = -1;
   }
   uint8_t *area = (uint8_t *)context->uc_mcontext.fpregs;
   if (key <= 0 || !area) return 0;

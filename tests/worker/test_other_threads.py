@@ -79,3 +79,16 @@ except dsm.PageLostError:
     print(set(rights.get()))
 """
     assert run_worker(START + program).stdout == "{1}\n"  # PKEY_DISABLE_ACCESS
+
+
+@NEEDS_KEYS
+def test_threads_are_suspended_if_a_sandbox_forbids_the_use_of_keys(run_worker, needs_fake):
+    program = """
+import struct
+# Load the call's number.  If it is pkey_mprotect, return EPERM.  Otherwise allow the call.
+rules = np.array([(0x20, 0, 0, 0), (0x15, 0, 1, 329), (6, 0, 0, 0x50001), (6, 0, 0, 0x7FFF0000)], "H,B,B,I")
+PR_SET_SECCOMP, FILTER = 22, 2
+assert ctypes.CDLL(None).prctl(PR_SET_SECCOMP, FILTER, struct.pack("HP", len(rules), rules.ctypes.data)) == 0
+print(type(pool.submit(lost(1).sum).exception()).__name__)
+"""
+    assert run_worker(START + program).stdout == "PageLostError\n"
