@@ -13,7 +13,7 @@ from dsm.cli.machine import NOTE, OK, Finding
 def check() -> Iterator[Finding]:
     """Run the self-checks, and name the fallback of each one that fails."""
     try:
-        from dsm.worker import ending, numpyhook, safepoints, sourcelines, subscripts
+        from dsm.worker import ending, numpyhook, safepoints, sourcelines, subscripts, unread
         from dsm.worker.synchronization import owners
     except ImportError:  # another check reports that the shim is missing
         return
@@ -31,6 +31,7 @@ def check() -> Iterator[Finding]:
             owners.knows_thread_pools,
             "a lock from asyncio.to_thread belongs to the pool's thread",
         ),
+        "futures": (unread.knows_futures, "a failed access goes unnoticed if its future is never read"),
         "array subscripts": (subscripts.find_slots, "fancy indices fetch one page at a time"),
         "array allocation": (numpyhook.knows_numpy, "node.numpy_memory() raises UsageError"),
         "OpenSSL": (_knows_openssl, "encrypted messages pass through Python, which is slower"),

@@ -6,7 +6,8 @@ The failed operation may have stored poison, so the program must not continue un
   clear an exception.  A trace function then raises it in the calling function.
 * If the exception ends a thread, the main thread gets it.
 * The process exits with status 1 if asyncio or a thread pool only logs the exception, or if no function is
-  left to raise it in, as after an `atexit` function.
+  left to raise it in, as after an `atexit` function.  If the exception stays in a future, the process does so
+  when the program ends.
 
 Each failed access installs the hooks if necessary, because the program may have replaced them.
 """
@@ -28,6 +29,7 @@ from typing import Any, NoReturn
 from dsm.errors import ClosedError, DSMError
 from dsm.worker import safepoints
 from dsm.worker.threads import this_thread
+from dsm.worker.unread import UnreadErrors
 
 _NOTE = (
     "dsm: this error was discarded, and is raised again because its operation may have left invalid values"
@@ -59,6 +61,7 @@ def watch(error: BaseException) -> BaseException:
     for logger in _LOGGERS:  # a filter would not run if the program has disabled the logger
         _wrap(logger, "error", _on_log)
         _wrap(logger, "critical", _on_log)
+    _unread.watch_futures()
     if sys.version_info >= (3, 12):  # 3.11 does not even create an exception that C clears
         DSMError.__del__ = _on_free  # type: ignore[attr-defined]
     return error
@@ -99,6 +102,22 @@ def _failed_access(error: BaseException | None) -> BaseException | None:
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         errors += (it for it in (*members, each.__cause__, each.__context__) if it and it not in errors)
     return None
+
+
+def _failed_task(outcome: BaseException) -> BaseException | None:
+    """Like `_failed_access`, but a program may abandon its tasks and close its node."""
+    error = _failed_access(outcome)
+    return None if isinstance(error, ClosedError) else error
+
+
+_unread = UnreadErrors(_failed_task)
+os.register_at_fork(after_in_child=_unread.reset)
+
+
+def check_futures() -> None:
+    """Exit if the program has ignored a failed task.  Call this after its threads have ended."""
+    if _unread.first is not None:
+        exit_process(_unread.first)
 
 
 def on_thread_end(uncaught: BaseException | None) -> None:

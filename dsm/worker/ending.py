@@ -25,6 +25,7 @@ from typing import Any
 
 from dsm.errors import ClosedError, NodeLostError
 from dsm.wire import control
+from dsm.worker import discarded
 from dsm.worker.current import current_node
 from dsm.worker.imports import when_imported
 
@@ -91,6 +92,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         _failed_child = os.getpid()
         _report(failed=True)
     shutdown()
+    discarded.check_futures()
     if node := current_node():
         node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
@@ -98,6 +100,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
 
 
 def _at_exit() -> None:
+    discarded.check_futures()
     node = current_node()
     if node is None:
         return

@@ -23,6 +23,7 @@ def test_a_supported_python_passes_all_checks():
         ("frames", "dsm.worker.sourcelines._LAYOUTS", {}),
         ("multiprocessing", "multiprocessing.process.BaseProcess._bootstrap", lambda self: 0),
         ("thread pools", "concurrent.futures.thread.__name__", "renamed"),
+        ("futures", "multiprocessing.pool.ApplyResult", object),
         ("array subscripts", "dsm.worker.subscripts._LOAD", 3),
         ("array allocation", "dsm.worker.numpyhook._SLOT_NUMBERS", {5: 52}),
     ],

@@ -87,6 +87,18 @@ threading.Thread(target=lambda: fail(threading.main_thread().join())).start()"""
     "left loop": "for _ in (i for i in range(3)):\n    out[:] = lost\n    break\nsave()",
     "same line": "weakref.finalize(set(), fail); save()",
 }
+#: Ways to leave the error in a future.
+UNREAD = {
+    "map": "from concurrent.futures import ThreadPoolExecutor as Pool; results = Pool().map(fail, range(3))",
+    "multiprocessing": "from multiprocessing.pool import ThreadPool; ThreadPool(1).apply_async(fail).wait()",
+    "cancelled": """
+import asyncio
+async def main():
+    both = threading.Barrier(2)
+    future = asyncio.get_running_loop().run_in_executor(None, lambda: fail(both.wait(), both.wait()))
+    both.wait(); future.cancel(); both.wait()
+asyncio.run(main())""",
+}
 
 
 def program(shapes, ending, access="store", size=1):
@@ -150,6 +162,18 @@ def test_an_error_that_c_code_clears_fails_the_program(run_worker, access):
         "import sqlite3; db = sqlite3.connect(':memory:'); db.set_trace_callback(fail); db.execute('vacuum')"
     )
     assert_fails_unsaved(run_worker(program([], ending, access)))
+
+
+@pytest.mark.parametrize("way", UNREAD)
+def test_an_error_that_stays_in_a_future_fails_the_program(run_worker, way):
+    result = run_worker(program([], UNREAD[way]))
+    assert result.returncode == 1 and "its error was discarded: PageLostError" in result.stderr
+
+
+def test_a_program_may_recover_from_the_first_error_of_a_map(run_worker):
+    ending = "\ntry:\n    list(results)\nexcept dsm.PageLostError:\n    print('recovered')"
+    result = run_worker(program([], UNREAD["map"] + ending))
+    assert (result.returncode, result.stdout) == (0, "recovered\n"), result.stderr
 
 
 def test_a_daemon_thread_may_end_because_the_node_has_closed(run_worker):
