@@ -1,6 +1,6 @@
 """``dsm doctor``: check this machine and its settings, and suggest a command to fix each problem.
 
-This module checks the user's settings, and `dsm.cli.machine` checks the machine.  The last check, the
+This module checks the user's settings, and `dsm.cli.machine` checks the machine.  One check, the
 *trial*, starts a private node and triggers a page fault.
 """
 
@@ -47,6 +47,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--listen", metavar="HOST:PORT", help="also check whether `dsm node` could listen here"
     )
+    parser.add_argument("--engines", action="store_true", help="also check Dask and Ray, which takes seconds")
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
 
 
@@ -54,7 +55,7 @@ def run(options: argparse.Namespace) -> int:
     """Print all findings; return 1 if dsm does not work on this machine."""
     usable = True
     found = []
-    for name, finding in examine(options.listen):
+    for name, finding in examine(options.listen, options.engines):
         usable = usable and finding.verdict != BAD
         if options.json:
             found.append(
@@ -69,13 +70,15 @@ def run(options: argparse.Namespace) -> int:
     return 0 if usable else 1
 
 
-def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
+def examine(listen: str | None = None, engines: bool = False) -> Iterator[tuple[str, Finding]]:
     """Yield the findings of all checks, each with the name of its check.
 
     Parameters
     ----------
     listen
         An address, ``HOST:PORT``, that a node should be able to listen on.
+    engines
+        Whether to import and check Dask and Ray.
     """
     checks: dict[str, Callable[[], Iterator[Finding]]] = {
         "kernel": machine.kernel,
@@ -100,6 +103,8 @@ def examine(listen: str | None = None) -> Iterator[tuple[str, Finding]]:
         "node": node,
         "trial": _trial,
     }
+    if engines:
+        checks["engines"] = internals.check_engines
     for name, check in checks.items():
         try:
             for finding in check():

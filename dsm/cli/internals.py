@@ -1,13 +1,15 @@
-"""The checks of ``dsm doctor`` for the internals of Python and numpy that dsm uses.
+"""The checks of ``dsm doctor`` for the internals of other projects that dsm uses.
 
 Workers and nodes make the same checks, and fall back to a slower or stricter behaviour if one fails.
 """
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 
 from dsm.cli.machine import NOTE, OK, Finding
+from dsm.errors import UsageError
 
 
 def check() -> Iterator[Finding]:
@@ -42,6 +44,17 @@ def check() -> Iterator[Finding]:
     for name, (_, fallback) in uses.items():
         if name not in passed:
             yield Finding(NOTE, f"the self-check for {name} failed, so {fallback}")
+
+
+def check_engines() -> Iterator[Finding]:
+    """Import the integrations of Dask and Ray, which check their engines."""
+    for engine in "Dask", "Ray":
+        try:
+            importlib.import_module(f"dsm.{engine.lower()}")
+        except (ImportError, UsageError) as error:
+            yield Finding(NOTE, str(error))
+        else:
+            yield Finding(OK, f"self-check passed: {engine}")
 
 
 def _knows_openssl() -> bool:

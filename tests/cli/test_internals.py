@@ -50,3 +50,12 @@ def test_a_child_with_an_unknown_outcome_counts_as_dead(monkeypatch):
     monkeypatch.setenv("DSM_PRIVATE", "1")
     result = subprocess.run([sys.executable, "-c", UNKNOWN_CHILD], capture_output=True, text=True, timeout=60)
     assert "OwnerDiedError" in result.stderr
+
+
+def test_the_doctor_names_what_an_engine_lacks(tmp_path, monkeypatch):
+    (tmp_path / "ray.py").write_text("__version__ = '99'")
+    (tmp_path / "distributed.py").write_text("import a_missing_module")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    command = [sys.executable, "-m", "dsm", "doctor", "--engines"]
+    dask, ray = subprocess.check_output(command, text=True, timeout=60).splitlines()[-2:]
+    assert "pip install 'dsm[dask]'" in dask and "which version 99 does not have" in ray
