@@ -168,9 +168,9 @@ def test_no_example_hides_a_module_of_the_standard_library():
 
 def test_the_chosen_runs_have_every_value():
     rows, chosen = matrix("matmul"), chosen_runs("matmul")
-    assert len(chosen) == 3
+    assert len(chosen) == len(PLACES["nodes"]) + 1
     for option in rows[0]:
-        assert {row[option] for row in chosen[:2]} == {row[option] for row in rows}
+        assert {row[option] for row in chosen[:-1]} == {row[option] for row in rows}
 
 
 @pytest.mark.parametrize(("name", "row"), list(cases()))
