@@ -16,7 +16,7 @@ import numpy.typing as npt
 
 from dsm.arguments import short_repr
 from dsm.errors import UsageError
-from dsm.types import MAX_DIMENSIONS
+from dsm.limits import MAX_DIMENSIONS
 
 ShapeLike = SupportsIndex | Sequence[SupportsIndex]
 

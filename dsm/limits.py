@@ -18,6 +18,8 @@ MAX_WORKERS_PER_NODE = 256
 SLOTS_PER_WORKER = 256
 #: Maximum length of the name of a region, lock, barrier or atomic, in bytes of UTF-8.
 MAX_NAME_BYTES = 255
+#: Maximum number of dimensions of a numpy array.
+MAX_DIMENSIONS = 64
 
 #: The address range for regions.  Linux on x86-64 loads executables below this range and libraries above it,
 #: even with maximum randomization (vm.mmap_rnd_bits=32).

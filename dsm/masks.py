@@ -8,17 +8,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm.errors import UsageError
+from dsm.limits import MAX_DIMENSIONS
 
 if TYPE_CHECKING:
     import numpy as np
 
-#: numpy refuses lists that are nested more deeply.
-_MAX_DEPTH = 64
-
 
 def check_unmasked(value: object, action: str) -> None:
     """Raise `UsageError` if an array, or a nested list of arrays, has masked values."""
-    if _is_masked(value, _MAX_DEPTH):
+    if _is_masked(value, MAX_DIMENSIONS):
         raise UsageError(
             f"cannot {action}: it has masked values, and dsm does not store masks. Replace them, as in "
             "a.filled(np.nan), or pass the data and the mask separately"

@@ -21,8 +21,6 @@ HEAP_CONSISTENCIES = ("sequential", "release")
 MAX_PARTIES = 2**31 - 1
 #: Maximum number of units of a semaphore.
 MAX_UNITS = 2**63 - 1
-#: Maximum number of dimensions of a numpy array.
-MAX_DIMENSIONS = 64
 
 #: Name of the barrier that all workers of a job share.
 JOB_BARRIER = "dsm.job"

@@ -71,26 +71,7 @@ static int our_pthread_create(pthread_t *thread, const pthread_attr_t *attribute
   return pthread_create(thread, attributes, run, argument);
 }
 
-/* Many callers ignore a short count, as Python does for unbuffered output.  Return whether to transfer the rest. */
-SIGNAL_SAFE static bool was_cut_short(ssize_t count, size_t bytes, uint32_t suspensions) {
-  return count > 0 && (size_t)count < bytes && suspensions != dsm_suspension_count();
-}
-
-SIGNAL_SAFE static ssize_t our_write(int fd, const char *buffer, size_t bytes) {
-  for (ssize_t done = 0, count;; done += count) {
-    uint32_t before = dsm_suspension_count();
-    count = write(fd, buffer + done, bytes - (size_t)done);
-    if (!was_cut_short(count, bytes - (size_t)done, before)) return count < 0 && done ? done : done + count;
-  }
-}
-
-SIGNAL_SAFE static ssize_t our_send(int fd, const char *buffer, size_t bytes, int flags) {
-  for (ssize_t done = 0, count;; done += count) {
-    uint32_t before = dsm_suspension_count();
-    count = send(fd, buffer + done, bytes - (size_t)done, flags);
-    if (!was_cut_short(count, bytes - (size_t)done, before)) return count < 0 && done ? done : done + count;
-  }
-}
+enum transfer { WRITE, SEND, RECEIVE };
 
 SIGNAL_SAFE static bool waits_for_all(int fd, int flags) {
   int type = 0;
@@ -98,13 +79,30 @@ SIGNAL_SAFE static bool waits_for_all(int fd, int flags) {
          type == SOCK_STREAM;
 }
 
-SIGNAL_SAFE static ssize_t our_recv(int fd, char *buffer, size_t bytes, int flags) {
+/* Many callers ignore a short count, as Python does for unbuffered output.  So continue after a suspension. */
+SIGNAL_SAFE static ssize_t transfer(enum transfer kind, int fd, char *buffer, size_t bytes, int flags) {
   for (ssize_t done = 0, count;; done += count) {
-    uint32_t before = dsm_suspension_count();
-    count = recv(fd, buffer + done, bytes - (size_t)done, flags);
-    bool continues = was_cut_short(count, bytes - (size_t)done, before) && waits_for_all(fd, flags);
-    if (!continues) return count < 0 && done ? done : done + count;
+    uint32_t suspensions = dsm_suspension_count();
+    size_t left = bytes - (size_t)done;
+    count = kind == WRITE  ? write(fd, buffer + done, left)
+            : kind == SEND ? send(fd, buffer + done, left, flags)
+                           : recv(fd, buffer + done, left, flags);
+    if (count <= 0) return done ? done : count;
+    bool was_cut_short = (size_t)count < left && suspensions != dsm_suspension_count();
+    if (!was_cut_short || (kind == RECEIVE && !waits_for_all(fd, flags))) return done + count;
   }
+}
+
+SIGNAL_SAFE static ssize_t our_write(int fd, const void *buffer, size_t bytes) {
+  return transfer(WRITE, fd, (void *)buffer, bytes, 0);
+}
+
+SIGNAL_SAFE static ssize_t our_send(int fd, const void *buffer, size_t bytes, int flags) {
+  return transfer(SEND, fd, (void *)buffer, bytes, flags);
+}
+
+SIGNAL_SAFE static ssize_t our_recv(int fd, void *buffer, size_t bytes, int flags) {
+  return transfer(RECEIVE, fd, buffer, bytes, flags);
 }
 
 /* ---- vectored system calls ---- */

@@ -19,9 +19,9 @@ from dsm.arguments import as_integer, check_name, short_repr
 from dsm.config import default_replicas
 from dsm.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.errors import LimitError, UsageError
-from dsm.limits import MAX_RANK
+from dsm.limits import MAX_DIMENSIONS, MAX_RANK
 from dsm.masks import check_unmasked
-from dsm.types import CONSISTENCIES, MAX_DIMENSIONS, PLACEMENTS, ArrayLayout, RegionOptions
+from dsm.types import CONSISTENCIES, PLACEMENTS, ArrayLayout, RegionOptions
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1

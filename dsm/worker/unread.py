@@ -13,7 +13,10 @@ import sys
 from collections.abc import Callable
 
 #: The module, class and attribute where each kind of future stores an exception.
-_OUTCOMES = (("concurrent.futures", "Future", "_exception"), ("multiprocessing.pool", "ApplyResult", "_value"))
+_OUTCOMES = (
+    ("concurrent.futures", "Future", "_exception"),
+    ("multiprocessing.pool", "ApplyResult", "_value"),
+)
 
 
 def knows_futures() -> bool:

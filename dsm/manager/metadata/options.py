@@ -9,6 +9,7 @@ import msgspec
 
 from dsm.errors import UsageError
 from dsm.limits import (
+    MAX_DIMENSIONS,
     MAX_NAME_BYTES,
     MAX_PAGE_BYTES,
     MAX_RANK,
@@ -23,7 +24,6 @@ from dsm.types import (
     HEAP_CONSISTENCIES,
     HEAP_KINDS,
     HEAP_MANAGERS,
-    MAX_DIMENSIONS,
     MAX_PARTIES,
     MAX_UNITS,
     PLACEMENTS,
