@@ -68,6 +68,7 @@ class FileRequests:
             files.ProbeSource: self._probe,
             files.FindStripes: self._find,
             files.WriteStripes: self._write,
+            files.ReadEdge: self._read,
         }
         self.forwarded: Fanout[FileAnswer] = Fanout(
             members, loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
@@ -159,13 +160,25 @@ class FileRequests:
             stripes[np.logical_and.reduceat(untouched, starts)] = Stripe.ZEROS
         reply(FileAnswer(True, stripes.tobytes()))
 
-    def _versions(self, frames: Frames, question: files.WriteStripes) -> tuple[bytes, int, int] | None:
+    def _versions(
+        self, frames: Frames, question: files.WriteStripes | files.ReadEdge
+    ) -> tuple[bytes, int, int] | None:
         """Return a value that changes if a frame is freed and refilled; None unless all pages are current."""
         page, end = question.start // frames.page_size, -(-question.stop // frames.page_size)
         if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
             return None
         versions = self._pages.engine.regions[question.region].table.versions
         return versions.read(page, end - page).tobytes(), frames.sheddings, frames.splits
+
+    def _read(self, question: files.ReadEdge, reply: Reply) -> None:
+        frames, length = self._pages.frames.get(question.region), question.stop - question.start
+        answer = FileAnswer(False)
+        if frames and 0 < length <= files.FILE_BLOCK_BYTES and (before := self._versions(frames, question)):
+            with contextlib.suppress(OSError):  # the worker's own attempt reports the error
+                data = os.pread(frames.frames_fd, length, question.start)
+                if len(data) == length and self._versions(frames, question) == before:
+                    answer = FileAnswer(True, data=data)
+        reply(answer)
 
     def _write(self, question: files.WriteStripes, reply: Reply) -> None:
         frames = self._pages.frames.get(question.region)

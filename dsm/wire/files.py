@@ -55,7 +55,15 @@ class WriteStripes(msgspec.Struct, frozen=True, tag=True):
     host: str
 
 
-FileQuestion = ProbeSource | FindStripes | WriteStripes
+class ReadEdge(msgspec.Struct, frozen=True, tag=True):
+    """Return the bytes `start` to `stop` of a region: the node's part of a block that the worker writes."""
+
+    region: int
+    start: Offset
+    stop: Offset
+
+
+FileQuestion = ProbeSource | FindStripes | WriteStripes | ReadEdge
 
 
 class AskAboutFile(msgspec.Struct, frozen=True, tag=True):
@@ -71,3 +79,5 @@ class FileAnswer(msgspec.Struct, frozen=True, tag=True):
     ok: bool
     #: For `FindStripes`: one `Stripe` for each.
     stripes: bytes = b""
+    #: For `ReadEdge`.
+    data: bytes = b""

@@ -3,7 +3,8 @@
 The calling worker creates a draft and lets every node's manager write the stripes that it has, so no other
 worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes that
 are split among nodes, and the stripes of nodes that cannot open the draft.  Managers write only whole file
-blocks, so the caller also writes the blocks at their borders.
+blocks, so the caller also writes the blocks at their borders.  Managers send it these *edges*, because a
+memory access would have to wait for pinned pages.
 """
 
 from __future__ import annotations
@@ -124,9 +125,9 @@ def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int,
     plan = _plan(region, base, base + nbytes)
     remaining = plan.pop(_CALLER, [])
     bar.advance(sum(stop - start for start, stop in plan.pop(_HOLE, [])))
+    edges: dict[int, Ranges] = {}
     for node, parts in plan.items():
-        plan[node], edges = _whole_blocks(parts, offset - base)
-        remaining += edges
+        plan[node], edges[node] = _whole_blocks(parts, offset - base)
     results: SimpleQueue[tuple[int, int, bool] | Exception] = SimpleQueue()
     ended = threading.Event()
 
@@ -159,7 +160,33 @@ def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int,
                 remaining.append((start, stop))
     finally:
         ended.set()
+    for start, stop, data in _read_edges(region, edges):
+        if data:
+            draft.write(data, offset + start - base)
+            bar.advance(len(data))
+        else:
+            remaining.append((start, stop))
     return sorted((start - base, stop - base) for start, stop in remaining)
+
+
+def _read_edges(region: Region, edges: dict[int, Ranges]) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the start, stop and contents of each node's edges.  The contents are empty if the node fails."""
+    for node, parts in edges.items():
+        may_answer = node != _CALLER
+        for start, stop in parts:
+            question = files.ReadEdge(region.number, start, stop)
+            try:
+                data = ask_node(region._table, node, question).data if may_answer else b""
+            except PageTimeoutError:
+                data, may_answer = b"", False
+            yield start, stop, data
+
+
+def read_edge(region: Region, low: int, high: int) -> Iterator[tuple[int, int, bytes]]:
+    """Yield the `written_ranges` within one file block, each with its contents if a node can send them."""
+    plan = _plan(region, low, high)
+    plan.pop(_HOLE, None)
+    return _read_edges(region, plan)
 
 
 def _whole_blocks(parts: Ranges, shift: int) -> tuple[Ranges, Ranges]:

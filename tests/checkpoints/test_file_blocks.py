@@ -7,6 +7,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from helpers.matrix import EVERYTHING
@@ -46,3 +47,22 @@ def test_every_file_block_has_one_writer(tmp_path, workers, nodes):
     assert [block for block, threads in writers.items() if len(threads) > 1] == []
     files = [*tmp_path.rglob("*.npy"), *tmp_path.rglob("manifest.json")]
     assert len(writers) == sum(-(-file.stat().st_size // BLOCK) for file in files), "the trace missed writes"
+
+
+PINNED_HALVES = """
+import dsm
+node = dsm.attach()
+a = node.array("a", (2, 1 << 18))
+with node.pin(a[node.rank]):
+    a[node.rank] = node.rank + 1
+    node.step += 1
+    node.save(f"{node.rank}.npy", a)
+    node.barrier()
+"""
+
+
+def test_the_writer_of_a_border_does_not_wait_for_another_nodes_pin(tmp_path):
+    (tmp_path / "job.py").write_text(PINNED_HALVES)
+    options = "-n 2 --nodes 2 --checkpoint saved --every 0 --page-timeout 20 job.py"
+    subprocess.run([sys.executable, "-m", "dsm", "run", *options.split()], cwd=tmp_path, check=True)
+    assert [(np.load(file).T == [1, 2]).all() for file in tmp_path.rglob("*.npy")] == [True] * 3

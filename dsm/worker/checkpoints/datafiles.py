@@ -22,7 +22,7 @@ from dsm.wire.files import FILE_BLOCK_BYTES
 from dsm.worker import npy, paging
 from dsm.worker.heapmemory import HeapContext
 from dsm.worker.regions import Region
-from dsm.worker.saving import written_ranges
+from dsm.worker.saving import read_edge, written_ranges
 
 #: Part of the format.  It is a multiple of every page size and of a file block.
 PIECE_BYTES = 2 * 1024 * 1024
@@ -97,8 +97,8 @@ def write_share(
         if first == 0:
             write(_header(region), -saved.offset)
         else:
-            for low, high in written_ranges(region, first - overhang, first):
-                write(_copy_range(region, low, high), low)
+            for low, high, data in read_edge(region, first - overhang, first):
+                write(data or _copy_range(region, low, high), low)
         for start, data in _copy_pieces(region, share):
             precedes_border = start + PIECE_BYTES == end < saved.nbytes
             write(data[: PIECE_BYTES - overhang] if precedes_border else data, start)
