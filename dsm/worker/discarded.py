@@ -22,6 +22,7 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any, NoReturn
@@ -38,6 +39,8 @@ _NOTE = (
 _LOGGERS = (logging.getLogger("asyncio"), logging.getLogger("concurrent.futures"))
 #: Instructions that use or drop the result of a call.
 _USES = ("CALL", "PRECALL", "STORE_", "POP_TOP")
+#: How long the end of a program waits for daemon threads to handle their errors, and how often it looks.
+_HANDLING_S, _POLL_S = 10.0, 0.01
 
 #: The exception that each thread has yet to raise again, by `Thread.ident`.
 _due: dict[int, BaseException] = {}
@@ -104,7 +107,7 @@ def _failed_access(error: BaseException | None) -> BaseException | None:
     return None
 
 
-def _failed_task(outcome: BaseException) -> BaseException | None:
+def _failed_task(outcome: BaseException | None) -> BaseException | None:
     """Like `_failed_access`, but a program may abandon its tasks and close its node."""
     error = _failed_access(outcome)
     return None if isinstance(error, ClosedError) else error
@@ -114,8 +117,22 @@ _unread = UnreadErrors(_failed_task)
 os.register_at_fork(after_in_child=_unread.reset)
 
 
-def check_futures() -> None:
-    """Exit if the program has ignored a failed task.  Call this after its threads have ended."""
+def _being_handled() -> set[BaseException]:
+    """Return the failed accesses for which other threads are in an `except` or `finally` clause."""
+    current: dict[int, Any] = sys._current_exceptions()
+    current.pop(threading.get_ident(), None)
+    handled = (each[1] if isinstance(each, tuple) else each for each in current.values())  # 3.11 has tuples
+    return set(filter(None, map(_failed_task, handled)))
+
+
+def check_other_threads() -> None:
+    """Exit if an error would vanish with a daemon thread or a future.  Call this when the program ends."""
+    undecided, deadline = _being_handled(), time.monotonic() + _HANDLING_S
+    while undecided:  # each thread either catches its error, or reaches `on_thread_end`
+        if time.monotonic() > deadline:
+            exit_process(undecided.pop())
+        time.sleep(_POLL_S)
+        undecided &= _being_handled()
     if _unread.first is not None:
         exit_process(_unread.first)
 

@@ -92,7 +92,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         _failed_child = os.getpid()
         _report(failed=True)
     shutdown()
-    discarded.check_futures()
+    discarded.check_other_threads()
     if node := current_node():
         node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
@@ -100,7 +100,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
 
 
 def _at_exit() -> None:
-    discarded.check_futures()
+    discarded.check_other_threads()
     node = current_node()
     if node is None:
         return

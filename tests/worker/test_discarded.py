@@ -176,6 +176,24 @@ def test_a_program_may_recover_from_the_first_error_of_a_map(run_worker):
     assert (result.returncode, result.stdout) == (0, "recovered\n"), result.stderr
 
 
+@pytest.mark.parametrize(
+    ("clause", "seconds", "status"), [("finally", 0.3, 1), ("finally", 100, 1), ("except Exception", 0.3, 0)]
+)
+def test_the_end_of_a_program_waits_for_a_daemon_thread_with_an_error(run_worker, clause, seconds, status):
+    ending = f"""
+dsm.worker.discarded._HANDLING_S = {10 if seconds < 1 else 0.1}
+def work():
+    try:
+        fail()
+    {clause}:
+        done.set()
+        threading.Event().wait({seconds})
+done = threading.Event(); threading.Thread(target=work, daemon=True).start(); done.wait()
+"""
+    result = run_worker(program([], ending))
+    assert (result.returncode, "PageLostError" in result.stderr) == (status, bool(status)), result.stderr
+
+
 def test_a_daemon_thread_may_end_because_the_node_has_closed(run_worker):
     ending = (
         "node.close(); thread = threading.Thread(target=fail, daemon=True); thread.start(); thread.join()"
