@@ -5,6 +5,7 @@ The module imports numpy only when it gets an array, because remote clients star
 
 from __future__ import annotations
 
+from collections import UserList, deque
 from typing import TYPE_CHECKING, Any
 
 from dsm.errors import UsageError
@@ -13,9 +14,12 @@ from dsm.limits import MAX_DIMENSIONS
 if TYPE_CHECKING:
     import numpy as np
 
+#: The sequences to search.  Others may be flat, or load their items on each access.
+_CONTAINERS = (list, tuple, deque, UserList)
+
 
 def check_unmasked(value: object, action: str) -> None:
-    """Raise `UsageError` if an array, or a nested list of arrays, has masked values."""
+    """Raise `UsageError` if an array, or a nested sequence of arrays, has masked values."""
     if _is_masked(value, MAX_DIMENSIONS):
         raise UsageError(
             f"cannot {action}: it has masked values, and dsm does not store masks. Replace them, as in "
@@ -40,7 +44,7 @@ def _is_masked(value: Any, depth: int) -> bool:
         import numpy as np
 
         return bool(np.count_nonzero(getattr(value, "mask", False)))
-    if not depth or not isinstance(value, (list, tuple)):
+    if not depth or not isinstance(value, _CONTAINERS):
         return False
-    kinds = {cls for cls in set(map(type, value)) if issubclass(cls, (list, tuple)) or hasattr(cls, "filled")}
+    kinds = {cls for cls in set(map(type, value)) if issubclass(cls, _CONTAINERS) or hasattr(cls, "filled")}
     return bool(kinds) and any(_is_masked(item, depth - 1) for item in value if type(item) in kinds)

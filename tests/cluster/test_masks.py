@@ -1,5 +1,7 @@
 """Every call that takes an array's values refuses masked ones."""
 
+from collections import deque
+
 import numpy as np
 import pytest
 
@@ -56,8 +58,14 @@ def test_a_call_refuses_a_masked_array_only_if_a_value_is_masked(worker, tmp_pat
 
 @pytest.mark.parametrize(
     "value",
-    [[([1, 2, 3], MASKED)], [1, np.ma.masked], np.ma.array([(1, 2)], "i4,i4", mask=[(0, 1)]), LazyVariable()],
-    ids=["nested", "constant", "field", "converted"],
+    [
+        [([1, 2, 3], MASKED)],
+        deque([MASKED]),
+        [1, np.ma.masked],
+        np.ma.array([(1, 2)], "i4,i4", mask=[(0, 1)]),
+        LazyVariable(),
+    ],
+    ids=["nested", "deque", "constant", "field", "converted"],
 )
 def test_indirect_masks_are_found(value):
     with pytest.raises(dsm.UsageError, match="masked values"):
