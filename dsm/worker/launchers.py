@@ -163,7 +163,8 @@ def _describe(names: _Convention, daemon: int | None) -> LaunchedJob | None:
 
 def warn_if_launched() -> None:
     """Warn a program that starts a private node if its variables show a job of several processes."""
-    for name, single in _SINGLE_PROCESS.items():
+    by_hand = {} if "DSM_NODE_SCOPE" in os.environ else {"DSM_SIZE": 1}  # the user may have left out DSM_NODE
+    for name, single in (_SINGLE_PROCESS | by_hand).items():
         if (value := os.environ.get(name, "")).isdecimal() and int(value) > single:
             _warn_once(f"{name}={value}")
             return

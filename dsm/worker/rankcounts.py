@@ -20,17 +20,20 @@ _APINFO_HOST = struct.Struct("=8xi")
 
 def ask_pals(rank: int) -> tuple[int, int]:
     """Return the number of ranks in the job, and on the host of `rank`."""
+    path = os.environ.get("PALS_APINFO", "")
     try:
-        with open(os.environ.get("PALS_APINFO", ""), "rb") as file:
+        with open(path, "rb") as file:
             data = file.read()
         version, step, offset, size = _APINFO_HEADER.unpack_from(data)
         if version not in _APINFO_VERSIONS or step < _APINFO_HOST.size or rank >= size:
             raise ValueError(f"unknown format, version {version}")
         hosts = [_APINFO_HOST.unpack_from(data, offset + each * step) for each in range(size)]
     except (OSError, ValueError, OverflowError, struct.error) as error:
+        problem = f"names no usable file ({error})" if path else "is not set"
+        total = "" if os.environ.get("PMI_SIZE") else "PMI_SIZE to the number of all ranks, and "
         raise UsageError(
-            f"cannot count the ranks of this PALS job: PALS_APINFO names no usable file ({error}). Set "
-            "PMI_SIZE to the number of ranks, and PALS_LOCAL_SIZE to the number on this host"
+            f"cannot count the ranks of this PALS job: PALS_APINFO {problem}. Set {total}PALS_LOCAL_SIZE to "
+            "the number of ranks on this host"
         ) from None
     return size, hosts.count(hosts[rank])
 

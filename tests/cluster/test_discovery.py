@@ -263,6 +263,7 @@ def test_a_rank_finds_the_arrays_of_one_that_has_exited(run, launcher):
         (STEP | {"SLURM_PROCID": "2"}, "SLURM_PROCID is 2"),
         ({"PALS_RANKID": "1", "PMI_SIZE": "2", "PALS_LOCAL_SIZE": "2"}, "cannot see the launcher"),
         ({"PALS_RANKID": "1"}, "Set PMI_SIZE"),
+        ({"PALS_RANKID": "1", "PMI_SIZE": "2"}, "PALS_APINFO is not set. Set PALS_LOCAL_SIZE"),
         ({"PALS_RANKID": "1", "PALS_APINFO": __file__}, "unknown format"),
         ({"PMI_ID": "1", "PMI_PORT": "malformed", "MPI_LOCALNRANKS": "2"}, "Set PMI_SIZE"),
         ({"DSM_TORCHRUN": "please"}, "DSM_TORCHRUN is 'please'"),
@@ -312,6 +313,7 @@ def test_a_nested_batch_script_is_recognized_if_its_daemon_is_hidden(monkeypatch
     [
         ("RANK=0 WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 TORCHELASTIC_RUN_ID=none", "set DSM_TORCHRUN=1"),
         ("PMIX_RANK=1", "use `dsm run`"),
+        ("DSM_RANK=0 DSM_SIZE=2", "set DSM_NODE"),
         ("WORLD_SIZE=2 DSM_PRIVATE=1", ""),
         ("WORLD_SIZE=1 PMIX_RANK=0 PMI_SIZE=large", ""),
     ],
