@@ -100,7 +100,7 @@ def _failed_access(error: BaseException | None) -> BaseException | None:
     """Return the marked exception among `error`, its causes and its members."""
     errors = [] if error is None else [error]
     for each in errors:
-        if hasattr(each, "_is_failed_access"):
+        if "_is_failed_access" in vars(each):
             return each
         members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
         errors += (it for it in (*members, each.__cause__, each.__context__) if it and it not in errors)
@@ -125,16 +125,16 @@ def _being_handled() -> set[BaseException]:
     return set(filter(None, map(_failed_task, handled)))
 
 
-def check_other_threads() -> None:
+def check_at_end() -> None:
     """Exit if an error would vanish with a daemon thread or a future.  Call this when the program ends."""
     undecided, deadline = _being_handled(), time.monotonic() + _HANDLING_S
-    while undecided:  # each thread either catches its error, or reaches `on_thread_end`
-        if time.monotonic() > deadline:
-            exit_process(undecided.pop())
-        time.sleep(_POLL_S)
-        undecided &= _being_handled()
-    if _unread.first is not None:
-        exit_process(_unread.first)
+    try:
+        while undecided and time.monotonic() < deadline:  # a thread that re-raises reaches `on_thread_end`
+            time.sleep(_POLL_S)
+            undecided &= _being_handled()
+    finally:  # also after Ctrl-C, which Python would only print
+        if error := next(iter(undecided), None) or _unread.first():
+            exit_process(error)
 
 
 def on_thread_end(uncaught: BaseException | None) -> None:

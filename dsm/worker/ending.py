@@ -85,6 +85,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         frame = frame.f_back
     if frame is None:
         shutdown()
+        discarded.check_at_end()  # before the program's `atexit` functions can save invalid values
         return
     # sys.exit(1) gives the same status as an exception, but does not make `_bootstrap` import traceback.
     exited = "traceback" in frame.f_code.co_varnames and "traceback" not in frame.f_locals
@@ -92,7 +93,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
         _failed_child = os.getpid()
         _report(failed=True)
     shutdown()
-    discarded.check_other_threads()
+    discarded.check_at_end()
     if node := current_node():
         node._attachment.raiser.check()  # instead of its `atexit` function
     if _failed_child != os.getpid():  # only now, because the process can be killed while its threads run
@@ -100,7 +101,7 @@ def _join_threads(shutdown: Callable[[], None]) -> None:
 
 
 def _at_exit() -> None:
-    discarded.check_other_threads()
+    discarded.check_at_end()
     node = current_node()
     if node is None:
         return

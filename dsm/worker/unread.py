@@ -1,6 +1,7 @@
 """Notices if the exception of a failed access stays in a thread pool's future, and the program never looks.
 
-Reading one such exception is enough: `Executor.map` raises only the first one, and the program may recover.
+Reading one such exception excuses all futures that exist by then: `Executor.map` raises only its first one,
+and the program may recover.  So each read starts a new *generation* of futures.
 
 Futures have no hook for this, so the first failed access adds a descriptor for the attribute with their
 outcome.  If Python renames that attribute, the descriptor has no effect.
@@ -24,7 +25,8 @@ def knows_futures() -> bool:
     for module, name, attribute in _OUTCOMES:
         cls = getattr(importlib.import_module(module), name, object)
         functions = (each for each in vars(cls).values() if hasattr(each, "__code__"))
-        if not any(attribute in each.__code__.co_names for each in functions):
+        is_replaceable = isinstance(getattr(cls, attribute, property()), property)
+        if not is_replaceable or not any(attribute in each.__code__.co_names for each in functions):
             return False
     return True
 
@@ -38,9 +40,12 @@ class UnreadErrors:
 
     def reset(self) -> None:
         """Forget all errors."""
-        #: The first error, until the program reads any of them.
-        self.first: BaseException | None = None
-        self._was_read = False
+        self._generation = 0
+        self._errors: dict[int, BaseException] = {}
+
+    def first(self) -> BaseException | None:
+        """Return the first error that no read has excused."""
+        return self._errors.get(self._generation)
 
     def watch_futures(self) -> None:
         """Track the kinds of futures that the program has imported."""
@@ -55,12 +60,16 @@ class UnreadErrors:
                 raise AttributeError(attribute)
             outcome = vars(future)[attribute]
             if isinstance(outcome, BaseException) and self._find(outcome):
-                self._was_read, self.first = True, None
+                self._errors.clear()
+                self._generation += 1
             return outcome
 
         def store(future: object, outcome: object) -> None:
-            if isinstance(outcome, BaseException) and (error := self._find(outcome)) and not self._was_read:
-                self.first = self.first or error
-            vars(future)[attribute] = outcome
+            fields = vars(future)
+            if not isinstance(outcome, BaseException):  # the constructor's initial value, or a result
+                fields.setdefault("_dsm_generation", self._generation)
+            elif not fields.get("_success") and (error := self._find(outcome)):  # raised, not returned
+                self._errors.setdefault(fields.get("_dsm_generation", 0), error)
+            fields[attribute] = outcome
 
         return property(read, store)

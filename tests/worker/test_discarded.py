@@ -91,6 +91,9 @@ threading.Thread(target=lambda: fail(threading.main_thread().join())).start()"""
 UNREAD = {
     "map": "from concurrent.futures import ThreadPoolExecutor as Pool; results = Pool().map(fail, range(3))",
     "multiprocessing": "from multiprocessing.pool import ThreadPool; ThreadPool(1).apply_async(fail).wait()",
+    "after a handled one": """
+from concurrent.futures import ThreadPoolExecutor as Pool
+Pool().submit(fail).exception(); Pool().submit(fail)""",
     "cancelled": """
 import asyncio
 async def main():
@@ -166,8 +169,7 @@ def test_an_error_that_c_code_clears_fails_the_program(run_worker, access):
 
 @pytest.mark.parametrize("way", UNREAD)
 def test_an_error_that_stays_in_a_future_fails_the_program(run_worker, way):
-    result = run_worker(program([], UNREAD[way]))
-    assert result.returncode == 1 and "its error was discarded: PageLostError" in result.stderr
+    assert_fails_unsaved(run_worker(program([], "atexit.register(save)\n" + UNREAD[way])))
 
 
 def test_a_program_may_recover_from_the_first_error_of_a_map(run_worker):
