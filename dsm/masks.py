@@ -47,4 +47,4 @@ def _is_masked(value: Any, depth: int) -> bool:
     if not depth or not isinstance(value, _CONTAINERS):
         return False
     kinds = {cls for cls in set(map(type, value)) if issubclass(cls, _CONTAINERS) or hasattr(cls, "filled")}
-    return bool(kinds) and any(_is_masked(item, depth - 1) for item in value if type(item) in kinds)
+    return bool(kinds) and any(_is_masked(item, depth - 1) for item in tuple(value) if type(item) in kinds)

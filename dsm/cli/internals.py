@@ -9,7 +9,6 @@ import importlib
 from collections.abc import Iterator
 
 from dsm.cli.machine import NOTE, OK, Finding
-from dsm.errors import UsageError
 
 
 def check() -> Iterator[Finding]:
@@ -51,8 +50,8 @@ def check_engines() -> Iterator[Finding]:
     for engine in "Dask", "Ray":
         try:
             importlib.import_module(f"dsm.{engine.lower()}")
-        except (ImportError, UsageError) as error:
-            yield Finding(NOTE, str(error))
+        except Exception as error:  # a broken installation can raise anything
+            yield Finding(NOTE, f"{engine}: {error}")
         else:
             yield Finding(OK, f"self-check passed: {engine}")
 

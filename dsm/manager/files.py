@@ -2,7 +2,8 @@
 
 A saving worker asks each node which stripes it has, and then tells it to write some of them.  A thread copies
 them from the frames, so that a slow disk does not stall the loop.  No page changes state.  If a page leaves
-during the copy, the node reports failure and the worker writes the range itself.
+during the copy, the node reports failure and the worker writes the range itself.  The loop reads only edges,
+which are smaller than a file block.
 """
 
 from __future__ import annotations

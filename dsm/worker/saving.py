@@ -160,7 +160,7 @@ def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int,
                 remaining.append((start, stop))
     finally:
         ended.set()
-    for start, stop, data in _read_edges(region, edges):
+    for start, stop, data in _ask_for_edges(region, edges):
         if data:
             draft.write(data, offset + start - base)
             bar.advance(len(data))
@@ -169,7 +169,7 @@ def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int,
     return sorted((start - base, stop - base) for start, stop in remaining)
 
 
-def _read_edges(region: Region, edges: dict[int, Ranges]) -> Iterator[tuple[int, int, bytes]]:
+def _ask_for_edges(region: Region, edges: dict[int, Ranges]) -> Iterator[tuple[int, int, bytes]]:
     """Yield the start, stop and contents of each node's edges.  The contents are empty if the node fails."""
     for node, parts in edges.items():
         may_answer = node != _CALLER
@@ -186,7 +186,7 @@ def read_edge(region: Region, low: int, high: int) -> Iterator[tuple[int, int, b
     """Yield the `written_ranges` within one file block, each with its contents if a node can send them."""
     plan = _plan(region, low, high)
     plan.pop(_HOLE, None)
-    return _read_edges(region, plan)
+    return _ask_for_edges(region, plan)
 
 
 def _whole_blocks(parts: Ranges, shift: int) -> tuple[Ranges, Ranges]:
