@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 from contextlib import contextmanager, nullcontext
@@ -104,8 +105,14 @@ def test_updates_in_place_see_the_neighbours_last_step(cluster):
 
 
 def test_a_page_of_results_keeps_every_row(two):
-    with planning(two.workers):
-        assert all(two.all(take_tasks, "tasks", 2000))
+    """Standing requests pause while the machine is busy, so check the rows until a run has used them."""
+    before, names = two.all(pages_planned), (f"tasks {run}" for run in itertools.count())
+
+    def has_planned():
+        assert all(two.all(take_tasks, next(names), 2000))
+        return two.all(pages_planned) != before
+
+    wait_until(has_planned, 60, "a standing request has moved a page")
 
 
 def test_petersons_lock_excludes(cluster):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -100,7 +101,8 @@ def litmus(node, name, threads, rounds):
     delays, seen = random.Random(node.rank), []
     for turn in range(rounds):
         node.barrier(f"{name} barrier")
-        for _ in range(delays.choice((0, 0, 30, 300))):
+        start_at = time.monotonic() + delays.choice((0, 0, 50e-6, 500e-6))
+        while time.monotonic() < start_at:  # not a count: on a busy machine, each yield takes a time slice
             os.sched_yield()
         values = []
         for access in threads.get(node.rank, ""):
