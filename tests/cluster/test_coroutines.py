@@ -10,6 +10,7 @@ import pytest
 
 import dsm
 from dsm.worker import calls
+from dsm.worker.synchronization.coroutines import LONG_WAITS
 
 pytestmark = pytest.mark.usefixtures("multiple_writers")
 
@@ -162,7 +163,8 @@ async def a_briefly_set_event_wakes_every_waiting_task(node):
 async def waits_for_many_objects_do_not_hold_up_another(node):
     events = [node.event(f"many {number}") for number in range(MANY)]
     tasks = [asyncio.create_task(event.wait_async()) for event in events]
-    await until(lambda: len(calls._long) >= 80)
+    await until(lambda: len(calls._long) > LONG_WAITS)
+    assert not await events[100].wait_async(0)  # queues behind every task's first attempt
     events[100].set()
     assert await tasks.pop(100)
     await asyncio.gather(*map(cancel, tasks))

@@ -52,11 +52,14 @@ def _has_steps(node, name, steps, page_size=4096):
 
 @pytest.mark.skipif(not fast_path(os.environ), reason="needs the short path")
 def test_steady_steps_run_in_c_and_send_only_the_pages_with_two_writers(cluster):
-    cluster.all(_add_to_rows, "steady", WARM_UP)
+    steps = WARM_UP
+    while max(events for events, _, _ in cluster.all(_add_to_rows, "steady", WARM_UP)) >= WARM_UP:
+        steps += WARM_UP  # the pages settle later on a busy machine
+        assert steps <= 8 * WARM_UP, "the steps do not become steady"
     for events, faults, sent in cluster.all(_add_to_rows, "steady", 200):
         # A round in Python has at least two events.  Timers add some too, more of them on a busy machine.
         assert events < 200 and faults == 0 and sent < 200 * SHAPE[0] * 4096
-    assert all(cluster.all(_has_steps, "steady", WARM_UP + 200))
+    assert all(cluster.all(_has_steps, "steady", steps + 200))
 
 
 @pytest.mark.parametrize("page_size", [4096, 8192, 32768, 65536])
