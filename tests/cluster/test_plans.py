@@ -15,7 +15,7 @@ from dsm.bench.kernels.programs import KERNELS
 from dsm.bench.kernels.running import run_shared
 from dsm.config import fast_path
 from dsm.testing import Cluster
-from helpers.matrix import repeats
+from helpers.matrix import EVERYTHING, repeats
 from helpers.planned_programs import (
     exchange,
     increment,
@@ -244,6 +244,7 @@ def test_a_worker_can_be_killed_while_a_plan_fetches_its_pages():
 #: The counters are read after the warm-up, and after windows of so many steps.
 WARM_UP, LONG_WINDOWS = 60, [100] * 3
 WINDOWS = [10] * 48 + LONG_WINDOWS
+SIDE = 1000 if EVERYTHING else 600
 
 
 def _count_kernel(node, name, consistency, size):
@@ -264,7 +265,7 @@ def _count_kernel(node, name, consistency, size):
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 @pytest.mark.parametrize(
     ("name", "size", "nodes", "workers"),
-    [("stencil", 1000, 2, 1), ("stencil", 1000, 4, 2), ("gradient", 200, 2, 1), ("pipeline", 20_000, 2, 1)],
+    [("stencil", SIDE, 2, 1), ("stencil", SIDE, 4, 2), ("gradient", 200, 2, 1), ("pipeline", 20_000, 2, 1)],
 )
 def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency):
     with Cluster(nodes=nodes, workers=workers, direct_copy=False) as cluster:
@@ -277,7 +278,7 @@ def test_a_repeating_step_runs_no_python(name, size, nodes, workers, consistency
     assert (10 * events < WINDOWS).any(axis=1).all(), events
     assert (events[:, -len(LONG_WINDOWS) :].sum(axis=1) < sum(LONG_WINDOWS) // 2).all(), events
     if name == "stencil":
-        # A row of 8,000 bytes covers up to three pages, and crosses each border in both directions.
+        # A row covers up to three pages, and crosses each border in both directions.
         assert sent.sum() <= 2 * (3 * 2 * (nodes - 1)) * steps
 
 

@@ -92,6 +92,7 @@ def _works(python, tmp_path):
     return Path(package), Path(shim)
 
 
+@pytest.mark.skipif(not EVERYTHING, reason="builds the same wheel as the sdist; `make matrix` runs it")
 def test_install_from_the_sources(sources, python, tmp_path):
     _pip(python, "install", "--no-deps", "--no-compile", sources, cwd=tmp_path)
     package, shim = _works(python, tmp_path)

@@ -65,6 +65,8 @@ KNOWN_SEEDS = {
     ("adaptive", "resumed-before-others-convert"): 11,
     ("adaptive", "owner-replaced-after-report"): 23,
     ("adaptive", "pinned-before-switch"): 14,
+    ("adaptive", "readers-forgotten"): 41,
+    ("adaptive", "lost-page-unclaimed"): 6,
     ("bounded", "looked-once"): 5,
     ("bounded", "expiry-ignored"): 5,
     ("bounded", "expiry-too-late"): 5,

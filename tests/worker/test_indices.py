@@ -14,12 +14,14 @@ VIEWS = [BASE, BASE[::-1, 3:, ::2], BASE.T, BASE[5], BASE[:, ::-3, 9], BASE.resh
 def _draw_item(random, length, count):
     positions = random.integers(-length, length, count)
     start = int(random.integers(length))
+    mask = np.zeros(length, bool)
+    mask[random.choice(length, count, replace=False)] = True
     return [
         positions,
         positions.tolist(),
         (positions % length).astype("u4"),
         positions[:, None],
-        np.isin(np.arange(length), random.choice(length, count, replace=False)),
+        mask,
         np.int16(start % 1000),
         -start - 1,
         slice(None),
