@@ -109,7 +109,7 @@ $(VENV)/.engines: $(VENV)/.packages
 	@touch $@
 
 matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
-	@DSM_MATRIX=1 $(BIN)/python -m pytest -n $$(($(JOBS) + 2)) --dist worksteal $(PYTEST_ARGS)
+	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
 
 lint: setup  ## check the style, the format and the types of the code
 	@$(BIN)/ruff check $(LINTED)
