@@ -125,7 +125,7 @@ def commands(name):
     return [line.partition("#")[0].strip() for line in lines if re.match(r" {4}(dsm run|python) ", line)]
 
 
-def run(command, cwd, status=0, environment=()):
+def run(command, cwd, status=0, environment=(), timeout=90):
     """Run a command; return its output, or its errors if `status` is not 0."""
     launcher = {"dsm": [sys.executable, "-m", "dsm"], "python": [sys.executable]}[command[0]]
     done = subprocess.run(
@@ -134,7 +134,7 @@ def run(command, cwd, status=0, environment=()):
         env={**os.environ, **dict(environment)},
         capture_output=True,
         text=True,
-        timeout=90,
+        timeout=timeout,
     )
     assert done.returncode == status, done.stdout + done.stderr
     if status == 0:
@@ -221,9 +221,10 @@ if EVERYTHING:  # this takes some minutes
     @pytest.mark.parametrize(
         ("name", "command"), [(name, command) for name in NAMES for command in commands(name)]
     )
+    @pytest.mark.timeout(300)
     def test_the_commands_in_its_docstring_work(name, command, tmp_path):
         (tmp_path / "examples").symlink_to(EXAMPLES)
-        output = run(shlex.split(command), tmp_path)
+        output = run(shlex.split(command), tmp_path, timeout=290)  # at full size, some need a minute alone
         assert bool(CHECKED.search(output)) == ("--check" in command or name == "bounded_queue")
 
 
