@@ -66,7 +66,7 @@ def smooth_columns(node, width):
     for _ in range(6):
         faults.append(node.statistics().faults)
         for _ in range(6):
-            new[:, low:high] = (old[:, low - 1 : high - 1] + old[:, low + 1 : high + 1] + columns) & 1023
+            new[:, low:high] = (old[:, low - 1 : high - 1] + old[:, low + 1 : high + 1] + columns) % 1000
             node.barrier()
             old, new = new, old
     return old[::100, low:high].copy(), np.diff(faults)
@@ -78,7 +78,7 @@ def test_a_stencil_that_is_divided_by_columns_is_relayed(nodes, width):
         parts, faults = zip(*cluster.all(smooth_columns, width, timeout=90), strict=True)
     row = np.zeros(width, "i8")
     for _ in range(36):
-        row[1:-1] = (row[:-2] + row[2:] + np.arange(1, width - 1)) & 1023
+        row[1:-1] = (row[:-2] + row[2:] + np.arange(1, width - 1)) % 1000
     assert (np.hstack(parts) == row[1:-1]).all()
     # The first group has thousands of faults.  On a busy machine, some remain, because deferrals expire.
     first, *later = sum(faults)
