@@ -31,7 +31,7 @@ from dsm.coherence.release.holdings import (
     PageMemory,
 )
 from dsm.coherence.release.homes import Homes
-from dsm.coherence.release.runs import Pages, common, equal_runs, pages_of, runs_of
+from dsm.coherence.release.runs import Pages, common, distinct, equal_runs, pages_of, runs_of
 from dsm.coherence.states import READABLE, State
 
 #: State -> whether the home's frame has the page's contents.
@@ -244,9 +244,10 @@ class RegionReplica:
             used = (holding.titles[span] != 0) | holding.shelved[span]
             present = np.flatnonzero(table.states[span])
             used[present[self.serves(holding, present + low)]] = True
-            for page in (np.unique(np.flatnonzero(used) // chunk) * chunk + low).tolist():
+            for index in distinct(np.flatnonzero(used) // chunk):
                 if self.is_dropped:
                     return
+                page = low + index * chunk
                 yield self._copy(holding, np.arange(page, min(page + chunk, table.pages)), memory)
 
     def _copy(self, holding: Holding, pages: Pages, memory: PageMemory) -> bytes:

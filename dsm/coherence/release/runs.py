@@ -96,9 +96,9 @@ def masked_pages(message: Message) -> Pages:
     )
 
 
-def distinct(nodes: npt.NDArray[np.int64]) -> list[int]:
-    """Return the different node numbers in an array.  The first `np.unique` would import numpy.ma."""
-    found: list[int] = np.bincount(nodes).nonzero()[0].tolist()
+def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:
+    """Return small numbers in order, without repeats.  The first `np.unique` would import numpy.ma."""
+    found: list[int] = np.bincount(numbers).nonzero()[0].tolist()
     return found
 
 
