@@ -38,6 +38,8 @@ _OPTIONS = (
 )
 #: With a longer temporary directory, the socket's path would exceed the kernel's limit.
 _MAX_DIRECTORY_BYTES = 75
+#: Begins the line in which the keeper reports etcd's process id and directory.
+_READY = "etcd is ready: "
 _POLL_S = 0.02
 _END_S = 5.0
 
@@ -79,13 +81,17 @@ class PrivateEtcd:
         assert self._keeper.stdin is not None and self._keeper.stdout is not None
         try:
             with self._keeper.stdin, self._keeper.stdout as output:
-                line = os.fsdecode(output.readline()).rstrip("\n")
-                pid, _, directory = line.partition(" ")
-                if not pid.isdecimal():
+                line = ""
+                for data in output:  # Python may print warnings while it starts
+                    line = os.fsdecode(data).rstrip("\n")
+                    if line.startswith(_READY):
+                        break
+                else:
                     raise NodeLostError(
                         f"cannot start a private etcd: {line}. Check that {program} is etcd 3.4 or later and "
                         "that TMPDIR has 200 MB of free space"
                     )
+                pid, _, directory = line.removeprefix(_READY).partition(" ")
                 self._lock = os.open(directory, os.O_RDONLY)
                 fcntl.flock(self._lock, fcntl.LOCK_SH)
         except BaseException:
@@ -145,7 +151,7 @@ def _keep(program: str) -> None:
             )
         try:
             _wait_ready(etcd, directory)
-            os.write(1, os.fsencode(f"{etcd.pid} {directory}\n"))
+            os.write(1, os.fsencode(f"{_READY}{etcd.pid} {directory}\n"))
             sys.stdin.read()
             fcntl.flock(os.open(directory, os.O_RDONLY), fcntl.LOCK_EX)
         finally:

@@ -1,5 +1,6 @@
 """`--metadata` on the command line, and the life of a private etcd."""
 
+import contextlib
 import sys
 import tempfile
 from pathlib import Path
@@ -49,6 +50,13 @@ def test_a_private_etcd_outlives_its_starter_while_a_node_uses_it():
     with Cluster(1, 0, metadata="etcd") as cluster:
         cluster.etcd.close()
         assert cluster.add_node().node == 1
+
+
+@needs_etcd
+def test_a_private_etcd_starts_although_python_prints_a_warning_first(monkeypatch):
+    monkeypatch.setenv("PYTHONWARNINGS", "misspelt")
+    with contextlib.closing(PrivateEtcd()) as etcd:
+        assert not stored(etcd.url)
 
 
 def test_a_missing_or_broken_etcd_is_explained(tmp_path, monkeypatch):
