@@ -116,6 +116,11 @@ class LentBarriers:
         }
 
     @property
+    def rounds(self) -> int:
+        """The completed rounds of all open meetings.  Nodes that use the same barriers agree on it."""
+        return sum(meeting.rounds for meeting in self._open.values())
+
+    @property
     def _needs_fence(self) -> bool:
         return self._ordering.is_needed and bool(self._peers)
 

@@ -22,8 +22,11 @@ from dsm.manager.pages import PageDriver
 
 #: The diff of a page of this size fits into one of C's messages.
 _MAX_STEADY_PAGE_BYTES = 32 * 1024
-#: An adopted release costs more than one in Python.  After this many in a row, Python runs the next releases.
-_MAX_ADOPTIONS, _PAUSED_RELEASES = 3, 64
+#: An adopted release costs more than one in Python.  After this many in a row, C pauses.
+_MAX_ADOPTIONS = 3
+#: A pause ends at the next multiple of this many barrier rounds, so partners resume together.  Otherwise
+#: they would keep each other paused, because Python's exchanges are too long for C and cause adoptions.
+_PERIOD_ROUNDS = 64
 
 
 class _CarriedRegion:
@@ -79,8 +82,11 @@ class SteadyRounds:
         #: The barrier whose release has just been adopted.
         self._adopted: int | None = None
         self._adoptions = 0
-        #: The value of `Fence.releases` at which a pause ends.
-        self._paused_until = 0
+        self._paused_period: int | None = None
+
+    @property
+    def _period(self) -> int:
+        return self._barriers.rounds // _PERIOD_ROUNDS
 
     # -- from the engine to C ----------------------------------------------------------------------------
 
@@ -99,7 +105,10 @@ class SteadyRounds:
 
     def _is_steady(self, active: list[ReleaseRegion]) -> bool:
         fence = self._fence
-        if not fence.is_idle or fence.savepoint or fence.evictions or fence.releases < self._paused_until:
+        if self._paused_period is not None and self._paused_period == self._period:
+            return False
+        self._paused_period = None
+        if not fence.is_idle or fence.savepoint or fence.evictions:
             return False
         return all(region.is_steady and self._has_plain_frames(region.number) for region in active)
 
@@ -160,6 +169,6 @@ class SteadyRounds:
         native.tree, native.in_flight = ffi.NULL, 0
         self._adoptions += 1
         if self._adoptions >= _MAX_ADOPTIONS:
-            self._paused_until = self._fence.releases + _PAUSED_RELEASES
+            self._paused_period = self._period
         self._fence.adopt_round()
         self._adopted = barrier

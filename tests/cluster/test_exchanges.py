@@ -74,15 +74,44 @@ def _read_a_moving_row(node):
     matrix, before = _matrix(node, "pivot"), node.statistics().pages_in
     for row in range(SHAPE[0]):
         if node.rank < 2:
-            assert matrix[row, 1200] == np.uint64(int(STEP) * (WARM_UP + row))
+            assert matrix[row, 1200] == np.uint64(int(STEP) * (2 * WARM_UP + row))
             matrix[node.rank :: 2][(row - node.rank) // 2 + 1 :] += STEP
         node.barrier()
     return node.statistics().pages_in - before
 
 
+def _privatize_rows(node):
+    """Share every page first.  Read-ahead skips only pages that the reader once had."""
+    for _ in range(8):
+        if node.rank < 2:
+            _matrix(node, "pivot")[:, node.rank :: 2] += STEP
+        node.barrier()
+    _add_to_rows(node, "pivot", 2 * WARM_UP - 8)
+
+
 def test_read_ahead_leaves_private_pages_with_their_writer(cluster):
-    cluster.all(_add_to_rows, "pivot", WARM_UP)
+    cluster.all(_privatize_rows)
     assert max(cluster.all(_read_a_moving_row)) <= SHAPE[0]
+
+
+def _disturbed_steps(node, name, rank):
+    """Calls from another thread cause adoptions on one node, which then pauses before its partner does."""
+    with ThreadPoolExecutor() as pool:
+        steps = pool.submit(_add_to_rows, node, name, 20)
+        while node.rank == rank and not steps.done():
+            node.statistics()
+        steps.result()
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="needs the short path")
+@pytest.mark.parametrize("rank", [0, 1])
+def test_partners_return_to_c_together_after_a_pause(cluster, rank):
+    name = f"paused {rank}"
+    cluster.all(_add_to_rows, name, 2 * WARM_UP)
+    cluster.all(_disturbed_steps, name, rank)
+    cluster.all(_add_to_rows, name, WARM_UP)
+    # Timers can start another pause on a busy machine.
+    assert any(max(cluster.all(_add_to_rows, name, WARM_UP))[0] < WARM_UP for _ in range(3))
 
 
 def _release_before_barriers(node):

@@ -58,8 +58,6 @@ class Fence:
         #: The tickets that the current round or acquire will complete.
         self._current: list[Ticket] = []
         self._target: Time = ()
-        #: The number of calls to `release`.
-        self.releases = 0
         self._is_advancing = False
         #: ``savepoint(then)`` saves the dirty pages of replicated `sequential` and `bounded` regions.
         self.savepoint: Callable[[Callable[[], None]], None] | None = None
@@ -126,7 +124,6 @@ class Fence:
     def release(self, ticket: int, now: int) -> None:
         """Send the writes of this node to the homes of their pages; ends with `Released`."""
         self._engine.now = now
-        self.releases += 1
         self._queue.append(Ticket(ticket, None))
         self._run()
 
