@@ -20,11 +20,11 @@ BENCH_ARGS ?= basic
 REVISION ?= HEAD
 VERSIONS ?= 3.15 3.14 3.13 3.12 3.11
 
-SHIM_SOURCES := $(wildcard dsm/_native/*.c dsm/_native/*.h dsm/_native/build_shim.py)
+SHIM_SOURCES := $(wildcard $(addprefix dsm/_native/,*.[ch] */*.[ch] */*/*.[ch]) dsm/_native/build_shim.py)
 LINTED := dsm tests examples setup.py
 # Tests of code that depends on details of the interpreter: exceptions, signals, forks and shutdown.
-VERSION_SENSITIVE := $(patsubst %,tests/worker/test_%.py,discarded errors fork handlers other_threads safe_points) \
-	tests/cluster/test_exit.py tests/cli/test_internals.py
+VERSION_SENSITIVE := $(patsubst %,tests/worker/runtime/test_%.py,errors fork handlers other_threads) tests/worker/compat \
+	tests/cluster/processes/test_exit.py tests/cli/test_internals.py
 
 # Variables of the caller must not change what the interpreter in .venv imports.
 unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
@@ -118,7 +118,7 @@ lint: setup  ## check the style, the format and the types of the code
 
 scale: setup  ## measure 1,000 simulated nodes, and test 70 real ones
 	@PYTHONPATH=tests $(BIN)/python -m helpers.scale
-	@DSM_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/test_sparse.py $(PYTEST_ARGS)
+	@DSM_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/peers/test_sparse.py $(PYTEST_ARGS)
 
 simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 	@$(BIN)/python -m dsm.testing.simulation --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
@@ -131,13 +131,13 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
-	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/spill $(PYTEST_ARGS)
+	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/system/spill $(PYTEST_ARGS)
 
 nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (needs qemu)
 	@tests/nfs/run.sh
 
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
-	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/dashboard/test_browser.py $(PYTEST_ARGS)
+	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/cli/dashboard/test_browser.py $(PYTEST_ARGS)
 
 fuzz: $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py

@@ -5,22 +5,6 @@ Start with `attach`, which returns a `Node`; everything else is a method of that
     node = dsm.attach()
     a = node.array("grid", (4096, 4096), "f8")   # the same memory in every worker of the job
 
-The package is divided into layers.  A module imports only from its own layer and those below it:
-
-=====  =========================================================================================
-layer  contents
-=====  =========================================================================================
-5      ``cli``, ``launch``, ``server``, ``bench``, ``testing``: the commands, and tools for tests;
-       ``dask``, ``ray``: the plugin and the hook for these engines
-4      ``worker``: `attach`, `Node`, arrays, locks and references, in the processes of a program;
-       ``client``: leases over the network, without a node
-3      ``manager``: the process that serves a node;
-       ``depotclient``, ``objects``: versioned pages and data objects, for workers and clients
-2      ``_native``: the C code that catches page faults, with its Python wrapper
-1      ``wire``, ``coherence``, ``sync``, ``memory``, ``depot``: protocols, without I/O
-0      ``errors``, ``limits``, ``types``, ``config`` and other modules that all layers use
-=====  =========================================================================================
-
 ``import dsm`` loads only the errors.  Numpy and the C code are loaded the first time another name is used.
 """
 
@@ -28,9 +12,11 @@ from __future__ import annotations
 
 import gc
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
-from dsm import backports, compatibility, forkhooks
+from dsm.base import version
+from dsm.base.public import MovedModules
 from dsm.errors import (
     AddressRangeError,
     AuthenticationError,
@@ -57,9 +43,12 @@ from dsm.errors import (
     WaitTimeoutError,
     WireError,
 )
+from dsm.system import backports
+from dsm.system.processes import fork_hooks
 
+sys.meta_path.append(MovedModules())
 backports.install()
-forkhooks.install()
+fork_hooks.install()
 
 if TYPE_CHECKING:
     from dsm.client import (
@@ -70,28 +59,28 @@ if TYPE_CHECKING:
         connect,
         connect_async,
     )
-    from dsm.depotclient.asyncpages import AsyncPageLock, AsyncTransaction, AsyncVersionedPages
-    from dsm.depotclient.pages import PageLock, Transaction, VersionedPages
-    from dsm.depotclient.pagesteps import TableInfo
-    from dsm.objects.dataobject import DataObject, ObjectDifference
-    from dsm.objects.handles import ObjectHandle
-    from dsm.objects.pools import ObjectPool
+    from dsm.protocol.wire.monitoring.status import ObjectPoolInfo, ObjectTypeInfo
     from dsm.server import Server
-    from dsm.wire.status import ObjectPoolInfo, ObjectTypeInfo
-    from dsm.worker.arrayinfo import ArrayInfo
+    from dsm.store.objects.data_object import DataObject, ObjectDifference
+    from dsm.store.objects.handles import ObjectHandle
+    from dsm.store.objects.pools import ObjectPool
+    from dsm.store.pages.asynchronous import AsyncPageLock, AsyncTransaction, AsyncVersionedPages
+    from dsm.store.pages.blocking import PageLock, Transaction, VersionedPages
+    from dsm.store.pages.steps import TableInfo
+    from dsm.worker.arrays.info import ArrayInfo
+    from dsm.worker.arrays.paging import Pin
+    from dsm.worker.arrays.reference import ArrayRef, ref
+    from dsm.worker.arrays.regions import Region
     from dsm.worker.attach import attach
-    from dsm.worker.block import Block, BlockRef
-    from dsm.worker.heap import Heap
-    from dsm.worker.heapstatistics import HeapStatistics, PoolStatistics
-    from dsm.worker.lease import Lease, LeaseInfo, LeaseRef
+    from dsm.worker.heaps.block import Block, BlockRef
+    from dsm.worker.heaps.heap import Heap
+    from dsm.worker.heaps.statistics import HeapStatistics, PoolStatistics
+    from dsm.worker.leases.lease import Lease, LeaseInfo, LeaseRef
     from dsm.worker.node import Node
-    from dsm.worker.paging import Pin
-    from dsm.worker.reference import ArrayRef, ref
-    from dsm.worker.regions import Region
     from dsm.worker.statistics import Statistics
     from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 
-__version__ = compatibility.RELEASE
+__version__ = version.RELEASE
 
 _HOMES = {
     "AsyncLeaseClient": "dsm.client",
@@ -100,35 +89,35 @@ _HOMES = {
     "RemoteLease": "dsm.client",
     "connect": "dsm.client",
     "connect_async": "dsm.client",
-    "PageLock": "dsm.depotclient.pages",
-    "Transaction": "dsm.depotclient.pages",
-    "VersionedPages": "dsm.depotclient.pages",
-    "AsyncPageLock": "dsm.depotclient.asyncpages",
-    "AsyncTransaction": "dsm.depotclient.asyncpages",
-    "AsyncVersionedPages": "dsm.depotclient.asyncpages",
-    "TableInfo": "dsm.depotclient.pagesteps",
-    "DataObject": "dsm.objects.dataobject",
-    "ObjectDifference": "dsm.objects.dataobject",
-    "ObjectHandle": "dsm.objects.handles",
-    "ObjectPool": "dsm.objects.pools",
-    "ObjectPoolInfo": "dsm.wire.status",
-    "ObjectTypeInfo": "dsm.wire.status",
+    "PageLock": "dsm.store.pages.blocking",
+    "Transaction": "dsm.store.pages.blocking",
+    "VersionedPages": "dsm.store.pages.blocking",
+    "AsyncPageLock": "dsm.store.pages.asynchronous",
+    "AsyncTransaction": "dsm.store.pages.asynchronous",
+    "AsyncVersionedPages": "dsm.store.pages.asynchronous",
+    "TableInfo": "dsm.store.pages.steps",
+    "DataObject": "dsm.store.objects.data_object",
+    "ObjectDifference": "dsm.store.objects.data_object",
+    "ObjectHandle": "dsm.store.objects.handles",
+    "ObjectPool": "dsm.store.objects.pools",
+    "ObjectPoolInfo": "dsm.protocol.wire.monitoring.status",
+    "ObjectTypeInfo": "dsm.protocol.wire.monitoring.status",
     "Server": "dsm.server",
     "attach": "dsm.worker.attach",
-    "ArrayInfo": "dsm.worker.arrayinfo",
-    "Lease": "dsm.worker.lease",
-    "LeaseInfo": "dsm.worker.lease",
-    "LeaseRef": "dsm.worker.lease",
-    "Block": "dsm.worker.block",
-    "BlockRef": "dsm.worker.block",
-    "Heap": "dsm.worker.heap",
-    "HeapStatistics": "dsm.worker.heapstatistics",
-    "PoolStatistics": "dsm.worker.heapstatistics",
+    "ArrayInfo": "dsm.worker.arrays.info",
+    "Lease": "dsm.worker.leases.lease",
+    "LeaseInfo": "dsm.worker.leases.lease",
+    "LeaseRef": "dsm.worker.leases.lease",
+    "Block": "dsm.worker.heaps.block",
+    "BlockRef": "dsm.worker.heaps.block",
+    "Heap": "dsm.worker.heaps.heap",
+    "HeapStatistics": "dsm.worker.heaps.statistics",
+    "PoolStatistics": "dsm.worker.heaps.statistics",
     "Node": "dsm.worker.node",
-    "Pin": "dsm.worker.paging",
-    "ArrayRef": "dsm.worker.reference",
-    "ref": "dsm.worker.reference",
-    "Region": "dsm.worker.regions",
+    "Pin": "dsm.worker.arrays.paging",
+    "ArrayRef": "dsm.worker.arrays.reference",
+    "ref": "dsm.worker.arrays.reference",
+    "Region": "dsm.worker.arrays.regions",
     "Statistics": "dsm.worker.statistics",
     "Atomic": "dsm.worker.synchronization",
     "Condition": "dsm.worker.synchronization",
@@ -219,7 +208,7 @@ def __getattr__(name: str) -> Any:
     if "attach" in globals() and home.startswith(
         "dsm.worker."
     ):  # a signal handler may use the node meanwhile
-        from dsm.worker.deferred import load
+        from dsm.worker.runtime.deferred import load
 
         load(home)
     collects = gc.isenabled()

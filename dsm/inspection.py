@@ -18,11 +18,11 @@ from typing import TypeVar
 
 import msgspec
 
+from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.errors import AuthenticationError, DSMError, NodeLostError, PageTimeoutError, error_for
-from dsm.limits import MAX_CONTROL_BYTES
-from dsm.proc import descriptors, manager_sockets, process_state
-from dsm.wire import control
-from dsm.wire.status import STOPPED, ClusterStatus, SilentNode
+from dsm.protocol.wire import control
+from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
+from dsm.system.processes.proc import descriptors, manager_sockets, process_state
 
 #: How many seconds a manager has to answer.  The manager uses a shorter timeout to query other nodes.
 ANSWER_S = 3.0
@@ -37,7 +37,7 @@ class SilentManager:
 
     socket: str
     pid: int
-    #: State of its process, as a letter (see `dsm.proc.ProcessState`).
+    #: State of its process, as a letter (see `dsm.system.processes.proc.ProcessState`).
     state: str
     reason: str
 

@@ -1,4 +1,4 @@
-"""Makes the driver, tasks and actors of a Ray job the workers of one dsm cluster (`dsm.elastic`).
+"""Makes the driver, tasks and actors of a Ray job the workers of one dsm cluster (`dsm.worker.elastic`).
 
 Ray pickles a callable setup hook into its function table, and puts only the hook's name and a hash into the
 runtime environment.  The secret therefore stays out of command lines, logs and the dashboard.
@@ -11,10 +11,11 @@ import os
 import sys
 from typing import Any
 
-from dsm import elastic, proc
 from dsm.errors import DSMError, UsageError
+from dsm.system.processes import proc
+from dsm.worker import elastic
 
-#: Everything that this module and `dsm.worker.libraries` replace.
+#: Everything that this module and `dsm.worker.compat.picklers` replace.
 _INTERNALS = (
     "ray._common.serialization:pickle.Pickler",
     "ray._private.serialization:SerializationContext.deserialize_objects",

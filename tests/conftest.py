@@ -18,7 +18,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from dsm import proc
+from dsm.system.processes import proc
 from dsm.testing.starting import ForkServer
 from helpers import processes
 from helpers.matrix import repeats

@@ -15,108 +15,113 @@ ROOT = Path(__file__).parents[1]
 #: Package or module: its floor.  The longest matching name decides.
 FLOORS = {
     "dsm.errors": 0,
-    "dsm.types": 0,
-    "dsm.limits": 0,
-    "dsm.config": 0,
-    "dsm.compatibility": 0,
-    "dsm.interpreter": 0,
-    "dsm.proc": 0,
-    "dsm.binding": 0,
-    "dsm.capacity": 0,
-    "dsm.units": 0,
-    "dsm.vector_time": 0,
-    "dsm.properties": 0,
-    "dsm.arguments": 0.5,
-    "dsm.masks": 0.5,
-    "dsm.dtypes": 0.75,
-    "dsm.wire": 1,
-    "dsm.coherence": 1,
-    "dsm.companies": 1,
-    "dsm.savepoints": 1,
-    "dsm.sync": 1,
-    "dsm.memory": 1,
-    "dsm.depot": 1,
-    "dsm.interfaces": 2,
-    "dsm.sockets": 2,
-    "dsm.signalmask": 2,
-    "dsm.libc": 1.9,
-    "dsm.forkhooks": 2,
-    "dsm.spill": 2,
+    "dsm.base.types": 0,
+    "dsm.base.limits": 0,
+    "dsm.base.settings": 0,
+    "dsm.base.version": 0,
+    "dsm.system.processes.interpreter": 0,
+    "dsm.system.processes.proc": 0,
+    "dsm.system.processes.cpu_binding": 0,
+    "dsm.system.capacity": 0,
+    "dsm.base.units": 0,
+    "dsm.protocol.vector_time": 0,
+    "dsm.base.heap_properties": 0,
+    "dsm.base.arguments": 0.5,
+    "dsm.base.masks": 0.5,
+    "dsm.base.dtypes": 0.75,
+    "dsm.protocol.wire": 1,
+    "dsm.protocol.coherence": 1,
+    "dsm.protocol.replication": 1,
+    "dsm.protocol.replication.pages": 1,
+    "dsm.protocol.sync": 1,
+    "dsm.protocol.memory": 1,
+    "dsm.protocol.store": 1,
+    "dsm.system.network.interfaces": 2,
+    "dsm.system.network.sockets": 2,
+    "dsm.system.processes.signal_mask": 2,
+    "dsm.system.libc": 1.9,
+    "dsm.system.processes.fork_hooks": 2,
+    "dsm.system.files.spill": 2,
     "dsm._native": 2,
-    "dsm.backports": 2,
-    "dsm.log": 2,
-    "dsm.manager_process": 2,
-    "dsm.parent": 2,
-    "dsm.loop": 2,
-    "dsm.etcd": 2,
-    "dsm.checkpointfiles": 2,
+    "dsm.system.backports": 2,
+    "dsm.system.log": 2,
+    "dsm.system.processes.manager_process": 2,
+    "dsm.system.processes.parent_death": 2,
+    "dsm.system.loop": 2,
+    "dsm.system.etcd.client": 2,
+    "dsm.system.files": 2,
     "dsm.inspection": 2,
-    "dsm.callbacks": 2.5,
-    "dsm.tls": 2.5,
-    "dsm.invitation": 2.75,
+    "dsm.system.callbacks": 2.5,
+    "dsm.system.tls": 2.5,
+    "dsm.system.join_token": 2.75,
     "dsm.manager": 3,
-    "dsm.depotclient": 3,
-    "dsm.objects": 3.5,
+    "dsm.store": 3,
+    "dsm.store.objects": 3.5,
     "dsm.worker": 4,
     "dsm.client": 4,
     "dsm": 4.5,
-    "dsm.elastic": 4.75,
+    "dsm.worker.elastic": 4.75,
     "dsm.dask": 5,
     "dsm.ray": 5,
     "dsm.cli": 5,
-    "dsm.launch": 5,
+    "dsm.cli.launch": 5,
     "dsm.server": 5,
-    "dsm.bench": 5,
+    "dsm.cli.bench": 5,
     "dsm.testing": 5,
-    "dsm.dashboard": 5.5,
+    "dsm.cli.dashboard": 5.5,
     "dsm.__main__": 6,
 }
 #: What a package must not import although it lies below: it must not know of it.
 UNKNOWN_TO = {
-    "dsm._native": ("dsm.wire", "dsm.coherence", "dsm.sync", "dsm.memory"),
+    "dsm._native": (
+        "dsm.protocol.wire",
+        "dsm.protocol.coherence",
+        "dsm.protocol.sync",
+        "dsm.protocol.memory",
+    ),
     "dsm.worker": ("dsm.manager",),
     # A client of the lease service needs neither shim nor node.
     "dsm.client": ("dsm._native", "dsm.manager", "dsm.worker"),
     "dsm": ("dsm.manager",),
-    "dsm.launch": ("dsm.manager", "dsm.worker"),
+    "dsm.cli.launch": ("dsm.manager", "dsm.worker"),
 }
 #: Neighbours on one floor that are known nevertheless, and why.
 SIDEWAYS = {
-    "dsm.config": ("dsm.errors", "dsm.limits", "dsm.units"),
+    "dsm.base.settings": ("dsm.errors", "dsm.base.limits", "dsm.base.units"),
     # `dsm.Server` is of the user's API, though it is a door: loaded when it is first used.
     "dsm": ("dsm.server",),
     # What is written wrong is the caller's fault.
-    "dsm.units": ("dsm.errors",),
+    "dsm.base.units": ("dsm.errors",),
     # What is written wrong in the environment or a file is the caller's fault, too.
-    "dsm.properties": ("dsm.errors", "dsm.limits", "dsm.types", "dsm.units"),
+    "dsm.base.heap_properties": ("dsm.errors", "dsm.base.limits", "dsm.base.types", "dsm.base.units"),
     # The tables of messages and of calls are vocabulary: they import nothing of ours but floor 0.
-    "dsm.wire": ("dsm.coherence.messages",),
-    "dsm.savepoints": (
-        "dsm.coherence.*",
-        "dsm.companies.replicator",
-        "dsm.wire.savepoints",
-        "dsm.wire.companies",
+    "dsm.protocol.wire": ("dsm.protocol.coherence.messages",),
+    "dsm.protocol.replication.pages": (
+        "dsm.protocol.coherence.*",
+        "dsm.protocol.replication.replicator",
+        "dsm.protocol.wire.page_backups",
+        "dsm.protocol.wire.companies",
     ),
-    "dsm.companies": ("dsm.wire.companies",),
-    "dsm.sync": (
-        "dsm.companies.replicator",
-        "dsm.wire.companies",
-        "dsm.wire.calls",
+    "dsm.protocol.replication": ("dsm.protocol.wire.companies",),
+    "dsm.protocol.sync": (
+        "dsm.protocol.replication.replicator",
+        "dsm.protocol.wire.companies",
+        "dsm.protocol.wire.calls",
     ),
-    "dsm.depot": (
-        "dsm.wire.depot",
-        "dsm.wire.pages",
-        "dsm.wire.objects",
-        "dsm.wire.status",
-        "dsm.wire.companies",
-        "dsm.companies.journal",
-        "dsm.companies.ledger",
-        "dsm.companies.replicator",
+    "dsm.protocol.store": (
+        "dsm.protocol.wire.store.framing",
+        "dsm.protocol.wire.store.pages",
+        "dsm.protocol.wire.store.objects",
+        "dsm.protocol.wire.monitoring.status",
+        "dsm.protocol.wire.companies",
+        "dsm.protocol.replication.journal",
+        "dsm.protocol.replication.ledger",
+        "dsm.protocol.replication.replicator",
     ),
     # A benchmark measures clusters, and starts them as the users' own tests do.
-    "dsm.bench": ("dsm.testing", "dsm.testing.*"),
+    "dsm.cli.bench": ("dsm.testing", "dsm.testing.*"),
     # A signal has the name by which `dsm run` calls it, and a private etcd starts in the same way.
-    "dsm.testing": ("dsm.launch.processes", "dsm.launch.etcd"),
+    "dsm.testing": ("dsm.system.processes.children", "dsm.system.etcd.server"),
 }
 #: Libraries with which floor 1 would no longer be pure.
 IMPURE = {
@@ -208,7 +213,7 @@ def test_the_simulator_drives_the_pure_protocol_alone():
 
 
 def test_neighbours_that_are_known_know_floor_0_only():
-    for name in ("dsm.coherence.messages", "dsm.wire.calls"):
+    for name in ("dsm.protocol.coherence.messages", "dsm.protocol.wire.calls"):
         ours = {other for _, other in _imports(MODULES[name], name) if _within(other, "dsm")}
         assert all(FLOORS[_home(other)] == 0 for other in ours)
 
@@ -237,7 +242,7 @@ def test_required_dependencies_are_all_that_is_imported():
                 top not in sys.stdlib_module_names
                 and top not in REQUIRED | {"dsm"}
                 and FLOORS[_home(module)] < 5
-                and (module, top) != ("dsm.tls.certificates", "cryptography")  # the extra dsm[tls]
+                and (module, top) != ("dsm.system.tls.certificates", "cryptography")  # the extra dsm[tls]
             ):
                 foreign[f"{path.name}:{line}"] = top
     assert foreign == {}
@@ -246,17 +251,17 @@ def test_required_dependencies_are_all_that_is_imported():
 @pytest.mark.parametrize(
     ("module", "imported"),
     [
-        ("dsm.errors", "dsm.limits"),
-        ("dsm.wire.header", "dsm._native"),
-        ("dsm._native", "dsm.wire"),
-        ("dsm.coherence.engine", "dsm.loop"),
-        ("dsm.worker.attach", "dsm.manager.session"),
+        ("dsm.errors", "dsm.base.limits"),
+        ("dsm.protocol.wire.header", "dsm._native"),
+        ("dsm._native", "dsm.protocol.wire"),
+        ("dsm.protocol.coherence.engine", "dsm.system.loop"),
+        ("dsm.worker.attach", "dsm.manager.workers.session"),
         ("dsm", "dsm.manager"),
         ("dsm.worker.attach", "dsm"),
-        ("dsm.cli", "dsm.launch"),
-        ("dsm.launch.job", "dsm.bench"),
-        ("dsm.launch.job", "dsm.testing.cluster"),
-        ("dsm.sync.lock", "dsm.wire.header"),
+        ("dsm.cli", "dsm.cli.launch"),
+        ("dsm.cli.launch.job", "dsm.cli.bench"),
+        ("dsm.cli.launch.job", "dsm.testing.cluster"),
+        ("dsm.protocol.sync.lock", "dsm.protocol.wire.header"),
     ],
 )
 def test_the_checker_refuses(module, imported):
@@ -266,12 +271,12 @@ def test_the_checker_refuses(module, imported):
 @pytest.mark.parametrize(
     ("module", "imported"),
     [
-        ("dsm.wire.header", "dsm.wire.calls"),
-        ("dsm.wire.header", "dsm.errors"),
-        ("dsm.manager.link", "dsm.loop"),
+        ("dsm.protocol.wire.header", "dsm.protocol.wire.calls"),
+        ("dsm.protocol.wire.header", "dsm.errors"),
+        ("dsm.manager.peers.link", "dsm.system.loop"),
         ("dsm", "dsm.worker"),
         ("dsm.worker.attach", "dsm._native"),
-        ("dsm.bench.rows", "dsm"),
+        ("dsm.cli.bench.harness.rows", "dsm"),
         ("dsm.__main__", "dsm.cli"),
         ("dsm.testing.cluster", "dsm.manager"),
     ],

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsm.vector_time import ObjectTimes, PeerTimes
+from dsm.protocol.vector_time import ObjectTimes, PeerTimes
 
 TIMES = st.lists(st.integers(0, 9), max_size=4).map(tuple)
 

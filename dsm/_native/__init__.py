@@ -19,7 +19,7 @@ import struct
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import dsm._native._shim as _shim
-from dsm.limits import SLOTS_PER_WORKER
+from dsm.base.limits import SLOTS_PER_WORKER
 
 if TYPE_CHECKING:
     from collections.abc import Callable

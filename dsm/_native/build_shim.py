@@ -1,4 +1,4 @@
-"""Build the shim: the cffi extension `dsm._native._shim`, from the C files in this directory.
+"""Build the shim: the cffi extension `dsm._native._shim`, from the C files below this directory.
 
 setuptools uses `ffibuilder`.  Run this file as a program to build the extension in place, for a source tree
 that is not installed.
@@ -20,7 +20,14 @@ from cffi import FFI
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
 #: The headers that declare what Python uses.
-HEADERS = ("shim.h", "diff.h", "short.h", "plans.h", "exchange.h", "tls.h")
+HEADERS = (
+    "shim.h",
+    "release/diff.h",
+    "manager/fast_path/fast.h",
+    "prefetch/plans.h",
+    "release/exchange.h",
+    "manager/tls.h",
+)
 
 
 def declarations() -> str:
@@ -52,13 +59,13 @@ def builder(base: Path) -> FFI:
     ffi.cdef(declarations())
     here = base / HERE.relative_to(ROOT)
     # Sorted, for reproducible builds; an interrupted build may have left _shim.c.
-    names = sorted(path.name for path in HERE.glob("*.c") if path.name != "_shim.c")
+    names = sorted(path.relative_to(HERE) for path in HERE.rglob("*.c") if path.name != "_shim.c")
     optimization = ["-O2", *link_time_flags()]
     ffi.set_source(
         "dsm._native._shim",
         "\n".join(f'#include "{name}"' for name in HEADERS),
         sources=[(here / name).as_posix() for name in names],
-        depends=[(here / path.name).as_posix() for path in sorted(HERE.glob("*.h"))],
+        depends=[(here / path.relative_to(HERE)).as_posix() for path in sorted(HERE.rglob("*.h"))],
         include_dirs=[here.as_posix()],
         define_macros=[("_GNU_SOURCE", None)],
         extra_compile_args=[

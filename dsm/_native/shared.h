@@ -16,7 +16,7 @@
  *
  *   worker     struct dsm_worker, its state; struct dsm_region for each region (both in worker.h)
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
- *              program's signal handlers (chain.c); spare buffers for system calls (bounce.c)
+ *              program's signal handlers (signal_chain.c); spare buffers for system calls (bounce.c)
  *   manager    its maps of the files: struct dsm_board (manager.c) and struct dsm_tables (tables.c); twins (twin.c)
  *
  * To ask for something, a thread posts a question in a slot of its worker's board and increments the doorbell.  The
@@ -42,10 +42,10 @@
 #ifndef DSM_SHARED_H
 #define DSM_SHARED_H
 
-#include "calls.h"
-#include "forecast.h"
-#include "os.h"
+#include "prefetch/forecast.h"
 #include "shim.h"
+#include "sync/calls.h"
+#include "system/os.h"
 
 #include <stdatomic.h>
 #include <stdint.h>
@@ -107,7 +107,7 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
 #define DSM_OP_TOUCHED 3u     /* a page with DSM_MARK was used; the manager frees the slot without an answer */
-#define DSM_OP_GATHERED 4u    /* a meeting is full (meeting.h); the manager frees the slot without an answer */
+#define DSM_OP_GATHERED 4u    /* a meeting is full (local_barrier.h); the manager frees the slot without an answer */
 #define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
 #define DSM_OP_REMOTE_STORE 7u
@@ -167,7 +167,7 @@ struct dsm_page_run {
   uint64_t page, end;
 };
 
-/* ---- meetings: arrivals at lent barriers (meeting.h) ---- */
+/* ---- meetings: arrivals at lent barriers (local_barrier.h) ---- */
 
 #define DSM_MEETINGS 256 /* a barrier uses the meeting with its number modulo this */
 

@@ -248,7 +248,8 @@ void dsm_cache_counters(struct dsm_cache *cache, uint64_t *out);
 int dsm_cache_stack(struct dsm_cache *cache, uint32_t cls, uint64_t *out);
 int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out);
 
-/* ---- lent barriers (meeting.c, barrier.c); see also dsm/manager/meetings.py ------------------------- */
+/* ---- lent barriers (local_barrier.c, tree_barrier.c); see also dsm/manager/sync/local_barriers.py
+ * ------------------------- */
 
 struct dsm_meetings;
 struct dsm_barriers; /* the short path */
@@ -343,7 +344,7 @@ int dsm_worker_forked(void);
 /* Set the statuses of faults and calls that fail because the manager has died, the region or worker is closed, or no
  * memory map is left. */
 void dsm_worker_statuses(uint32_t lost, uint32_t closed, uint32_t limit);
-/* Choose whether system calls on regions fetch absent pages (filter.c).  Call this before mapping a region. */
+/* Choose whether system calls on regions fetch absent pages (seccomp.c).  Call this before mapping a region. */
 void dsm_syscalls_enable(int enabled);
 /* 1 if they do, 0 if that is disabled, or the negative errno with which the kernel refused the filter. */
 int dsm_syscalls_state(void);
@@ -456,7 +457,7 @@ void dsm_call_end(uint32_t call);
  * least 2**32.  Otherwise, return a call that the thread must finish, or 0 if it must begin that call itself. */
 uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c);
 
-/* ---- locks, semaphores and atomics (lock.c, syncpath.c) ---------------------------------------------- */
+/* ---- locks, semaphores and atomics (lock.c, fast_sync.c) ---------------------------------------------- */
 
 /* Wait up to `timeout_ns` (less than 1 s) at the lock's cell, sleep equally long if asked to back off, then wait
  * equally long for the manager.  Returns 0 if the thread holds the lock, a call that the thread must finish (as from
@@ -490,13 +491,13 @@ struct dsm_record {
   uint32_t number, home;
   enum dsm_record_kind kind;
   uint32_t is_open; /* a worker of this node has opened the object */
-  /* At the home of a lock (PlainLock in dsm/sync/lock.py): */
+  /* At the home of a lock (PlainLock in dsm/protocol/sync/lock.py): */
   uint32_t is_held;
   int32_t last_node;
   uint64_t streak, loan_streak, handovers;
   struct dsm_caller owner;
-  uint32_t convoy; /* only C counts this (syncpath.c) */
-  /* At the home of an atomic or a semaphore (PlainSemaphore in dsm/sync/semaphore.py): */
+  uint32_t convoy; /* only C counts this (fast_sync.c) */
+  /* At the home of an atomic or a semaphore (PlainSemaphore in dsm/protocol/sync/semaphore.py): */
   uint64_t value; /* the atomic's word, or the free units */
   uint64_t max_units;
   uint32_t is_bounded;

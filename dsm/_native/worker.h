@@ -2,42 +2,42 @@
  *
  * Each file calls only files above it in this list (tests/native/test_layers.py checks this):
  *
- *   os.c         the operating system
- *   huge.c       huge pages for frames
- *   registry.c   the regions of this process, by address and by number
- *   expiry.c     when the service thread must look for expired pages
- *   guards.c     making pages inaccessible without splitting memory maps
- *   pages.c      page locks, and changing the access to locked pages
- *   batches.c    changing the guards of many pages together
- *   forecast.c   predicting when the node will lose a page
- *   uses.c       reporting which of the prefetched pages are used
- *   hints.c      changing the access to pages in advance
- *   maps.c       staying below the kernel's limit of memory maps
- *   pending.c    making an exception pending in a Python thread
- *   threads.c    sending all other threads into the fault handler
- *   pkey.c       making poison inaccessible to other threads
- *   poison.c     pages that could not be served, and the errors that Python raises for them
- *   chain.c      the program's own handlers for SIGSEGV and SIGSYS
- *   unblock.c    unblocking these signals in existing threads
- *   commands.c   revoking access at the manager's command
- *   meeting.c    arrivals at lent barriers
- *   slots.c      questions to the manager
- *   marks.c      reporting the mark of a page after its next read
- *   interrupt.c  Ctrl-C during a fault
- *   lock.c       acquiring and releasing a lock
- *   samples.c    the source lines of faults, while a dashboard is watching
- *   subscripts.c wrappers that let fancy indices announce their pages
- *   handler.c    a page fault, from the signal to the mapped page
- *   bounce.c     system calls whose buffers are in a region
- *   filter.c     trapping these calls with seccomp
- *   libc.c       replacements for functions of libc
- *   redirect.c   making other libraries call the replacements
- *   region.c     mapping and closing regions
- *   announce.c   fetching many scattered pages together
- *   remote.c     accessing scattered rows without their pages
- *   priority.c   shorter time slices
- *   service.c    the thread that revokes access
- *   worker.c     start, stop and fork
+ *   system/os.c               the operating system
+ *   memory/huge.c             huge pages for frames
+ *   fault/registry.c          the regions of this process, by address and by number
+ *   fault/expiry.c            when the service thread must look for expired pages
+ *   fault/guards.c            making pages inaccessible without splitting memory maps
+ *   fault/pages.c             page locks, and changing the access to locked pages
+ *   fault/batches.c           changing the guards of many pages together
+ *   prefetch/forecast.c       predicting when the node will lose a page
+ *   prefetch/uses.c           reporting which of the prefetched pages are used
+ *   prefetch/hints.c          changing the access to pages in advance
+ *   fault/maps.c              staying below the kernel's limit of memory maps
+ *   fault/errors/pending.c    making an exception pending in a Python thread
+ *   fault/errors/threads.c    sending all other threads into the fault handler
+ *   fault/errors/pkey.c       making poison inaccessible to other threads
+ *   fault/errors/poison.c     pages that could not be served, and the errors that Python raises for them
+ *   interpose/signal_chain.c  the program's own handlers for SIGSEGV and SIGSYS
+ *   interpose/unblock.c       unblocking these signals in existing threads
+ *   fault/commands.c          revoking access at the manager's command
+ *   sync/local_barrier.c      arrivals at lent barriers
+ *   fault/slots.c             questions to the manager
+ *   prefetch/marks.c          reporting the mark of a page after its next read
+ *   fault/errors/interrupt.c  Ctrl-C during a fault
+ *   sync/lock.c               acquiring and releasing a lock
+ *   fault/samples.c           the source lines of faults, while a dashboard is watching
+ *   interpose/subscripts.c    wrappers that let fancy indices announce their pages
+ *   fault/handler.c           a page fault, from the signal to the mapped page
+ *   interpose/bounce.c        system calls whose buffers are in a region
+ *   interpose/seccomp.c       trapping these calls with seccomp
+ *   interpose/libc.c          replacements for functions of libc
+ *   interpose/redirect.c      making other libraries call the replacements
+ *   fault/region.c            mapping and closing regions
+ *   prefetch/announce.c       fetching many scattered pages together
+ *   fault/remote.c            accessing scattered rows without their pages
+ *   system/priority.c         shorter time slices
+ *   fault/service.c           the thread that revokes access
+ *   worker.c                  start, stop and fork
  *
  * Rules for all of them:
  *
@@ -53,9 +53,9 @@
 #include <pthread.h>
 #include <sys/uio.h>
 
-#include "os.h"
 #include "shared.h"
 #include "shim.h"
+#include "system/os.h"
 
 enum dsm_region_state {
   DSM_OPEN,
@@ -182,7 +182,7 @@ struct dsm_worker {
   uint8_t *reserve;                /* pages that occupy memory maps, to be freed when an error needs them */
   _Atomic int reserve_used;
 
-  /* filter.c */
+  /* seccomp.c */
   _Atomic int bounces;      /* system calls on regions are intercepted */
   _Atomic uint32_t filters; /* how many this process has installed */
   _Atomic int filter_error; /* the negative errno with which the kernel refused one; 0: none */
@@ -398,7 +398,7 @@ void dsm_poison_reset(void); /* in a forked child */
 
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now);
 
-/* ---- chain.c ---- */
+/* ---- signal_chain.c ---- */
 
 void dsm_chain_install(int signal, const struct sigaction *ours); /* once for each of the two signals */
 void dsm_chain_check(void);                                       /* install our handlers again if they were replaced */
@@ -470,7 +470,7 @@ SIGNAL_SAFE bool dsm_needs_bounce(const struct iovec *buffers, uint64_t count);
 /* Make one of the system calls that bounce.c lists.  Returns its result or a negative errno. */
 SIGNAL_SAFE int64_t dsm_bounce(long number, const uint64_t arguments[6]);
 
-/* ---- filter.c ---- */
+/* ---- seccomp.c ---- */
 
 /* The filter lets a call pass if the high half of its descriptor argument has this value.  The kernel ignores that
  * half.  Unlike the address of an instruction, the value is also valid for filters inherited from other workers. */

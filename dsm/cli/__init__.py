@@ -19,21 +19,27 @@ from typing import Any, NamedTuple
 
 #: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
-    "run": ("dsm.launch.run", "run a program with several workers, on this machine or over ssh"),
-    "node": ("dsm.launch.node", "run one node in the foreground; nodes on several hosts form a cluster"),
-    "serve": ("dsm.server.command", "run a lease server, which leases memory over TCP"),
+    "run": ("dsm.cli.launch.run", "run a program with several workers, on this machine or over ssh"),
+    "node": ("dsm.cli.launch.node", "run one node in the foreground; nodes on several hosts form a cluster"),
+    "serve": ("dsm.cli.serve", "run a lease server, which leases memory over TCP"),
     "lease": ("dsm.cli.leases:LEASE", "lease memory from a lease server and print its token"),
     "get": ("dsm.cli.leases:GET", "read from a lease"),
     "set": ("dsm.cli.leases:SET", "write into a lease"),
     "renew": ("dsm.cli.leases:RENEW", "change when a lease ends"),
     "release": ("dsm.cli.leases:RELEASE", "end a lease now"),
     "leases": ("dsm.cli.leases:LEASES", "list the leases of a lease server"),
-    "bench": ("dsm.bench", "measure how fast dsm is, compared with the best that this machine can do"),
-    "status": ("dsm.cli.status", "show the clusters on this machine and why a job is stuck"),
-    "dashboard": ("dsm.dashboard.command", "watch and administer a cluster in a web browser"),
-    "pages": ("dsm.cli.sql:PAGES_VERB", "show the pages of an array: their owners, copies and faults"),
-    "sql": ("dsm.cli.sql:SQL_VERB", "query pages, regions, nodes, workers, locks and barriers with SQL"),
-    "doctor": ("dsm.cli.doctor", "check this machine and its settings, and suggest fixes"),
+    "bench": ("dsm.cli.bench", "measure how fast dsm is, compared with the best that this machine can do"),
+    "status": ("dsm.cli.status.command", "show the clusters on this machine and why a job is stuck"),
+    "dashboard": ("dsm.cli.dashboard.command", "watch and administer a cluster in a web browser"),
+    "pages": (
+        "dsm.cli.sql.command:PAGES_VERB",
+        "show the pages of an array: their owners, copies and faults",
+    ),
+    "sql": (
+        "dsm.cli.sql.command:SQL_VERB",
+        "query pages, regions, nodes, workers, locks and barriers with SQL",
+    ),
+    "doctor": ("dsm.cli.doctor.command", "check this machine and its settings, and suggest fixes"),
     "report": ("dsm.cli.report", "print the details that a bug report needs, without secrets"),
     "version": ("dsm.cli.version", "print the versions of dsm, its libraries, Python and the kernel"),
 }

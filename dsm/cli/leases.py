@@ -25,6 +25,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 
+from dsm.base.units import bytes_of, show_bytes, show_milliseconds
 from dsm.cli import Verb
 from dsm.client.blocking import LeaseCalls, RemoteLease
 from dsm.client.connection import ServerConnection
@@ -37,8 +38,7 @@ from dsm.errors import (
     UnknownLeaseError,
     UsageError,
 )
-from dsm.units import bytes_of, show_bytes, show_milliseconds
-from dsm.wire.secret import load_secret
+from dsm.protocol.wire.secret import load_secret
 
 #: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.
 _CHUNK_BYTES = 16 * 1024 * 1024

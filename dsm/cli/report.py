@@ -18,18 +18,18 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from dsm import config
-from dsm.capacity import find_capacity
-from dsm.cli.diagnosis import diagnose
-from dsm.cli.doctor import examine
-from dsm.cli.machine import read, userfaultfd
-from dsm.cli.status import describe_silent
+from dsm.base import settings
+from dsm.base.units import show_bytes
+from dsm.cli.doctor.command import examine
+from dsm.cli.doctor.machine import read, userfaultfd
+from dsm.cli.status.command import describe_silent
+from dsm.cli.status.diagnosis import diagnose
 from dsm.cli.text import plural, seconds
 from dsm.cli.version import versions
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters
-from dsm.units import show_bytes
-from dsm.wire.secret import MAX_SECRET_BYTES
+from dsm.protocol.wire.secret import MAX_SECRET_BYTES
+from dsm.system.capacity import find_capacity
 
 #: Variables of other libraries that change how numerical programs run.
 _FOREIGN_VARIABLES = (
@@ -121,7 +121,7 @@ def _pager() -> Iterator[str]:
     yield "pager signals"
     yield f"userfaultfd {userfaultfd()}"
     try:
-        low, high = config.address_range(os.environ)
+        low, high = settings.address_range(os.environ)
         yield f"addresses {low:#x} to {high:#x}"
     except DSMError as error:
         yield f"addresses: {error}"

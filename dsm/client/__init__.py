@@ -2,18 +2,6 @@
 
 They do not depend on nodes, the shim or numpy.  Requests and replies are processed by shared code that does
 no I/O; the blocking and asyncio clients only transfer the bytes.
-
-==================  =================================================================================
-`connecting`        `connect`, `LeaseClient`: each call waits for its reply
-`blocking`          the lease calls of that client, and `RemoteLease`
-`asynchronous`      `connect_async`, `AsyncLeaseClient`, `AsyncRemoteLease`: the same for asyncio
-`pipeline`          `Pipeline`: many requests in one round trip
-`connection`        the blocking socket
-`lease`             building requests and decoding replies; the base class of lease handles
-`expiry`            scheduling expiry callbacks
-`protocol`          encoding requests, parsing replies, and handling broken connections
-`options`           address, secret and timeout, from arguments and the environment
-==================  =================================================================================
 """
 
 from __future__ import annotations

@@ -19,7 +19,6 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from dsm.callbacks import Callback, check_callback
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -34,19 +33,20 @@ from dsm.client.protocol import (
     failure_of,
     fixed,
 )
-from dsm.depotclient.asynchronous import AsyncDepotClient
-from dsm.depotclient.asyncpages import AsyncPageCalls
-from dsm.depotclient.session import DepotClient
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
-from dsm.log import logger
-from dsm.objects.asynccalls import AsyncObjectCalls
-from dsm.tls.settings import lease_identity
-from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake
-from dsm.wire.leaseservice import LeaseOp, unpack_figures
+from dsm.protocol.wire.address import show_address
+from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
+from dsm.protocol.wire.memory.lease_service import LeaseOp, unpack_figures
+from dsm.store.asynchronous import AsyncDepotClient
+from dsm.store.objects.async_calls import AsyncObjectCalls
+from dsm.store.pages.asynchronous import AsyncPageCalls
+from dsm.store.session import DepotClient
+from dsm.system.callbacks import Callback, check_callback
+from dsm.system.log import logger
+from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:
-    from dsm.tls.identity import TlsIdentity
+    from dsm.system.tls.identity import TlsIdentity
 
 __all__ = ["AsyncLeaseClient", "AsyncRemoteLease", "connect_async"]
 

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from dsm.callbacks import Callback, Callbacks, check_callback
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -22,8 +21,9 @@ from dsm.client.lease import ClientLease, ServerLeaseInfo
 from dsm.client.pipeline import Pipeline
 from dsm.client.protocol import Buffer, Reply, closed_error
 from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError
-from dsm.wire.address import show_address
-from dsm.wire.leaseservice import unpack_figures
+from dsm.protocol.wire.address import show_address
+from dsm.protocol.wire.memory.lease_service import unpack_figures
+from dsm.system.callbacks import Callback, Callbacks, check_callback
 
 #: How long `close` waits for the thread that reports the end of leases.
 _CLOSE_S = 1.0

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dsm.client.blocking import LeaseCalls
 from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
-from dsm.depotclient.pages import PageCalls
-from dsm.depotclient.session import DepotClient
-from dsm.objects.calls import ObjectCalls
+from dsm.store.objects.calls import ObjectCalls
+from dsm.store.pages.blocking import PageCalls
+from dsm.store.session import DepotClient
 
 
 def connect(

@@ -29,14 +29,14 @@ from dsm.client.protocol import (
     fixed,
 )
 from dsm.errors import DSMError, UsageError, WireError
-from dsm.sockets import authenticate, hang_up, limit_waits, shut_down, tune
-from dsm.tls.settings import lease_identity
-from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
-from dsm.wire.leaseservice import NO_TOKEN, REPLY_BYTES, LeaseOp
+from dsm.protocol.wire.address import show_address
+from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, bound_secret
+from dsm.protocol.wire.memory.lease_service import NO_TOKEN, REPLY_BYTES, LeaseOp
+from dsm.system.network.sockets import authenticate, hang_up, limit_waits, shut_down, tune
+from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:
-    from dsm.tls.identity import TlsIdentity
+    from dsm.system.tls.identity import TlsIdentity
 
 #: Requests and replies up to this size are sent or received with a single call.
 _AT_ONCE: Final = COPY_BYTES
@@ -275,7 +275,7 @@ class ServerConnection:
 
     def _secure(self, tls: TlsIdentity, sock: socket.socket) -> socket.socket:
         """Perform both handshakes; return a local socket that carries the plain bytes."""
-        from dsm.tls.bridge import bridge_in_thread
+        from dsm.system.tls.bridge import bridge_in_thread
 
         outer = self._sock = tls.wrap(sock)
         self._check_open()

@@ -11,11 +11,11 @@ import heapq
 import math
 from typing import Generic, NamedTuple, TypeVar
 
-from dsm.callbacks import Callback
 from dsm.client.lease import ClientLease
 from dsm.client.protocol import Reply, Request
 from dsm.errors import ClosedError, DSMError, UnknownLeaseError
-from dsm.wire.leaseservice import ROW, LeaseOp
+from dsm.protocol.wire.memory.lease_service import ROW, LeaseOp
+from dsm.system.callbacks import Callback
 
 #: How many seconds to pause all requests after the server has failed to answer one.
 _RETRY_S = 1.0

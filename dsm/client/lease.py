@@ -10,15 +10,15 @@ import math
 import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from dsm.base.limits import MAX_LEASE_ROWS
+from dsm.base.masks import check_unmasked
+from dsm.base.units import bytes_of, milliseconds_of
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import UsageError, WireError
-from dsm.limits import MAX_LEASE_ROWS
-from dsm.masks import check_unmasked
-from dsm.memory.leasehandle import LeaseHandle
-from dsm.memory.leasetoken import parse_token
-from dsm.units import bytes_of, milliseconds_of
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import KEYS, NO_TOKEN, ROW, LeaseOp
+from dsm.protocol.memory.lease_handle import LeaseHandle
+from dsm.protocol.memory.lease_token import parse_token
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import KEYS, NO_TOKEN, ROW, LeaseOp
 
 if TYPE_CHECKING:
     import uuid

@@ -2,7 +2,7 @@
 
 ===================================  ==============================================================
 ``DSM_SERVER``                       ``HOST:PORT`` of the lease server (default: 127.0.0.1:7412)
-``DSM_SECRET``, ``DSM_SECRET_FILE``  its secret, as for a cluster (`dsm.wire.secret`)
+``DSM_SECRET``, ``DSM_SECRET_FILE``  its secret, as for a cluster (`dsm.protocol.wire.secret`)
 ===================================  ==============================================================
 """
 
@@ -13,8 +13,8 @@ import os
 from typing import Literal
 
 from dsm.errors import UsageError
-from dsm.wire.address import DEFAULT_PORT, parse_address
-from dsm.wire.secret import checked_secret, load_secret
+from dsm.protocol.wire.address import DEFAULT_PORT, parse_address
+from dsm.protocol.wire.secret import checked_secret, load_secret
 
 Secret = str | bytes | Literal[False] | None
 

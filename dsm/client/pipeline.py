@@ -13,7 +13,7 @@ from dsm.client.connection import ServerConnection
 from dsm.client.lease import ClientLease
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import DSMError, UsageError
-from dsm.wire.leaseservice import REPLY_BYTES, REQUEST_BYTES, LeaseOp
+from dsm.protocol.wire.memory.lease_service import REPLY_BYTES, REQUEST_BYTES, LeaseOp
 
 T = TypeVar("T")
 

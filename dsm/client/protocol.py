@@ -11,8 +11,8 @@ from collections import deque
 from typing import Final
 
 from dsm.errors import ClosedError, DSMError, NodeLostError, UsageError, WaitTimeoutError, WireError
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import REPLY, REPLY_BYTES, REQUEST, LeaseOp
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import REPLY, REPLY_BYTES, REQUEST, LeaseOp
 
 #: Bytes to write.
 Buffer = bytes | bytearray | memoryview

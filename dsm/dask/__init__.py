@@ -1,8 +1,9 @@
 """Makes the client, scheduler and workers of a Dask cluster the workers of one dsm cluster."""
 
-from dsm import elastic
+from dsm.worker import elastic
 
-#: Everything that this package and `dsm.worker.libraries` replace or rely on, apart from Dask's public API.
+#: Everything that this package and `dsm.worker.compat.picklers` replace or rely on, apart from Dask's public
+#: API.
 _INTERNALS = (
     "distributed.client:Client._close",
     "distributed.client:Client._graph_to_futures",

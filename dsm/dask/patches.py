@@ -2,7 +2,7 @@
 
 Tasks synchronize memory, an invalid reference fails only its task, `dask.array.from_array` does not copy
 shared arrays, and shared pages do not count toward a worker's memory limit.
-`dsm.worker.libraries` has the changes that apply without the plugin too.
+`dsm.worker.compat.picklers` has the changes that apply without the plugin too.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ import psutil
 from dask.sizeof import sizeof
 from distributed.client import Client, FutureState
 
-from dsm import elastic
 from dsm.dask import deadrefs
 from dsm.errors import DSMError
-from dsm.worker.current import current_node
-from dsm.worker.imports import when_imported
-from dsm.worker.paging import region_of
+from dsm.worker import elastic
+from dsm.worker.arrays.paging import region_of
+from dsm.worker.compat.import_hooks import when_imported
+from dsm.worker.runtime.current import current_node
 
 
 @functools.cache

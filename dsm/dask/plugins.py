@@ -1,4 +1,4 @@
-"""Carries a `ClusterPass` from a Dask client to the scheduler and the workers (see `dsm.elastic`).
+"""Carries a `ClusterPass` from a Dask client to the scheduler and the workers (see `dsm.worker.elastic`).
 
 Dask logs the pickle of a plugin that it cannot load, so no plugin contains the pass.  The client hands it to
 the scheduler in a request, and each worker asks for it there.  The scheduler attaches too, because it
@@ -16,10 +16,10 @@ from distributed.core import clean_exception
 from distributed.protocol.pickle import dumps
 from distributed.protocol.serialize import ToPickle
 
-from dsm import elastic
 from dsm.dask import patches
-from dsm.elastic import ClusterPass
 from dsm.errors import DSMError, UsageError
+from dsm.worker import elastic
+from dsm.worker.elastic import ClusterPass
 
 _NAME = "dsm"
 

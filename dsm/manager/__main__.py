@@ -22,11 +22,15 @@ if __name__ == "__main__":
     gc.disable()  # until the manager is ready
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # importing numpy would start a spinning thread for each core
 
-from dsm import config, log, proc
+from dsm.base import settings
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
-from dsm.manager.resources import shortage
-from dsm.manager_process import (
+from dsm.manager.storage.resources import shortage
+from dsm.protocol.wire.companies import NO_LEADER
+from dsm.protocol.wire.secret import load_secret
+from dsm.system import log
+from dsm.system.processes import proc
+from dsm.system.processes.manager_process import (
     DRAINED_STATUS,
     HostPlan,
     Ready,
@@ -35,10 +39,8 @@ from dsm.manager_process import (
     ready_line,
     wait_for_join_address,
 )
-from dsm.parent import continue_on_parent_death
-from dsm.tls.settings import node_identity
-from dsm.wire.companies import NO_LEADER
-from dsm.wire.secret import load_secret
+from dsm.system.processes.parent_death import continue_on_parent_death
+from dsm.system.tls.settings import node_identity
 
 #: Seconds after which a private manager exits if no worker has attached.
 _PRIVATE_WAIT_S = 10.0
@@ -207,8 +209,8 @@ def main(argv: list[str]) -> int:
             return 1
     try:
         log.configure(os.environ)
-        config.direct_copy(os.environ)  # refuse invalid values before joining a cluster
-        config.huge_pages(os.environ)
+        settings.direct_copy(os.environ)  # refuse invalid values before joining a cluster
+        settings.huge_pages(os.environ)
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"

@@ -15,11 +15,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dsm import log, proc
 from dsm._native import OP_NO_REPLY, Board, node_board_bytes
 from dsm._native.paths import ShortPaths
-from dsm.capacity import find_capacity
-from dsm.config import (
+from dsm.base.limits import PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
+from dsm.base.settings import (
     failure_timeout,
     fast_path,
     hints,
@@ -28,61 +27,63 @@ from dsm.config import (
     mesh_nodes,
     page_timeout,
 )
+from dsm.base.types import RegionInfo, SyncObject
 from dsm.errors import Status
-from dsm.limits import PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
-from dsm.log import LimitedLog
-from dsm.loop import Loop
-from dsm.manager.acceptor import PeerAcceptor
-from dsm.manager.administration import AdminRequests
-from dsm.manager.allowance import Allowance, MemoryWatch
-from dsm.manager.companies import connect_replicator
-from dsm.manager.depot import DepotDriver, depot_key
-from dsm.manager.depotbridge import bridge_to_depot
-from dsm.manager.dialing import Dialer
-from dsm.manager.falsesharing import SharingHints
-from dsm.manager.files import FileRequests
-from dsm.manager.heaps import HeapRequests
-from dsm.manager.heartbeats import Heartbeats
-from dsm.manager.jobhost import JobHost
-from dsm.manager.joining import Joining
-from dsm.manager.leaserequests import LeaseRequests
-from dsm.manager.link import Inbox, Link
-from dsm.manager.meetings import OP_GATHERED, Meetings
-from dsm.manager.membership import Membership
-from dsm.manager.movabledepot import MovableDepot
-from dsm.manager.objectstreams import ObjectStream
-from dsm.manager.observation import ObservationRequests
-from dsm.manager.office import CoordinatorOffice
-from dsm.manager.ordering import Ordering
-from dsm.manager.pages import SLOT_BITS, PageDriver
-from dsm.manager.pagetable import PageTableRequests
-from dsm.manager.peering import Peering
-from dsm.manager.pins import RangeCalls
-from dsm.manager.rankscripts import RankScripts
-from dsm.manager.regions import RegionRequests
-from dsm.manager.release import ReleaseDriver
-from dsm.manager.releasebackups import connect_census
-from dsm.manager.remote import RemoteDriver
-from dsm.manager.residency import ResidencyDriver
-from dsm.manager.rpc import CoordinatorClient
-from dsm.manager.savepoints import connect_savepoints
-from dsm.manager.session import Sessions, WorkerSession
-from dsm.manager.statistics import StatisticsRequests
-from dsm.manager.status import StatusRequests
-from dsm.manager.steady import SteadyRounds
-from dsm.manager.switching import SwitchDriver
-from dsm.manager.sync import Sync
-from dsm.manager.tracing import trace
-from dsm.manager_process import HostPlan, cluster_address
-from dsm.types import RegionInfo, SyncObject
-from dsm.wire import control
-from dsm.wire import membership as meta
-from dsm.wire.calls import Op
-from dsm.wire.header import Family
-from dsm.wire.membership import MetaKind
+from dsm.manager.arrays.files import FileRequests
+from dsm.manager.arrays.leases import LeaseRequests
+from dsm.manager.arrays.pins import RangeCalls
+from dsm.manager.arrays.regions import RegionRequests
+from dsm.manager.arrays.remote_access import RemoteDriver
+from dsm.manager.coordinator.joining import Joining
+from dsm.manager.coordinator.role import CoordinatorOffice
+from dsm.manager.eviction.memory_limit import Allowance, MemoryWatch
+from dsm.manager.eviction.residency import ResidencyDriver
+from dsm.manager.heaps.requests import HeapRequests
+from dsm.manager.pages.driver import SLOT_BITS, PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.pages.release_backups import connect_census
+from dsm.manager.pages.sequential_backups import connect_savepoints
+from dsm.manager.pages.switching import SwitchDriver
+from dsm.manager.peers.acceptor import PeerAcceptor
+from dsm.manager.peers.companies import connect_replicator
+from dsm.manager.peers.dialing import Dialer
+from dsm.manager.peers.heartbeats import Heartbeats
+from dsm.manager.peers.link import Inbox, Link
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.peering import Peering
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.status.administration import AdminRequests
+from dsm.manager.status.observation import ObservationRequests
+from dsm.manager.status.page_table import PageTableRequests
+from dsm.manager.status.sharing_hints import SharingHints
+from dsm.manager.status.snapshot import StatusRequests
+from dsm.manager.status.statistics import StatisticsRequests
+from dsm.manager.status.tracing import trace
+from dsm.manager.store.driver import DepotDriver, depot_key
+from dsm.manager.store.object_streams import ObjectStream
+from dsm.manager.store.replicated import MovableDepot
+from dsm.manager.store.tls_bridge import bridge_to_depot
+from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.manager.sync.steady_releases import SteadyRounds
+from dsm.manager.workers.job_host import JobHost
+from dsm.manager.workers.rank_scripts import RankScripts
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.header import Family
+from dsm.protocol.wire.membership import MetaKind
+from dsm.system import log
+from dsm.system.capacity import find_capacity
+from dsm.system.log import LimitedLog
+from dsm.system.loop import Loop
+from dsm.system.processes import proc
+from dsm.system.processes.manager_process import HostPlan, cluster_address
 
 if TYPE_CHECKING:
-    from dsm.tls.identity import TlsIdentity
+    from dsm.system.tls.identity import TlsIdentity
 
 
 class Manager:

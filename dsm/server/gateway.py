@@ -13,10 +13,10 @@ import threading
 from collections.abc import Callable
 
 from dsm.errors import DSMError, Status
-from dsm.sockets import hang_up, shut_down
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import LeaseOp
-from dsm.worker.depot import DirectDepotSocket
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import LeaseOp
+from dsm.system.network.sockets import hang_up, shut_down
+from dsm.worker.store.connection import DirectDepotSocket
 
 _RELAY_BYTES = 256 * 1024
 

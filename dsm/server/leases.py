@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from dsm.base.limits import MAX_SERVER_LEASES, OS_PAGE_BYTES
+from dsm.base.units import show_bytes
 from dsm.errors import FullError, NotPermittedError, TooLargeError, UnknownLeaseError, UsageError
-from dsm.limits import MAX_SERVER_LEASES, OS_PAGE_BYTES
-from dsm.memory.leasetable import LeaseRecord, LeaseTable
-from dsm.memory.leasetoken import show_id
-from dsm.memory.pool import Pool
-from dsm.units import show_bytes
-from dsm.wire.leaseservice import ID_BYTES, TO_THE_END, LeaseEntry
+from dsm.protocol.memory.lease_table import LeaseRecord, LeaseTable
+from dsm.protocol.memory.lease_token import show_id
+from dsm.protocol.memory.pool import Pool
+from dsm.protocol.wire.memory.lease_service import ID_BYTES, TO_THE_END, LeaseEntry
 
 
 class Allocation:

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from dsm import proc
+from dsm.base.limits import LEASE_CLEAN_BYTES, MAX_PAGE_BYTES, OS_PAGE_BYTES
+from dsm.base.types import RegionOptions
 from dsm.errors import InternalError
-from dsm.libc import libc
-from dsm.limits import LEASE_CLEAN_BYTES, MAX_PAGE_BYTES, OS_PAGE_BYTES
 from dsm.server.leases import ServerLeases
-from dsm.types import RegionOptions
+from dsm.system.libc import libc
+from dsm.system.processes import proc
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node

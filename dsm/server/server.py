@@ -15,16 +15,16 @@ import weakref
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from dsm.base.limits import OS_PAGE_BYTES
+from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, DSMError, LimitError, UsageError
-from dsm.limits import OS_PAGE_BYTES
-from dsm.log import logger
+from dsm.protocol.wire.address import is_loopback, parse_address, show_address
+from dsm.protocol.wire.secret import checked_secret
 from dsm.server.memory import ServerMemory
 from dsm.server.service import Service
-from dsm.signalmask import block_signals
-from dsm.tls.settings import lease_identity
-from dsm.units import bytes_of
-from dsm.wire.address import is_loopback, parse_address, show_address
-from dsm.wire.secret import checked_secret
+from dsm.system.log import logger
+from dsm.system.processes.signal_mask import block_signals
+from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:
     from dsm.worker.node import Node

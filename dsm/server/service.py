@@ -12,24 +12,24 @@ import socket
 import time
 from typing import TYPE_CHECKING, Final
 
+from dsm.base.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
 from dsm.errors import AuthenticationError, NodeLostError
-from dsm.limits import MAX_HALF_OPEN, MAX_LEASE_CONNECTIONS, SPIN_NS
-from dsm.log import LimitedLog, logger
-from dsm.loop import Loop
-from dsm.server.agent import ObjectAgent
+from dsm.protocol.wire.address import show_address
+from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bound_secret
 from dsm.server.channel import ServerContext
-from dsm.server.clusterleases import ClusterLeases
+from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.connection import ClientConnection
 from dsm.server.gateway import DepotGateway
 from dsm.server.leases import Allocation, ServerLeases
-from dsm.server.loopcalls import LoopCalls
+from dsm.server.loop_calls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
-from dsm.sockets import tune
-from dsm.wire.address import show_address
-from dsm.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bound_secret
+from dsm.server.object_access import ObjectAgent
+from dsm.system.log import LimitedLog, logger
+from dsm.system.loop import Loop
+from dsm.system.network.sockets import tune
 
 if TYPE_CHECKING:
-    from dsm.tls.identity import TlsIdentity
+    from dsm.system.tls.identity import TlsIdentity
     from dsm.worker.node import Node
 
 #: Maximum time to spend on ending leases in one round.
@@ -75,7 +75,7 @@ class Service:
         self.context = ServerContext(self._loop, self.leases, memory)
         self._tls = None
         if tls:
-            from dsm.tls.listening import TlsAcceptor
+            from dsm.system.tls.listening import TlsAcceptor
 
             log = LimitedLog(logger.warning, self._loop.call_later)
             self._tls = TlsAcceptor(self._loop, tls, LeaseHandshake, log, self._accept)

@@ -6,8 +6,8 @@ import contextlib
 import uuid
 from pathlib import Path
 
-from dsm.capacity import memory_cgroups
 from dsm.errors import LimitError
+from dsm.system.capacity import memory_cgroups
 
 
 def create_cgroup(size: int) -> Path:

@@ -34,12 +34,12 @@ from types import TracebackType
 from typing import Any, Self
 
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, UsageError
-from dsm.interpreter import module_command, search_path
-from dsm.launch.etcd import PrivateEtcd, provide_etcd
-from dsm.manager_process import manager_command, manager_environment, wait_ready
+from dsm.system.etcd.server import PrivateEtcd, provide_etcd
+from dsm.system.processes.interpreter import module_command, search_path
+from dsm.system.processes.manager_process import manager_command, manager_environment, wait_ready
+from dsm.system.tls.settings import job_variables
 from dsm.testing.network import Network
 from dsm.testing.starting import Process, start
-from dsm.tls.settings import job_variables
 
 #: Timeout in seconds for starting a process, and the default timeout for calls.
 DEFAULT_TIMEOUT_S = 60.0

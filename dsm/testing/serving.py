@@ -11,7 +11,7 @@ import traceback
 from multiprocessing.connection import Connection
 
 import dsm
-from dsm.parent import kill_on_parent_death
+from dsm.system.processes.parent_death import kill_on_parent_death
 from dsm.testing.cluster import WorkerFailed
 
 

@@ -24,20 +24,20 @@ from types import TracebackType
 from typing import Self, TypeAlias
 
 from dsm.errors import NodeLostError
-from dsm.interpreter import module_command, search_path
-from dsm.launch.processes import become_subreaper
+from dsm.system.processes.children import become_subreaper
+from dsm.system.processes.interpreter import module_command, search_path
 
 #: The modules of managers and workers, including those that load on first use.
 _IMPORTED = (
     "dsm.manager.__main__",
     "dsm.testing.serving",
-    "dsm.worker.arrayinfo",
+    "dsm.worker.arrays.info",
     "dsm.worker.attach",
     "dsm.worker.features",
-    "dsm.worker.loading",
-    "dsm.worker.pagetable",
-    "dsm.worker.reference",
-    "dsm.worker.saving",
+    "dsm.worker.files.loading",
+    "dsm.worker.arrays.page_table",
+    "dsm.worker.arrays.reference",
+    "dsm.worker.files.saving",
     "dsm.worker.statistics",
 )
 #: Maximum size of a request, which consists mostly of environment variables.
@@ -128,7 +128,7 @@ class ForkServer:
     def start(
         self, command: Sequence[str], *, env: Mapping[str, str], pass_fds: Sequence[int], own_group: bool
     ) -> Forked:
-        """Start a command built by `dsm.interpreter.module_command`, with this process's standard output.
+        """Start a command built by `module_command`, with this process's standard output.
 
         Raises
         ------

@@ -1,7 +1,7 @@
 """`attach`: connect this process to a node.
 
-A process has one `Node`, which stays open until the process ends (`dsm.worker.ending`).  A forked child
-keeps the same `Node` object, but attaches as a separate worker.
+A process has one `Node`, which stays open until the process ends (`dsm.worker.compat.exit_status`).  A forked
+child keeps the same `Node` object, but attaches as a separate worker.
 """
 
 from __future__ import annotations
@@ -11,18 +11,20 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from dsm import config
+from dsm.base import settings as config
 from dsm.errors import DSMError, LimitError, UsageError
-from dsm.worker import current, deferred, discovery, ending, hooks, libraries, oslimits, relatives, subscripts
-from dsm.worker.current import current_node
-from dsm.worker.faulterrors import Raiser
+from dsm.worker.compat import exit_status, numpy_subscripts, picklers
+from dsm.worker.discovery import find_node, process_tree
 from dsm.worker.node import Node
-from dsm.worker.threads import RequestLock
+from dsm.worker.runtime import current, deferred, os_limits, system_calls
+from dsm.worker.runtime.current import current_node
+from dsm.worker.runtime.fault_errors import Raiser
+from dsm.worker.runtime.threads import RequestLock
 
 if TYPE_CHECKING:
-    from dsm.worker import reference
+    from dsm.worker.arrays import reference
 else:
-    reference = deferred.DeferredModule("dsm.worker.reference")
+    reference = deferred.DeferredModule("dsm.worker.arrays.reference")
 
 #: Guards the variables below and `current.node`; a forked child creates a new lock.
 _lock = RequestLock()
@@ -93,7 +95,7 @@ def attach() -> Node:
             if node is None:
                 _reserve_standard_streams()
                 _prepare()
-                node = Node(discovery.join(_current_raiser()))
+                node = Node(find_node.join(_current_raiser()))
                 try:
                     _start_checkpoints(node)
                 except BaseException:
@@ -102,9 +104,9 @@ def attach() -> Node:
                 current.node = node
             return node
         except (OSError, RuntimeError, MemoryError) as error:
-            if isinstance(error, DSMError) or not oslimits.is_limit_error(error):
+            if isinstance(error, DSMError) or not os_limits.is_limit_error(error):
                 raise
-            raise LimitError(f"cannot attach: {error!r}: {oslimits.explain(error)}") from None
+            raise LimitError(f"cannot attach: {error!r}: {os_limits.explain(error)}") from None
         finally:
             _attaching = False
 
@@ -113,7 +115,7 @@ def _start_checkpoints(node: Node) -> None:
     """If this process is a rank of a job with checkpoints, take part in them."""
     global _on_step
     settings = config.checkpoints(os.environ)
-    if settings and not relatives.is_multiprocessing_child() and not node._attachment.place.guest:
+    if settings and not process_tree.is_multiprocessing_child() and not node._attachment.place.guest:
         from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
         from dsm.worker.checkpoints.team import Team
 
@@ -144,13 +146,13 @@ def _prepare() -> None:
     if _prepared:
         return
     announces = config.announce(os.environ)
-    hooks.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
+    system_calls.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
     if announces:
-        subscripts.wrap()
+        numpy_subscripts.wrap()
     deferred.install()
-    libraries.install(_reduce)
-    ending.install()
+    picklers.install(_reduce)
+    exit_status.install()
     os.register_at_fork(after_in_child=_after_fork)
 
 

@@ -5,20 +5,20 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 
-from dsm.depotclient.pages import PageCalls
-from dsm.depotclient.session import DepotClient
-from dsm.limits import DEPOT_TIMEOUT_S
-from dsm.objects.calls import ObjectCalls
-from dsm.worker import numpymemory
-from dsm.worker.attachment import Attachment
-from dsm.worker.depot import dial_depot
-from dsm.worker.heap import HeapTable
-from dsm.worker.heapmemory import HeapContext
-from dsm.worker.heldleases import HeldLeases
-from dsm.worker.leaseservers import LocalLeaseServers
-from dsm.worker.objectheaps import ObjectHeaps
-from dsm.worker.paging import PinTable
-from dsm.worker.regions import RegionTable
+from dsm.base.limits import DEPOT_TIMEOUT_S
+from dsm.store.objects.calls import ObjectCalls
+from dsm.store.pages.blocking import PageCalls
+from dsm.store.session import DepotClient
+from dsm.worker.arrays.paging import PinTable
+from dsm.worker.arrays.regions import RegionTable
+from dsm.worker.heaps import numpy_memory
+from dsm.worker.heaps.heap import HeapTable
+from dsm.worker.heaps.memory import HeapContext
+from dsm.worker.leases.held import HeldLeases
+from dsm.worker.leases.servers import LocalLeaseServers
+from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.store.connection import dial_depot
+from dsm.worker.store.object_heaps import ObjectHeaps
 
 
 class DepotCalls(PageCalls, ObjectCalls):
@@ -43,7 +43,7 @@ class NodeFeatures:
     def stop(self) -> None:
         """Stop the background work, because the program is ending or the node is about to close."""
         self.leases.drop_callbacks()
-        numpymemory.stop()
+        numpy_memory.stop()
 
     def close_depot(self) -> None:
         """End the session with the depot, which then reuses the memory of this process's objects."""

@@ -17,20 +17,22 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 import numpy as np
 import numpy.typing as npt
 
-from dsm import arguments, dtypes, masks
+from dsm.base import arguments, dtypes, masks
+from dsm.base.heap_properties import heap_options
+from dsm.base.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
 from dsm.errors import UsageError
-from dsm.properties import heap_options
-from dsm.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
-from dsm.wire import control
-from dsm.worker import current, layouts, numpyhook, paging
-from dsm.worker.attachment import HOW_TO_START, Attachment
-from dsm.worker.deferred import DeferredMethod, DeferredModule
-from dsm.worker.regions import Region, RegionTable
+from dsm.protocol.wire import control
+from dsm.worker.arrays import layouts, paging
+from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.compat import numpy_allocator
+from dsm.worker.runtime import current
+from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
+from dsm.worker.runtime.deferred import DeferredMethod, DeferredModule
+from dsm.worker.runtime.threads import finishes_elsewhere
 from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
 from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
-from dsm.worker.threads import finishes_elsewhere
 
 #: The methods that `Node` inherits from `features.DepotCalls`.
 _DEPOT_METHODS = (
@@ -42,31 +44,27 @@ _DEPOT_METHODS = (
 )  # fmt: skip
 
 if TYPE_CHECKING:
-    from dsm.depotclient.session import DepotClient
-    from dsm.worker import (
-        arrayinfo,
-        features,
-        loading,
-        npy,
-        numpymemory,
-        pagetable,
-        saving,
-    )
-    from dsm.worker import heap as heap_module
-    from dsm.worker import lease as lease_module
+    from dsm.store.session import DepotClient
+    from dsm.worker import features
     from dsm.worker import statistics as statistics_module
+    from dsm.worker.arrays import info as arrayinfo
+    from dsm.worker.arrays import page_table as pagetable
     from dsm.worker.features import DepotCalls
-    from dsm.worker.objectheaps import ObjectHeaps
+    from dsm.worker.files import loading, npy, saving
+    from dsm.worker.heaps import heap as heap_module
+    from dsm.worker.heaps import numpy_memory as numpymemory
+    from dsm.worker.leases import lease as lease_module
+    from dsm.worker.store.object_heaps import ObjectHeaps
 else:
-    arrayinfo = DeferredModule("dsm.worker.arrayinfo")
+    arrayinfo = DeferredModule("dsm.worker.arrays.info")
     features = DeferredModule("dsm.worker.features")
-    heap_module = DeferredModule("dsm.worker.heap")
-    lease_module = DeferredModule("dsm.worker.lease")
-    loading = DeferredModule("dsm.worker.loading")
-    npy = DeferredModule("dsm.worker.npy")
-    numpymemory = DeferredModule("dsm.worker.numpymemory")
-    pagetable = DeferredModule("dsm.worker.pagetable")
-    saving = DeferredModule("dsm.worker.saving")
+    heap_module = DeferredModule("dsm.worker.heaps.heap")
+    lease_module = DeferredModule("dsm.worker.leases.lease")
+    loading = DeferredModule("dsm.worker.files.loading")
+    npy = DeferredModule("dsm.worker.files.npy")
+    numpymemory = DeferredModule("dsm.worker.heaps.numpy_memory")
+    pagetable = DeferredModule("dsm.worker.arrays.page_table")
+    saving = DeferredModule("dsm.worker.files.saving")
     statistics_module = DeferredModule("dsm.worker.statistics")
     DepotCalls = type(
         "DepotCalls", (), {name: DeferredMethod(features, "DepotCalls") for name in _DEPOT_METHODS}
@@ -333,7 +331,7 @@ class Node(DepotCalls):
         UsageError, LimitError, AddressRangeError
             For the same reasons as in `array`.  An array with masked values also raises `UsageError`.
         """
-        with numpyhook.private():
+        with numpy_allocator.private():
             source = masks.unmasked_array(array, "share the array")
         options = layouts.array_options(
             name, source.shape, source.dtype, consistency=consistency, page_size=page_size, home=home, fill=0,
@@ -592,7 +590,7 @@ class Node(DepotCalls):
             return np.empty(0, np.int16)
         _, first, count = pages
         own = self._gather_rows(pages, self.nodes, only_homes=True)
-        with numpyhook.private():
+        with numpy_allocator.private():
             homes = np.full(count, -1, np.int16)
         homes[own["page"] - first] = own["node"]
         return homes
@@ -696,7 +694,7 @@ class Node(DepotCalls):
         self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
     ) -> np.ndarray[Any, Any]:
         paging.check_table(pages, 1 if only_homes else len(asked), pagetable.COLUMNS.itemsize)
-        with numpyhook.private():
+        with numpy_allocator.private():
             table, silent = pagetable.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)

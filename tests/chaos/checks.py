@@ -27,7 +27,7 @@ from chaos import cells
 from chaos.cells import Value
 from chaos.journal import NODE_LOST_STATUS, Record, StepKind, StepOutcome
 from chaos.plan import PAGE_TIMEOUT_S, JobPlan
-from dsm.limits import PEER_SILENCE_S
+from dsm.base.limits import PEER_SILENCE_S
 
 #: Seconds that every step may take on a busy machine, in addition to its waits.
 MARGIN_S = 2.0

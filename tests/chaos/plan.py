@@ -9,7 +9,7 @@ import random
 from dataclasses import dataclass, field
 from enum import Enum
 
-from dsm.limits import PEER_SILENCE_S
+from dsm.base.limits import PEER_SILENCE_S
 
 #: DSM_PAGE_TIMEOUT of every chaos job, in seconds.
 PAGE_TIMEOUT_S = 1.0

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from chaos.plan import PAGE_TIMEOUT_S, JobPlan
 from chaos.worker import Options
-from dsm import proc
-from dsm.launch.processes import signal_name
-from dsm.manager_process import manager_environment, wait_ready
+from dsm.system.processes import proc
+from dsm.system.processes.children import signal_name
+from dsm.system.processes.manager_process import manager_environment, wait_ready
 from dsm.testing.network import Network
 
 #: Environment variable that marks all processes of a job, also those that its processes start.

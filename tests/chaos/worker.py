@@ -29,7 +29,7 @@ import dsm
 from chaos import cells
 from chaos.cells import Value
 from chaos.journal import NODE_LOST_STATUS, Journal, StepKind, StepOutcome, outcome_of
-from dsm.parent import kill_on_parent_death
+from dsm.system.processes.parent_death import kill_on_parent_death
 
 #: Seconds of the timed waits for a lock.
 LOCK_TIMEOUT_S = 0.5

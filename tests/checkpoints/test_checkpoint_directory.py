@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from dsm import config
-from dsm.checkpointfiles.directory import CheckpointDirectory, data_path
-from dsm.checkpointfiles.manifest import Manifest, read_manifest
+from dsm.base import settings
 from dsm.errors import UsageError
+from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
+from dsm.system.files.checkpoint_manifest import Manifest, read_manifest
 
 
 @pytest.fixture
@@ -100,9 +100,9 @@ def test_a_bad_manifest_is_refused(directory, old, new, message):
 @pytest.mark.parametrize("name", ["DSM_RESUME", "DSM_CHECKPOINT_EVERY"])
 def test_settings_must_be_valid_and_need_a_directory(name):
     with pytest.raises(UsageError, match="needs a directory"):
-        config.checkpoints({name: "1"})
+        settings.checkpoints({name: "1"})
     with pytest.raises(UsageError, match=f"{name} is 'soon'"):
-        config.checkpoints({name: "soon", "DSM_CHECKPOINT": "saved"})
+        settings.checkpoints({name: "soon", "DSM_CHECKPOINT": "saved"})
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])

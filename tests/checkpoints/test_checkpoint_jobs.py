@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsm.checkpointfiles.directory import CheckpointDirectory
-from dsm.checkpointfiles.manifest import read_manifest
+from dsm.system.files.checkpoint_directory import CheckpointDirectory
+from dsm.system.files.checkpoint_manifest import read_manifest
 from helpers.commands import CommandProcess
 
 TESTS = Path(__file__).parents[1]

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dsm.cli.diagnosis import diagnose
-from dsm.cli.status import render
+from dsm.cli.status.command import render
+from dsm.cli.status.diagnosis import diagnose
 from dsm.cli.text import join_words, seconds
-from dsm.wire.status import (
+from dsm.protocol.wire.monitoring.status import (
     ClusterStatus,
     Fencing,
     NodeStatus,

@@ -13,11 +13,13 @@ import sys
 
 import pytest
 
-from dsm import limits, proc
-from dsm.capacity import Capacity
-from dsm.cli import doctor, machine
-from dsm.cli.doctor import command_in
-from dsm.cli.machine import BAD, NOTE, OK
+from dsm.base import limits
+from dsm.cli.doctor import command as doctor
+from dsm.cli.doctor import machine
+from dsm.cli.doctor.command import command_in
+from dsm.cli.doctor.machine import BAD, NOTE, OK
+from dsm.system.capacity import Capacity
+from dsm.system.processes import proc
 
 
 def _dsm(*words, **environment):

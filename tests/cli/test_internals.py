@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dsm.cli import internals
+from dsm.cli.doctor import internals
 
 
 def notes():
@@ -20,12 +20,12 @@ def test_a_supported_python_passes_all_checks():
 @pytest.mark.parametrize(
     ("name", "target", "value"),
     [
-        ("frames", "dsm.worker.sourcelines._LAYOUTS", {}),
+        ("frames", "dsm.worker.compat.source_lines._LAYOUTS", {}),
         ("multiprocessing", "multiprocessing.process.BaseProcess._bootstrap", lambda self: 0),
         ("thread pools", "concurrent.futures.thread.__name__", "renamed"),
         ("futures", "multiprocessing.pool.ApplyResult", object),
-        ("array subscripts", "dsm.worker.subscripts._LOAD", 3),
-        ("array allocation", "dsm.worker.numpyhook._SLOT_NUMBERS", {5: 52}),
+        ("array subscripts", "dsm.worker.compat.numpy_subscripts._LOAD", 3),
+        ("array allocation", "dsm.worker.compat.numpy_allocator._SLOT_NUMBERS", {5: 52}),
     ],
 )
 def test_a_changed_internal_is_reported_with_its_fallback(monkeypatch, name, target, value):
@@ -36,7 +36,7 @@ def test_a_changed_internal_is_reported_with_its_fallback(monkeypatch, name, tar
 
 UNKNOWN_CHILD = """
 import dsm, multiprocessing
-from dsm.worker import ending
+from dsm.worker.compat import exit_status as ending
 ending.knows_multiprocessing = lambda: False
 lock = dsm.attach().lock("lock")
 child = multiprocessing.get_context("fork").Process(target=lock.acquire)

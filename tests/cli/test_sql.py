@@ -14,12 +14,13 @@ import time
 
 import pytest
 
-from dsm.cli import main, schema
-from dsm.cli.database import Database, QueryError
+from dsm.cli import main
+from dsm.cli.sql import schema
+from dsm.cli.sql.database import Database, QueryError
 from dsm.cli.text import rows_as_json, rows_as_text
 from dsm.manager.metadata.options import SYNC_KINDS
+from dsm.protocol.wire.monitoring import status
 from dsm.testing import Cluster, ForkServer
-from dsm.wire import status
 from helpers.waiting import wait_until
 
 ENDLESS = "with recursive n(i) as (select 1 union all select i + 1 from n) select count(*) from n"

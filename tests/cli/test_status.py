@@ -11,13 +11,13 @@ import sys
 import pytest
 
 from dsm import inspection
-from dsm.cli import status
-from dsm.cli.diagnosis import diagnose
-from dsm.manager.rpc import TIMEOUT_S
-from dsm.proc import process_state
+from dsm.base.types import RegionOptions
+from dsm.cli.status import command as status
+from dsm.cli.status.diagnosis import diagnose
+from dsm.manager.peers.rpc import TIMEOUT_S
+from dsm.system.processes.proc import process_state
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
-from dsm.types import RegionOptions
 from helpers.commands import CommandProcess
 from helpers.processes import started_managers, waits_in_futex
 from helpers.waiting import wait_until, wait_value

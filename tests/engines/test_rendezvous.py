@@ -186,8 +186,8 @@ def test_the_error_names_the_host_and_the_unreachable_address(run, hosts):
 @every_engine
 def test_a_stale_file_is_replaced(run):
     program = """
-        from dsm.invitation import Invitation
-        from dsm.worker import invitationfile, launchers, relatives
+        from dsm.system.join_token import Invitation
+        from dsm.worker.discovery import token_file as invitationfile, launchers, process_tree as relatives
         job = launchers.find_job(relatives.own_lineage())
         path = invitationfile.path_for(launchers.cluster_wide_name(job))
         if rank == 1:
@@ -339,8 +339,8 @@ def test_no_copy_remains_on_a_host_that_never_attaches(run):
 @pytest.mark.parametrize("engine", [slurm])
 def test_a_rank_stops_waiting_for_a_node_that_never_answers(run):
     program = """
-    from dsm.manager_process import listen_at
-    from dsm.worker import launchers, relatives
+    from dsm.system.processes.manager_process import listen_at
+    from dsm.worker.discovery import launchers, process_tree as relatives
     job = launchers.find_job(relatives.own_lineage())
     stalled = listen_at(relatives.address_of(job.daemon, job.identity))"""
     lines = run(program + REFUSED, "env", "DSM_JOIN_TIMEOUT=1")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import dsm
-from dsm import proc
+from dsm.system.processes import proc
 from dsm.testing.network import ip
 from helpers import engine_programs
 from helpers.commands import CommandProcess

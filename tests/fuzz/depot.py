@@ -17,9 +17,16 @@ from unittest import mock
 from msgspec import inspect
 
 from dsm.errors import Status
-from dsm.manager import depot as driving
-from dsm.wire import pages
-from dsm.wire.depot import BeginSession, DepotReader, EndSession, JoinSession, Withdraw, frame
+from dsm.manager.store import driver as driving
+from dsm.protocol.wire.store import pages
+from dsm.protocol.wire.store.framing import (
+    BeginSession,
+    DepotReader,
+    EndSession,
+    JoinSession,
+    Withdraw,
+    frame,
+)
 from simulator.pages.depot import check_empty
 
 _CONNECTIONS = 4

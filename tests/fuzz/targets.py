@@ -15,18 +15,19 @@ from random import Random
 
 import msgspec
 
-from dsm.coherence.messages import Kind
+from dsm.base.limits import MAX_METADATA_BYTES
+from dsm.base.types import ArrayLayout, RegionInfo, RegionOptions, SyncObject
 from dsm.errors import AuthenticationError, LimitError, Status, WireError
-from dsm.limits import MAX_METADATA_BYTES
-from dsm.manager import validation
-from dsm.server.loopcalls import now_ms
+from dsm.manager.peers import validation
+from dsm.protocol.coherence.messages import Kind
+from dsm.protocol.wire import control
+from dsm.protocol.wire import header as headers
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.handshake import NO_CLUSTER, NO_NODE, LeaseHandshake, NodeHandshake
+from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
+from dsm.protocol.wire.memory import lease_service
+from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
-from dsm.types import ArrayLayout, RegionInfo, RegionOptions, SyncObject
-from dsm.wire import control, leaseservice
-from dsm.wire import header as headers
-from dsm.wire import membership as meta
-from dsm.wire.handshake import NO_CLUSTER, NO_NODE, LeaseHandshake, NodeHandshake
-from dsm.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
 from fuzz.depot import depot_frames, depot_requests, valid_frames
 from helpers.links import LinkRig
 
@@ -222,13 +223,13 @@ def _drain(sock: socket.socket) -> bytes:
 
 def _check_replies(heard: bytes) -> None:
     while heard:
-        _, status, zero, _, payload, a, b = leaseservice.REPLY.unpack_from(heard)
-        body = heard[leaseservice.REPLY_BYTES : leaseservice.REPLY_BYTES + payload]
+        _, status, zero, _, payload, a, b = lease_service.REPLY.unpack_from(heard)
+        body = heard[lease_service.REPLY_BYTES : lease_service.REPLY_BYTES + payload]
         assert len(body) == payload and not zero
         if status:
             assert (a, b) == (0, 0) and body.decode()
             assert Status(status) != Status.INTERNAL
-        heard = heard[leaseservice.REPLY_BYTES + payload :]
+        heard = heard[lease_service.REPLY_BYTES + payload :]
 
 
 TARGETS: list[Callable[[bytes], None]] = [
@@ -297,12 +298,12 @@ def seeds() -> Iterator[bytes]:
     stream = b""
     for op, token, offset, count, payload in (
         (1, bytes(32), 60_000, 100, b""), (2, writer, 5, 10, b""), (3, writer, 990, 10, bytes(10)),
-        (2, reader, 0, leaseservice.TO_THE_END, b""), (3, reader, 0, 3, b"abc"), (4, writer, 10**6, 0, b""),
+        (2, reader, 0, lease_service.TO_THE_END, b""), (3, reader, 0, 3, b"abc"), (4, writer, 10**6, 0, b""),
         (6, reader, 0, 0, b""), (7, bytes(32), 0, 10, b""), (8, bytes(32), 0, 0, b""),
         (9, bytes(32), 0, 0, b""), (5, writer, 0, 0, b""),
     ):  # fmt: skip
         packed = (
-            leaseservice.request(op, 7, payload=len(payload), offset=offset, count=count, token=token)
+            lease_service.request(op, 7, payload=len(payload), offset=offset, count=count, token=token)
             + payload
         )
         stream += packed

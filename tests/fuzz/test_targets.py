@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from dsm.errors import AuthenticationError, LimitError, WireError
-from dsm.wire.handshake import NodeHandshake
+from dsm.protocol.wire.handshake import NodeHandshake
 from fuzz import targets
 from helpers.matrix import repeats
 
@@ -131,7 +131,7 @@ import contextlib, resource, sys
 sys.path[:0] = [{tests!r}]
 import msgspec
 from fuzz import targets
-from dsm.wire import control, membership as meta
+from dsm.protocol.wire import control, membership as meta
 used = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (used + (32 << 20),) * 2)
 huge = [bytes([kind]) + b"\\xff" * 4 for kind in (0xDD, 0xDF, 0xC6, 0xDB)]

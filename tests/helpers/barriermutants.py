@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dsm.manager.barriers import LentBarriers
-from dsm.manager.ordering import Ordering
-from dsm.manager.sync import Sync
-from dsm.sync.barrier import BarrierState
-from dsm.wire.calls import arrival_of, arrival_word
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.manager.sync.tree_barriers import LentBarriers
+from dsm.protocol.sync.barrier import BarrierState
+from dsm.protocol.wire.calls import arrival_of, arrival_word
 from simulator.mutants import Mutants
 
 mutant = Mutants()

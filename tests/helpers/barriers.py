@@ -21,16 +21,16 @@ from unittest import mock
 import numpy as np
 
 from dsm._native import SLOTS, lib, node_board_bytes
-from dsm.coherence.release.intervals import Interval, Log
+from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
-from dsm.manager.meetings import OP_GATHERED, Meetings
-from dsm.manager.ordering import Ordering
-from dsm.manager.pages import SLOT_BITS
-from dsm.manager.sync import Sync
-from dsm.types import SyncObject
-from dsm.vector_time import at, join
-from dsm.wire.calls import Op
-from dsm.wire.header import unpack
+from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.protocol.coherence.release.intervals import Interval, Log
+from dsm.protocol.vector_time import at, join
+from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.header import unpack
 from simulator.world import Violation
 
 BARRIER, WORKERS, THREADS = 1, 3, 2
@@ -323,9 +323,9 @@ def run_barriers(seed):
     cluster = BarrierCluster(seed)
     clock = SimpleNamespace(monotonic_ns=lambda: cluster.now)
     with (
-        mock.patch("dsm.sync.plan.BARRIER_FANOUT", 2),
-        mock.patch("dsm.manager.sync.time", clock),
-        mock.patch("dsm.manager.barriers.time", clock),
+        mock.patch("dsm.protocol.sync.barrier_tree.BARRIER_FANOUT", 2),
+        mock.patch("dsm.manager.sync.router.time", clock),
+        mock.patch("dsm.manager.sync.tree_barriers.time", clock),
     ):
         try:
             cluster.run()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from dsm._native.caches import BlockCache, file_bytes
-from dsm.memory.sizeclasses import BATCHES, BY_STEP, CAPACITIES
+from dsm.protocol.memory.size_classes import BATCHES, BY_STEP, CAPACITIES
 
 FILE_BYTES = file_bytes(CAPACITIES, BATCHES)
 

@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from typing import NamedTuple
 
-from dsm.memory.budget import Budget, Demand, EvictionCost
+from dsm.protocol.memory.eviction_policy import Budget, Demand, EvictionCost
 
 MIB = 1 << 20
 

@@ -12,8 +12,8 @@ from pathlib import Path
 from dsm import _native
 
 NATIVE = Path(_native.__file__).parent
-FILES = sorted(path for path in NATIVE.glob("*.c") if path.name != "_shim.c")
-HEADERS = sorted(NATIVE.glob("*.h"))
+FILES = sorted(path for path in NATIVE.rglob("*.c") if path.name != "_shim.c")
+HEADERS = sorted(NATIVE.rglob("*.h"))
 
 _DEFINITION = re.compile(r"^(\w[^;{}()]*?)\b(\w+)\(([^;{}]*)\) \{(.*?)(?:^\}| \}$)", re.MULTILINE | re.DOTALL)
 _CALL = re.compile(r"(?<![.>\w])(\w+)\(")

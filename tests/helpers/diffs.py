@@ -61,8 +61,8 @@ class Plain:
             "-shared",
             "-fPIC",
         ]
-        sources = [str(NATIVE / name) for name in ("diff.c", "os.c")]
-        subprocess.run(["gcc", *flags, "-shared", "-fPIC", *sources, "-o", str(library)], check=True)
+        sources = [str(NATIVE / name) for name in ("release/diff.c", "system/os.c")]
+        subprocess.run(["gcc", *flags, f"-I{NATIVE}", *sources, "-o", str(library)], check=True)
         self.library = ctypes.CDLL(str(library))
         self.library.dsm_diff.restype = ctypes.c_int64
 

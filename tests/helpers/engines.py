@@ -2,11 +2,11 @@
 
 from collections import deque
 
-from dsm.coherence.engine import Engine
-from dsm.coherence.messages import Evicted, Kind, Lower, LowerRuns, Send, SendPages, Wake
-from dsm.coherence.states import State
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Evicted, Kind, Lower, LowerRuns, Send, SendPages, Wake
+from dsm.protocol.coherence.page_table.states import State
 
 
 class ConnectedEngines:

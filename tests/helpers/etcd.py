@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from dsm.etcd import EtcdClient
+from dsm.system.etcd.client import EtcdClient
 
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd: apt-get install etcd-server")
 

@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 from dsm._native import SLAB_BYTES
-from dsm.libc import libc
+from dsm.system.libc import libc
 
 MADV_COLLAPSE = 25
 _MAP_FIXED = 0x10

@@ -10,9 +10,9 @@ import subprocess
 import sys
 import time
 
-from dsm.wire import leaseservice as wire
-from dsm.wire.address import parse_address
-from dsm.wire.handshake import LeaseHandshake
+from dsm.protocol.wire.address import parse_address
+from dsm.protocol.wire.handshake import LeaseHandshake
+from dsm.protocol.wire.memory import lease_service as wire
 
 
 class RawLeaseClient:

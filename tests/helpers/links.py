@@ -6,9 +6,9 @@ import os
 import socket
 
 from dsm._native import Board, node_board_bytes
-from dsm.loop import Loop
-from dsm.manager.link import Inbox, Link
-from dsm.wire.header import Family
+from dsm.manager.peers.link import Inbox, Link
+from dsm.protocol.wire.header import Family
+from dsm.system.loop import Loop
 
 
 class _LocalSocket(socket.socket):

@@ -1,10 +1,10 @@
-"""Deliberate bugs in delegated objects, which ``tests/sync/test_delegation.py`` must find."""
+"""Deliberate bugs in delegated objects, which ``tests/protocol/sync/test_delegation.py`` must find."""
 
 from typing import NamedTuple
 
-from dsm.manager.delegation import Delegation
-from dsm.manager.sync import Sync
-from dsm.sync.lent import LentLocks
+from dsm.manager.sync.delegation import Delegation
+from dsm.manager.sync.router import Sync
+from dsm.protocol.sync.cached_lock import LentLocks
 
 
 class Edit(NamedTuple):

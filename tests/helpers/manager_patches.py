@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import os
 
-from dsm.manager import residency, rpc
-from dsm.manager.heapbacking import Backing
+from dsm.manager.eviction import residency
+from dsm.manager.heaps.eager import Backing
+from dsm.manager.peers import rpc
 
 #: Smaller regions get their memory immediately.
 _LARGE = 64 << 20

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from dsm import proc
+from dsm.system.processes import proc
 
 #: Environment variable with the mark of the current test.
 TEST_MARK = "DSM_TEST_MARK"

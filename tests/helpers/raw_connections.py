@@ -9,11 +9,11 @@ import socket
 import struct
 import warnings
 
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.handshake import NO_CLUSTER, NO_NODE, NodeHandshake
+from dsm.protocol.wire.header import HEADER_BYTES, Family, pack, unpack
 from dsm.testing.cluster import Cluster, ManagerProcess, Worker
-from dsm.wire import control
-from dsm.wire import membership as meta
-from dsm.wire.handshake import NO_CLUSTER, NO_NODE, NodeHandshake
-from dsm.wire.header import HEADER_BYTES, Family, pack, unpack
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 15.0

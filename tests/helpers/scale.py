@@ -17,14 +17,14 @@ from types import FunctionType, ModuleType, SimpleNamespace
 from typing import NamedTuple
 
 from dsm._native import lib, node_board_bytes
-from dsm.coherence.release.intervals import Log
-from dsm.limits import ADDRESS_LOW, BARRIER_FANOUT, BARRIER_STREAK
-from dsm.manager.meetings import OP_GATHERED, Meetings
-from dsm.manager.ordering import Ordering
-from dsm.manager.sync import Sync
-from dsm.types import RegionInfo, RegionOptions, SyncObject
-from dsm.wire.calls import Op
-from dsm.wire.header import unpack
+from dsm.base.limits import ADDRESS_LOW, BARRIER_FANOUT, BARRIER_STREAK
+from dsm.base.types import RegionInfo, RegionOptions, SyncObject
+from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.protocol.coherence.release.intervals import Log
+from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.header import unpack
 from simulator.cluster import Shape
 from simulator.failures import NoFaults
 from simulator.program import UNIQUE

@@ -1,9 +1,9 @@
 """A home of synchronization objects, for tests that call it as threads of several nodes."""
 
-from dsm.sync.home import SyncHome
-from dsm.sync.state import Reply
-from dsm.types import SyncObject
-from dsm.wire.calls import NO_RANK, Op
+from dsm.base.types import SyncObject
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import NO_RANK, Op
 
 
 class Home:

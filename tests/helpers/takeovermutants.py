@@ -1,12 +1,12 @@
 """Deliberate bugs that `helpers.takeovers` must detect."""
 
-from dsm.companies.replicator import Replicator
-from dsm.manager.lending import Lending
-from dsm.manager.syncreplicas import SyncReplicas
-from dsm.sync.machine import SyncMachine
-from dsm.sync.replicated import ReplicatedHomes
-from dsm.sync.streams import CallStream
-from dsm.vector_time import ObjectTimes
+from dsm.manager.sync.cached_locks import Lending
+from dsm.manager.sync.replicas import SyncReplicas
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.sync.machine import SyncMachine
+from dsm.protocol.sync.replicated import ReplicatedHomes
+from dsm.protocol.sync.sequencing import CallStream
+from dsm.protocol.vector_time import ObjectTimes
 from simulator.mutants import Mutants
 
 takeovers = Mutants()

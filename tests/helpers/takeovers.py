@@ -16,19 +16,19 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
-from dsm.coherence.engine import Engine
-from dsm.companies.planning import plan, survives
-from dsm.companies.replicator import Replicator
+from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
-from dsm.manager.ordering import Ordering
-from dsm.manager.sync import Sync
-from dsm.sync.queue import WaitQueue
-from dsm.sync.state import SyncState
-from dsm.types import SyncObject
-from dsm.vector_time import at, covers, join
-from dsm.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, cause_of, notify_word
-from dsm.wire.companies import Roster
-from dsm.wire.header import unpack
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.replication.planning import plan, survives
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.sync.queue import WaitQueue
+from dsm.protocol.sync.state import SyncState
+from dsm.protocol.vector_time import at, covers, join
+from dsm.protocol.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, cause_of, notify_word
+from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.header import unpack
 from simulator.trace import What
 from simulator.world import Violation, World
 
@@ -362,8 +362,8 @@ def run_takeovers(seed: int) -> TakeoverCluster:
     cluster = TakeoverCluster(seed)
     step = cluster.random.choice((100, 1 << 20))
     with (
-        mock.patch("dsm.sync.machine.PIECE_OBJECTS", 2),
-        mock.patch("dsm.companies.replicator.FILL_STEP_BYTES", step),
+        mock.patch("dsm.protocol.sync.machine.PIECE_OBJECTS", 2),
+        mock.patch("dsm.protocol.replication.replicator.FILL_STEP_BYTES", step),
     ):
         try:
             cluster.run()

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import dsm
-from dsm import proc
+from dsm.system.processes import proc
 from helpers.waiting import wait_until
 
 TIMEOUT_S = 100

@@ -15,8 +15,9 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm import elastic, proc
 from dsm.inspection import ask_status
+from dsm.system.processes import proc
+from dsm.worker import elastic
 from helpers import engine_programs
 from helpers.documentation import ROOT
 from helpers.task_engines import TIMEOUT_S, DaskEngine, RayEngine, managers

@@ -7,7 +7,7 @@ import signal
 import sys
 import threading
 
-from dsm.worker import calls
+from dsm.worker.runtime import calls
 from helpers.waiting import wait_until
 
 DEADLINE_S = 20

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from dsm import limits
+from dsm.base import limits
 from dsm.testing.starting import ForkServer
 from helpers.matrix import EVERYTHING
 
@@ -14,11 +14,11 @@ from helpers.matrix import EVERYTHING
 PEER_SILENCE_S = limits.PEER_SILENCE_S if EVERYTHING else 5
 JOIN_TIMEOUT_S = limits.JOIN_TIMEOUT_S if EVERYTHING else 4
 _SETTINGS = f"""
-from dsm import limits
+from dsm.base import limits
 limits.PEER_SILENCE_S = {PEER_SILENCE_S}
 limits.JOIN_TIMEOUT_S = {JOIN_TIMEOUT_S}
 limits.LEASE_SERVER_WAIT_S = 2
-from dsm import log
+from dsm.system import log
 log.GATHER_S = 1
 """
 

@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from dsm.sockets import shut_down, tune
-from dsm.wire.address import parse_address, show_address
+from dsm.protocol.wire.address import parse_address, show_address
+from dsm.system.network.sockets import shut_down, tune
 
 PATTERN = b"a known pattern!"
 PEM = serialization.Encoding.PEM

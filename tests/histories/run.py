@@ -18,8 +18,8 @@ from random import Random
 from unittest import mock
 
 import dsm
-from dsm.interpreter import module_command, search_path
-from dsm.limits import COPY_EXPIRY_S
+from dsm.base.limits import COPY_EXPIRY_S
+from dsm.system.processes.interpreter import module_command, search_path
 from dsm.testing.cluster import Cluster
 from dsm.testing.starting import ForkServer, start
 from helpers.companies import wait_protected

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 import dsm
-from dsm.parent import kill_on_parent_death
+from dsm.system.processes.parent_death import kill_on_parent_death
 from histories.checker import PageOperation
 
 #: The pages of a history alternate between these tables.  The longer pages need several receives.

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from dsm.capacity import Capacity
 from dsm.errors import UsageError
 from dsm.inspection import ask_status
-from dsm.spill import check_directory
+from dsm.system.capacity import Capacity
+from dsm.system.files.spill import check_directory
 from dsm.testing.cluster import ManagerProcess
 from helpers.cgroups import MemoryCgroup
 from helpers.matrix import IS_LARGE

@@ -5,8 +5,8 @@
  * the peer must get back exactly what it sent.  Some streams end with a damaged header.  The paths also begin to
  * receive long payloads, which Python may adopt halfway, and they interrupt the wait between two passes.
  */
-#include "links.h"
-#include "os.h"
+#include "manager/links.h"
+#include "system/os.h"
 #include "shared.h"
 
 #include <assert.h>

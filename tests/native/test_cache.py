@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from dsm import _native
 from dsm._native import lib
 from dsm.errors import UsageError
-from dsm.memory.sizeclasses import BATCHES, CAPACITIES, CLASSES, MAX_SMALL_BYTES, SIZES, class_of
+from dsm.protocol.memory.size_classes import BATCHES, CAPACITIES, CLASSES, MAX_SMALL_BYTES, SIZES, class_of
 from helpers.block_cache import open_cache
 
 CLS = class_of(64)

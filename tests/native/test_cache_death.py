@@ -17,7 +17,7 @@ import pytest
 
 from dsm import _native
 from dsm._native import lib
-from dsm.memory.sizeclasses import BATCHES, BY_STEP, CAPACITIES, CLASSES, SIZES, class_of
+from dsm.protocol.memory.size_classes import BATCHES, BY_STEP, CAPACITIES, CLASSES, SIZES, class_of
 from helpers.block_cache import FILE_BYTES, open_cache
 from helpers.waiting import wait_until
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import dsm._native
-from dsm.wire import calls
+from dsm.protocol.wire import calls
 
-HEADER = (Path(dsm._native.__file__).parent / "calls.h").read_text().replace("\\\n", "")
+HEADER = (Path(dsm._native.__file__).parent / "sync/calls.h").read_text().replace("\\\n", "")
 
 
 def test_calls_have_the_same_numbers():

@@ -19,7 +19,8 @@ def test_c_and_python_share_random_streams_in_order(tmp_path):
     empty = subprocess.run([*GCC, "-xc", "-", "-o", program], input=b"int main(void) {}", check=False)
     if empty.returncode or subprocess.run([program], check=False, timeout=60).returncode:
         pytest.skip("the sanitizers do not work on this system")
-    sources = [NATIVE / name for name in ("links.c", "tls.c", "paths.c", "manager.c", "priority.c", "os.c")]
+    sources = [NATIVE / "manager" / name for name in ("links.c", "tls.c", "paths.c", "manager.c")]
+    sources += [NATIVE / "system" / name for name in ("priority.c", "os.c")]
     steps = Path(__file__).with_name("link_steps.c")
     subprocess.run([*GCC, "-I", NATIVE, steps, *sources, "-ldl", "-o", program], check=True)
     result = subprocess.run(

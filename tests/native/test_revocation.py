@@ -248,9 +248,9 @@ def test_runs_outside_the_region_raise_an_error_and_lower_nothing(run):
 
 def test_a_revocation_does_not_wait_for_a_dead_worker(run):
     run("""
-        from dsm.manager.frames import Frames
-        from dsm.manager.access import WorkerAccess
-        from dsm.types import RegionInfo, RegionOptions
+        from dsm.manager.storage.frames import Frames
+        from dsm.manager.storage.access import WorkerAccess
+        from dsm.base.types import RegionInfo, RegionOptions
         node = Node(workers=2); r = node.region(pages=32)
         board = _native.Board(node.node_fd, node.bell_fd)
         for worker in (0, 1):

@@ -117,10 +117,8 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, tmp_path):
     (sdist,) = (tmp_path / "dist").glob("dsm-*.tar.gz")
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
-    native = {
-        path.name for path in (sources / "dsm" / "_native").iterdir() if path.suffix in (".h", ".c", ".cdef")
-    }
-    assert {f"dsm/_native/{name}" for name in native - {"_shim.c"}} <= names
+    native = {str(path.relative_to(sources)) for path in sources.glob("dsm/_native/**/*.[ch]")}
+    assert native - {"dsm/_native/_shim.c"} <= names
     assert {"LICENSE", "Makefile", "README.md", ".ci/prerequisites.sh", "examples/terrain.py"} <= names
 
     _pip(
@@ -137,7 +135,7 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, tmp_path):
     assert b".dynsym" in sections, "the names of sections were not found"
     assert not sections & {b".debug_info", b".symtab"}, "the shim contains debug data"
     assert "dsm/py.typed" in names
-    assert {"dsm/dashboard/static/index.html", "dsm/dashboard/static/main.js"} <= set(names)
+    assert {"dsm/cli/dashboard/static/index.html", "dsm/cli/dashboard/static/main.js"} <= set(names)
     assert not [
         name
         for name in names

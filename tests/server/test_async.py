@@ -14,7 +14,7 @@ import pytest
 import dsm
 from dsm.client import asynchronous
 from dsm.client.asynchronous import Transport
-from dsm.wire import leaseservice as wire
+from dsm.protocol.wire.memory import lease_service as wire
 from helpers.lease_servers import RawLeaseClient
 from helpers.waiting import wait_until
 

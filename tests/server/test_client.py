@@ -14,8 +14,8 @@ import time
 import pytest
 
 import dsm
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import LeaseOp
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import LeaseOp
 from helpers.waiting import wait_until
 
 

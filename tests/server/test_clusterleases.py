@@ -7,10 +7,10 @@ import pytest
 
 import dsm
 from dsm.errors import Status
-from dsm.server import clusterleases
-from dsm.server.loopcalls import now_ms
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import LeaseOp
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import LeaseOp
+from dsm.server import cluster_leases
+from dsm.server.loop_calls import now_ms
 from helpers.lease_servers import RawLeaseClient
 from helpers.waiting import wait_until
 
@@ -75,7 +75,7 @@ def test_opening_a_lease_fails_if_its_server_cannot_start_a_thread(node, server,
 
 
 def test_waiting_for_a_move_has_a_time_limit(node, server, client, monkeypatch):
-    monkeypatch.setattr(clusterleases, "LEASE_SERVER_WAIT_S", 0.1)
+    monkeypatch.setattr(cluster_leases, "LEASE_SERVER_WAIT_S", 0.1)
     service = server._service
     with client.lease(100, 60) as lease:
         move = service.calls.ask(lambda: service.leases.begin_move(lease._credentials, now_ms()))

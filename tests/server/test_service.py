@@ -9,13 +9,13 @@ import threading
 import pytest
 
 import dsm
+from dsm.base.limits import LEASE_COPY_BYTES, LEASE_TURN_BYTES
 from dsm.errors import Status
-from dsm.limits import LEASE_COPY_BYTES, LEASE_TURN_BYTES
+from dsm.protocol.wire.memory import lease_service as wire
+from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.server.connection import ClientConnection
-from dsm.server.loopcalls import now_ms
+from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
-from dsm.wire import leaseservice as wire
-from dsm.wire.leaseservice import LeaseOp
 from helpers.lease_servers import RawLeaseClient
 from helpers.waiting import wait_until
 

@@ -17,12 +17,12 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from dsm.coherence.engine import Engine
-from dsm.coherence.messages import SendPages, SetExpiry
-from dsm.coherence.states import State
-from dsm.coherence.table import LOST
-from dsm.limits import EXPIRY_GUARD_PART, READ_RETRY_NS
-from dsm.types import RegionInfo
+from dsm.base.limits import EXPIRY_GUARD_PART, READ_RETRY_NS
+from dsm.base.types import RegionInfo
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import SendPages, SetExpiry
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
 from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
 from simulator.network import SimulatedNetwork, Transfer
 from simulator.node import NodeRegion, SimulatedNode

@@ -12,12 +12,12 @@ from random import Random
 
 from msgspec.structs import replace
 
-from dsm.coherence.engine import AnyRegion, Engine
-from dsm.coherence.states import State
-from dsm.coherence.table import LOST
-from dsm.limits import ADDRESS_LOW, MAX_NODES
-from dsm.types import RegionInfo, RegionOptions
-from dsm.wire.companies import Roster
+from dsm.base.limits import ADDRESS_LOW, MAX_NODES
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.engine import AnyRegion, Engine
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.wire.companies import Roster
 from simulator.eviction import RandomEvictions
 from simulator.failures import Faults, Losses, SimulatedMembership
 from simulator.network import SimulatedNetwork

@@ -11,12 +11,12 @@ from collections import Counter, defaultdict, deque
 
 from msgspec.structs import replace
 
-from dsm.companies.ledger import Ledger
-from dsm.companies.planning import plan, survives
-from dsm.companies.replicator import Replicator
+from dsm.base.limits import FILL_STEP_BYTES
 from dsm.errors import WireError
-from dsm.limits import FILL_STEP_BYTES
-from dsm.wire.companies import NO_LEADER, ChainMessage, Roster, Topic
+from dsm.protocol.replication.ledger import Ledger
+from dsm.protocol.replication.planning import plan, survives
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.wire.companies import NO_LEADER, ChainMessage, Roster, Topic
 from simulator.trace import What
 from simulator.world import TRACE_TAIL, Violation, World
 

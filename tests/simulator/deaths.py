@@ -17,8 +17,8 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dsm.errors import Status
-from dsm.sync.state import Reply
-from dsm.wire.calls import Op
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import Op
 from simulator.cluster import Parts, Shape, SimulatedCluster
 from simulator.program import ProgramCall
 from simulator.sync import LOCKS, ROUNDS, RemoteCall, SyncCall, SyncNode, SyncThread, SyncTruth, prepare

@@ -10,9 +10,9 @@ from __future__ import annotations
 from random import Random
 from typing import Any, NamedTuple
 
-from dsm.coherence.messages import Evicted, Kind, Message, Wake
-from dsm.coherence.states import State
 from dsm.errors import Status
+from dsm.protocol.coherence.messages import Evicted, Kind, Message, Wake
+from dsm.protocol.coherence.page_table.states import State
 from simulator.node import SimulatedNode
 from simulator.world import Violation
 

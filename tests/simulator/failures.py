@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dsm.coherence.engine import AnyRegion, Engine
-from dsm.coherence.messages import TURN_KINDS, Effect, Kind, Message, Send, SendPages, Wake
-from dsm.coherence.table import LOST
-from dsm.coherence.transactions import DirectoryTransaction
-from dsm.companies.planning import plan
-from dsm.wire.companies import NO_LEADER, Roster
+from dsm.protocol.coherence.engine import AnyRegion, Engine
+from dsm.protocol.coherence.messages import TURN_KINDS, Effect, Kind, Message, Send, SendPages, Wake
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
+from dsm.protocol.replication.planning import plan
+from dsm.protocol.wire.companies import NO_LEADER, Roster
 from simulator.network import SimulatedNetwork
 from simulator.trace import What
 from simulator.truth import Truth

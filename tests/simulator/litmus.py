@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
 
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
-from dsm.wire.calls import Op
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.wire.calls import Op
 from simulator.cluster import Parts, Shape, SimulatedCluster
 from simulator.program import Operation, Touch
 from simulator.release.cluster import ReleaseCluster

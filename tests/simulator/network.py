@@ -8,8 +8,8 @@ its end, and messages of other links may arrive in between.
   may be the header alone.
 * Sending takes time.  If a frame changes before its last byte has left, the payload is torn: its words become
   `TORN`, and `simulator.truth` reports any node that installs them.
-* Nodes on one host lend their frames, as in `dsm.manager.loans`.  The last byte then leaves only when the
-  receiver handles the message, or when the sender recalls the loan.
+* Nodes on one host lend their frames, as in `dsm.manager.pages.direct_copy`.  The last byte then leaves only
+  when the receiver handles the message, or when the sender recalls the loan.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from dsm.coherence.messages import Message
-from dsm.limits import MAX_NODES
+from dsm.base.limits import MAX_NODES
+from dsm.protocol.coherence.messages import Message
 from simulator.truth import TORN
 from simulator.world import World
 

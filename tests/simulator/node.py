@@ -12,8 +12,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from dsm.coherence.engine import Engine
-from dsm.coherence.messages import (
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.errors import Status
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import (
     Discard,
     Effect,
     Fill,
@@ -27,10 +29,8 @@ from dsm.coherence.messages import (
     Wake,
     WhenSafe,
 )
-from dsm.companies.replicator import Replicator
-from dsm.errors import Status
-from dsm.types import RegionInfo, RegionOptions
-from dsm.wire.companies import ChainMessage
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.wire.companies import ChainMessage
 from simulator.failures import BackupsComplete, EpochBegan, Losses, NodeDeclaredDead, SimulatedMembership
 from simulator.network import LentPages, SimulatedNetwork, Transfer
 from simulator.program import PIN, PREFETCH, ProgramCall
@@ -137,7 +137,7 @@ class SimulatedNode:
         self.replicator = Replicator(number, self.tell, self._report_filled)
         engine.leader = self.replicator.leader
         engine.is_lost = self.replicator.is_lost
-        #: With replicas: as in `dsm.manager.membership.Membership`.
+        #: With replicas: as in `dsm.manager.peers.membership.Membership`.
         self.epoch = 0
         self.members: tuple[int, ...] = ()
         #: Type of a message that is not for the engine -> ``handler(sender, message)``.

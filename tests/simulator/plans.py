@@ -14,11 +14,11 @@ from dataclasses import replace
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm.coherence.messages import Flag, Kind, Message, StepDone, SwitchStep
-from dsm.coherence.planner import MAX_PERIOD, Access, Planner, Run, RunKind
+from dsm.base.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
+from dsm.base.types import RegionInfo
 from dsm.errors import Status
-from dsm.limits import PLAN_DEFERRAL_NS, PLAN_TIMEOUT_NS
-from dsm.types import RegionInfo
+from dsm.protocol.coherence.messages import Flag, Kind, Message, StepDone, SwitchStep
+from dsm.protocol.coherence.prefetch.planner import MAX_PERIOD, Access, Planner, Run, RunKind
 from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
 from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
 from simulator.thread import Thread
@@ -299,7 +299,7 @@ class GatedNode(PlanningNode):
 
 
 class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
-    """A node whose `release` regions leave C during their switch, as in ``dsm/manager/switching.py``."""
+    """A node whose `release` regions leave C during their switch, as in `SwitchDriver`."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)

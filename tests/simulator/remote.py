@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 
-from dsm.coherence.messages import RemoteAnswer, RemoteRequest
-from dsm.coherence.remote import RemoteAccess, RowCall
 from dsm.errors import Status
+from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
 from simulator.cluster import Parts
 from simulator.node import NodeRegion, SimulatedNode
 from simulator.short import CalmShape, ShortCluster, ShortNode

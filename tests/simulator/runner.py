@@ -13,8 +13,14 @@ from typing import NamedTuple, TextIO
 
 import msgspec
 
-from dsm.coherence.states import BOUNDED_ONLY, EVICTION_ONLY, RELEASE_ONLY, TRANSITIONS, State
 from dsm.errors import InternalError
+from dsm.protocol.coherence.page_table.states import (
+    BOUNDED_ONLY,
+    EVICTION_ONLY,
+    RELEASE_ONLY,
+    TRANSITIONS,
+    State,
+)
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster

@@ -16,7 +16,8 @@ from typing import Any, NamedTuple
 
 from msgspec import structs
 
-from dsm.coherence.messages import (
+from dsm.base.types import RegionInfo
+from dsm.protocol.coherence.messages import (
     Message,
     Raise,
     ReadFrames,
@@ -25,12 +26,11 @@ from dsm.coherence.messages import (
     SendPageReport,
     WriteFrames,
 )
-from dsm.coherence.release.runs import pages_of
-from dsm.coherence.states import State
-from dsm.coherence.table import LOST
-from dsm.savepoints.bounded import NEVER
-from dsm.savepoints.service import SavepointService
-from dsm.types import RegionInfo
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.release.runs import pages_of
+from dsm.protocol.replication.pages.bounded import NEVER
+from dsm.protocol.replication.pages.service import SavepointService
 from simulator.bounded import (
     BOUNDED_PARTS,
     BoundedCluster,

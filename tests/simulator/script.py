@@ -45,8 +45,11 @@ from collections.abc import Callable
 
 import numpy as np
 
-from dsm.coherence.engine import Engine
-from dsm.coherence.messages import (
+from dsm.base.limits import ADDRESS_LOW, HOLD_NS
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.errors import DSMError
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import (
     Kind,
     Lower,
     LowerRuns,
@@ -57,12 +60,9 @@ from dsm.coherence.messages import (
     SendPages,
     SendPayload,
 )
-from dsm.coherence.release.intervals import Log
-from dsm.coherence.states import State
-from dsm.coherence.table import LOST
-from dsm.errors import DSMError
-from dsm.limits import ADDRESS_LOW, HOLD_NS
-from dsm.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.release.intervals import Log
 from simulator.trace import effect_text, message_text, runs_text, time_text
 
 REGION = 1

@@ -1,6 +1,6 @@
 """Runs the short path in C in front of each node's engine, as a manager does.
 
-A node offers each event to the real C code first, and performs C's effects immediately, like ``shortio.c``.
+A node offers each event to the real C code first, and performs C's effects immediately, like ``fast_io.c``.
 If C declines the event or calls the engine, and also at random moments, the engine takes the pages back.  All
 the usual checks of memory, losses and progress apply.
 """
@@ -15,8 +15,10 @@ from typing import Any
 import msgspec
 
 from dsm._native import ffi, lib
-from dsm.coherence.hold import key_of, page_of
-from dsm.coherence.messages import (
+from dsm.base.types import RegionInfo
+from dsm.manager.pages.handover import Handover, message_of
+from dsm.protocol.coherence.hold import key_of, page_of
+from dsm.protocol.coherence.messages import (
     Discard,
     Effect,
     Fill,
@@ -30,8 +32,6 @@ from dsm.coherence.messages import (
     SendPages,
     Wake,
 )
-from dsm.manager.handover import Handover, message_of
-from dsm.types import RegionInfo
 from simulator.cluster import Parts, Shape, SimulatedCluster, draw_region
 from simulator.failures import Losses
 from simulator.network import Transfer

@@ -1,7 +1,7 @@
 """Programs that use synchronization objects and share memory under their protection, and the checks on them.
 
-The homes of the objects are the real ones (`dsm.sync`); calls and replies travel on the simulated links.
-These rules must hold:
+The homes of the objects are the real ones (`dsm.protocol.sync`); calls and replies travel on the simulated
+links.  These rules must hold:
 
 * **Locks and conditions** have one holder at a time.  A counter that is read and written in two instructions
   under the lock loses no update.  Waiting nodes are served within the promised bound.  A condition wakes no
@@ -20,14 +20,14 @@ from collections import deque
 from random import Random
 from typing import Any, NamedTuple
 
-from dsm.coherence.engine import Engine
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions, SyncObject
 from dsm.errors import Status
-from dsm.limits import ADDRESS_LOW
-from dsm.sync.home import SyncHome
-from dsm.sync.queue import LOCAL_HANDOVERS
-from dsm.sync.state import Reply
-from dsm.types import RegionInfo, RegionOptions, SyncObject
-from dsm.wire.calls import NOTIFY_ALL, Op, SyncKind, notify_word
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.sync.queue import LOCAL_HANDOVERS
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import NOTIFY_ALL, Op, SyncKind, notify_word
 from simulator.cluster import Parts, Shape, SimulatedCluster
 from simulator.network import SimulatedNetwork
 from simulator.node import SimulatedNode

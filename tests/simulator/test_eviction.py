@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from dsm.coherence.messages import Message
-from dsm.manager.validation import page_message
+from dsm.manager.peers.validation import page_message
+from dsm.protocol.coherence.messages import Message
 from helpers.matrix import repeats
 from simulator import report, run_seed
 from simulator.eviction import AlwaysEvictions, CrashesOfKeepers

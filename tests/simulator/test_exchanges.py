@@ -4,8 +4,8 @@ from unittest import mock
 
 import pytest
 
-from dsm.coherence.release.flushes import Flushes
-from dsm.coherence.release.privatizer import Privatizer
+from dsm.protocol.coherence.release.carried.privatizer import Privatizer
+from dsm.protocol.coherence.release.flushes import Flushes
 from helpers.matrix import repeats
 from simulator import report, run_seed
 

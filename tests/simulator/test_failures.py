@@ -4,9 +4,9 @@ from collections import Counter
 
 import pytest
 
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import Status
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
 from helpers.matrix import EVERYTHING, repeats
 from simulator import Parts, Shape, SimulatedCluster, Violation, World, report, run_seed
 from simulator.failures import AlwaysFaults, NoFaults

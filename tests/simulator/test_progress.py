@@ -2,8 +2,8 @@
 
 import pytest
 
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
 from helpers.matrix import repeats
 from simulator import Shape, SimulatedCluster
 from simulator.plans import SHORT_VARIANTS

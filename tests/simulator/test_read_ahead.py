@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from dsm.coherence.readahead import ReadAhead
-from dsm.coherence.streams import ONLY_FRESH
+from dsm.protocol.coherence.prefetch.readahead import ReadAhead
+from dsm.protocol.coherence.prefetch.strides import ONLY_FRESH
 from simulator.program import Style
 from simulator.runner import MODELS, report, run_seed
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dsm.coherence.release.writer import Writer
+from dsm.protocol.coherence.release.writer import Writer
 from helpers.matrix import EVERYTHING, repeats
 from simulator import report, rows_not_taken, run_seed
 from simulator.bounded import BoundedCluster, BoundedTruth

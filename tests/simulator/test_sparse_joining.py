@@ -6,13 +6,13 @@ from functools import partial
 
 import pytest
 
-from dsm.limits import MAX_REPLICATED_NODES, MESH_NODES
-from dsm.manager.bulletin import Bulletin
-from dsm.manager.membership import Membership
-from dsm.manager.peering import Peering
-from dsm.manager.ranks import JobRanks
-from dsm.manager.rpc import Announcer
-from dsm.wire.membership import MetaKind
+from dsm.base.limits import MAX_REPLICATED_NODES, MESH_NODES
+from dsm.manager.coordinator.broadcast import Bulletin
+from dsm.manager.coordinator.ranks import JobRanks
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.peering import Peering
+from dsm.manager.peers.rpc import Announcer
+from dsm.protocol.wire.membership import MetaKind
 from helpers.matrix import IS_LARGE
 from simulator.metadata.joining import JoiningCluster
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from dsm.sync.queue import LOCAL_HANDOVERS
-from dsm.sync.state import Reply
-from dsm.wire.calls import Op
+from dsm.protocol.sync.queue import LOCAL_HANDOVERS
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import Op
 from helpers.matrix import repeats
 from simulator.deaths import run_deaths
 from simulator.sync import RemoteCall, SyncTruth, run_objects, run_sync

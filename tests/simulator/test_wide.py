@@ -2,7 +2,7 @@
 
 import pytest
 
-from dsm.coherence.release.home import Home
+from dsm.protocol.coherence.release.home import Home
 from helpers.scale import compare
 from simulator.runner import WIDE, report, run_seed
 

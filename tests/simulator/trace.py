@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import IntEnum
 
-from dsm.coherence.messages import (
+from dsm.protocol.coherence.messages import (
     Acquired,
     Apply,
     Discard,

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from random import Random
 from typing import Any
 
-from dsm.coherence.turns import TurnPhase
-from dsm.limits import TURN_WAIT_MAX_NS
+from dsm.base.limits import TURN_WAIT_MAX_NS
+from dsm.protocol.coherence.sequential.turns import TurnPhase
 from simulator.cluster import Parts
 from simulator.node import SimulatedNode
 from simulator.short import CalmShape, ShortCluster, ShortNode

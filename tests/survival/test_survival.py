@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from dsm.interpreter import search_path
+from dsm.system.processes.interpreter import search_path
 from survival.job import KILLS, SurvivalJob
 
 

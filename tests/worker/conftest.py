@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import dsm
-from dsm import manager_process
+from dsm.system.processes import manager_process
 
 HERE = Path(__file__).parent
 REAL = os.environ.get("DSM_TEST_MANAGER") == "real"

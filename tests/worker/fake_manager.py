@@ -23,7 +23,6 @@ import socket
 
 import msgspec
 
-from dsm import limits
 from dsm._native import (
     OP_DONE,
     OP_NO_REPLY,
@@ -36,12 +35,13 @@ from dsm._native import (
     wanted_bytes,
     worker_board_bytes,
 )
+from dsm.base import limits
+from dsm.base.types import RegionInfo, SyncObject
 from dsm.errors import Status
-from dsm.manager_process import listen_at
-from dsm.sync.home import SyncHome
-from dsm.types import RegionInfo, SyncObject
-from dsm.wire import control
-from dsm.wire.calls import Op
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.wire import control
+from dsm.protocol.wire.calls import Op
+from dsm.system.processes.manager_process import listen_at
 
 _ADDRESS = limits.ADDRESS_LOW + secrets.randbelow(1 << 20) * limits.ADDRESS_ALIGNMENT
 

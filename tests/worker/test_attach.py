@@ -10,8 +10,8 @@ import threading
 import pytest
 
 import dsm
-from dsm import manager_process
 from dsm.inspection import ask_status
+from dsm.system.processes import manager_process
 from helpers import processes
 from helpers.waiting import wait_until
 
@@ -177,7 +177,14 @@ def test_importing_is_quick():
 
 @pytest.mark.parametrize("collects", [True, False])
 def test_loading_the_worker_skips_slow_modules_and_restores_garbage_collection(collects):
-    slow = {"asyncio", "pathlib", "tomllib", "secrets", "dsm.depot.tables", "dsm.coherence.engine"}
+    slow = {
+        "asyncio",
+        "pathlib",
+        "tomllib",
+        "secrets",
+        "dsm.protocol.store.tables",
+        "dsm.protocol.coherence.engine",
+    }
     program = (
         f"import gc, sys, numpy, msgspec; before = set(sys.modules); {collects} or gc.disable(); "
         f"from dsm import attach; print((sys.modules.keys() - before) & {slow}, gc.isenabled())"

@@ -12,6 +12,9 @@ from contextlib import contextmanager
 
 import msgspec
 
+from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
+from dsm.base.types import FENCE, JOB_BARRIER, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
+from dsm.base.units import show_bytes
 from dsm.errors import (
     BrokenBarrierError,
     FullError,
@@ -22,7 +25,6 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.limits import ADDRESS_HIGH, ADDRESS_LOW, MAX_NODES, MAX_REPLICATED_NODES
 from dsm.manager.metadata.options import (
     check_heap,
     check_name,
@@ -34,10 +36,8 @@ from dsm.manager.metadata.options import (
     check_sync,
 )
 from dsm.manager.metadata.store import Key, MemberRecord, Value
-from dsm.memory.addresses import AddressRange
-from dsm.types import FENCE, JOB_BARRIER, HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
-from dsm.units import show_bytes
-from dsm.wire.companies import Roster
+from dsm.protocol.memory.addresses import AddressRange
+from dsm.protocol.wire.companies import Roster
 
 # AUTOINCREMENT never reuses the number of a deleted row.
 _SCHEMA = """

@@ -12,12 +12,12 @@ from typing import Any
 
 from msgspec import json, msgpack
 
-from dsm.limits import ADDRESS_HIGH, ADDRESS_LOW
+from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW
 from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.journal import Changes, EtcdJournal, below
 from dsm.manager.metadata.store import Key, Value
-from dsm.memory.addresses import AddressRange
-from dsm.wire.companies import Roster
+from dsm.protocol.memory.addresses import AddressRange
+from dsm.protocol.wire.companies import Roster
 
 
 class EtcdStore(EmbeddedStore):

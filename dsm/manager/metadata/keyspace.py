@@ -18,13 +18,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm.config import etcd_endpoints
+from dsm.base.settings import etcd_endpoints
 from dsm.errors import NodeLostError
-from dsm.etcd import PAGE_KEYS, EtcdClient
-from dsm.log import logger
-from dsm.loop import Loop
 from dsm.manager.metadata.election import REPORTS
 from dsm.manager.metadata.journal import HEAD, Entries, EtcdRequest, Head, head_of
+from dsm.system.etcd.client import PAGE_KEYS, EtcdClient
+from dsm.system.log import logger
+from dsm.system.loop import Loop
 
 LEASE_S = 60
 _RENEW_S = 10.0

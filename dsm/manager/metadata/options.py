@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dsm.errors import UsageError
-from dsm.limits import (
+from dsm.base.limits import (
     MAX_DIMENSIONS,
     MAX_NAME_BYTES,
     MAX_PAGE_BYTES,
@@ -19,7 +18,7 @@ from dsm.limits import (
     MIN_STALENESS_NS,
     OS_PAGE_BYTES,
 )
-from dsm.types import (
+from dsm.base.types import (
     CONSISTENCIES,
     HEAP_CONSISTENCIES,
     HEAP_KINDS,
@@ -33,6 +32,7 @@ from dsm.types import (
     RegionOptions,
     SyncObject,
 )
+from dsm.errors import UsageError
 
 SYNC_KINDS = ("lock", "rwlock", "semaphore", "condition", "event", "barrier", "atomic")
 #: Highest number of a synchronization object; it must fit in a 32-bit header field.

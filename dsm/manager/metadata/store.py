@@ -15,8 +15,8 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from dsm.types import HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
-from dsm.wire.companies import Roster
+from dsm.base.types import HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
+from dsm.protocol.wire.companies import Roster
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dsm.base.types import JOB_BARRIER
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
-from dsm.types import JOB_BARRIER
-from dsm.wire.status import WaitStatus
+from dsm.protocol.wire.monitoring.status import WaitStatus
 
 
 def check_progress(address: str, timeout_s: float) -> None:

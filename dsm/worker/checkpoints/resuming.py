@@ -14,16 +14,16 @@ from pathlib import Path
 
 import msgspec
 
-from dsm.checkpointfiles.directory import data_path
-from dsm.checkpointfiles.manifest import Manifest, SavedRegion, damaged, read_manifest
-from dsm.config import default_replicas
+from dsm.base.settings import default_replicas
+from dsm.base.types import HeapOptions, RegionOptions
 from dsm.errors import UsageError
-from dsm.types import HeapOptions, RegionOptions
-from dsm.wire import heaps
-from dsm.worker.checkpoints import datafiles
+from dsm.protocol.wire.memory import heaps
+from dsm.system.files.checkpoint_directory import data_path
+from dsm.system.files.checkpoint_manifest import Manifest, SavedRegion, damaged, read_manifest
+from dsm.worker.checkpoints import data_files
 from dsm.worker.checkpoints.team import Team
-from dsm.worker.heap import Heap
-from dsm.worker.loading import source_for
+from dsm.worker.files.loading import source_for
+from dsm.worker.heaps.heap import Heap
 from dsm.worker.synchronization import Atomic
 
 
@@ -47,7 +47,7 @@ class _Resumption:
         team = self._team
         self._nodes = team.each(self._check)
         shares = team.each(self._sum)
-        team.first(lambda: self._verify(datafiles.combine_checksums(shares)))
+        team.first(lambda: self._verify(data_files.combine_checksums(shares)))
         numbers = team.first(self._create)
         team.each(lambda: self._read(numbers))
         return self._manifest.step
@@ -56,7 +56,7 @@ class _Resumption:
         manifest = self._manifest = read_manifest(self._checkpoint)
         if self._team.position == 0:
             for index, saved in enumerate(manifest.regions):
-                datafiles.check_size(data_path(self._checkpoint, index), saved)
+                data_files.check_size(data_path(self._checkpoint, index), saved)
                 if saved.writer is not None and saved.writer > max(self._team.ranks):
                     raise UsageError(
                         f"cannot resume from {self._checkpoint}: {saved.name!r} has writer={saved.writer}, "
@@ -74,11 +74,11 @@ class _Resumption:
 
     def _pieces(self, index: int) -> Iterator[tuple[int, bytes]]:
         saved = self._manifest.regions[index]
-        share = datafiles.share_of(saved, self._team.position, len(self._team.ranks))
-        return datafiles.read_share(data_path(self._checkpoint, index), saved, share)
+        share = data_files.share_of(saved, self._team.position, len(self._team.ranks))
+        return data_files.read_share(data_path(self._checkpoint, index), saved, share)
 
     def _sum(self) -> list[int]:
-        return [datafiles.checksum_of(self._pieces(index)) for index in range(len(self._manifest.regions))]
+        return [data_files.checksum_of(self._pieces(index)) for index in range(len(self._manifest.regions))]
 
     def _verify(self, checksums: list[int]) -> None:
         for index, saved in enumerate(self._manifest.regions):
@@ -131,7 +131,7 @@ class _Resumption:
                 self._restore_blocks(saved.heap, numbers[index], saved, requested.pop(saved.heap, 0))
             region = self._context.regions.open(numbers[index])
             with region._filling():
-                datafiles.fill_region(self._context, region, self._pieces(index))
+                data_files.fill_region(self._context, region, self._pieces(index))
 
     def _restore_blocks(self, heap: str, number: int, saved: SavedRegion, requested: int) -> None:
         """Add an extent to its pool, if this is the lowest rank on the pool's node."""

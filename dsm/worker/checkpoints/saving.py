@@ -11,47 +11,47 @@ from pathlib import Path
 
 import msgspec
 
-from dsm.checkpointfiles.directory import CheckpointDirectory, data_path
-from dsm.checkpointfiles.manifest import Manifest, SavedBlocks, SavedHeap, SavedRegion
-from dsm.config import default_replicas
+from dsm.base.settings import default_replicas
+from dsm.base.types import FENCE, RegionInfo
 from dsm.errors import PageTimeoutError
-from dsm.types import FENCE, RegionInfo
-from dsm.wire import heaps
-from dsm.wire.objects import HEAP_PREFIX
-from dsm.worker import numpymemory
-from dsm.worker.checkpoints import datafiles
+from dsm.protocol.wire.memory import heaps
+from dsm.protocol.wire.store.objects import HEAP_PREFIX
+from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
+from dsm.system.files.checkpoint_manifest import Manifest, SavedBlocks, SavedHeap, SavedRegion
+from dsm.worker.checkpoints import data_files
 from dsm.worker.checkpoints.team import REGION_PREFIX, Team
-from dsm.worker.heapmemory import HeapMemory
+from dsm.worker.heaps import numpy_memory
+from dsm.worker.heaps.memory import HeapMemory
 from dsm.worker.synchronization import Atomic
 
 
 def save(team: Team, directory: CheckpointDirectory, program: str, step: int) -> None:
     """Save a checkpoint together with the other ranks; raise `TeamError` if that fails."""
     manifest = Manifest(program, step, {}, [], [])
-    written: list[tuple[Path, SavedRegion, datafiles.WrittenShare]] = []
+    written: list[tuple[Path, SavedRegion, data_files.WrittenShare]] = []
 
     def prepare() -> object:
         regions = _describe(team, manifest)
         partial = directory.begin()
         for index, saved in enumerate(manifest.regions):
             region = team.context.regions.open(regions[index])
-            saved.offset = datafiles.create_file(data_path(partial, index), region)
+            saved.offset = data_files.create_file(data_path(partial, index), region)
         return partial.name, regions, [msgspec.structs.replace(it, blocks=[]) for it in manifest.regions]
 
     def write() -> list[int]:
         for index, saved in enumerate(msgspec.convert(described, list[SavedRegion])):
-            share = datafiles.share_of(saved, team.position, len(team.ranks))
+            share = data_files.share_of(saved, team.position, len(team.ranks))
             path = data_path(directory.path / name, index)
-            result = datafiles.write_share(team.context, numbers[index], path, saved, share)
+            result = data_files.write_share(team.context, numbers[index], path, saved, share)
             written.append((path, saved, result))
         return [result.checksum for _, _, result in written]
 
     def read_back() -> None:
         for path, saved, result in written:
-            datafiles.check_borders(path, saved, result.borders)
+            data_files.check_borders(path, saved, result.borders)
 
     def commit() -> None:
-        for saved, checksum in zip(manifest.regions, datafiles.combine_checksums(shares), strict=True):
+        for saved, checksum in zip(manifest.regions, data_files.combine_checksums(shares), strict=True):
             saved.checksum = checksum
         directory.commit(directory.path / name, manifest)
 
@@ -73,7 +73,7 @@ def _describe(team: Team, manifest: Manifest) -> list[int]:
         manifest.atomics[name] = Atomic(attachment.cluster, team.objects.get("atomic", name), True).load()
     memories: dict[str | None, HeapMemory] = {}
     for options in (each.options for each in inventory.heaps):
-        if options.name != numpymemory.HEAP_NAME and not options.name.startswith(HEAP_PREFIX):
+        if options.name != numpy_memory.HEAP_NAME and not options.name.startswith(HEAP_PREFIX):
             memories[options.name] = team.heaps.open(options, (), prepare=False)._memory
             manifest.heaps.append(_describe_heap(memories[options.name]))
     numbers = []

@@ -14,14 +14,14 @@ import threading
 import time
 import warnings
 
-from dsm.checkpointfiles.directory import CheckpointDirectory
-from dsm.checkpointfiles.manifest import read_manifest
-from dsm.config import CheckpointSettings
+from dsm.base.settings import CheckpointSettings
 from dsm.errors import BrokenBarrierError, ClosedError, PeerError, UsageError
-from dsm.worker.calls import Watchdog
+from dsm.system.files.checkpoint_directory import CheckpointDirectory
+from dsm.system.files.checkpoint_manifest import read_manifest
 from dsm.worker.checkpoints.resuming import resume
 from dsm.worker.checkpoints.saving import save
 from dsm.worker.checkpoints.team import Team, TeamError
+from dsm.worker.runtime.calls import Watchdog
 
 #: Seconds before a rank reports that the first assignment is overdue, here or on other ranks.
 _REMINDER_S = 10.0

@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
+from dsm.base.types import RegionOptions
 from dsm.errors import DSMError, Status, UsageError, error_for, status_of
-from dsm.types import RegionOptions
-from dsm.worker.calls import Watchdog
-from dsm.worker.heap import HeapTable
-from dsm.worker.heapmemory import HeapContext
+from dsm.worker.heaps.heap import HeapTable
+from dsm.worker.heaps.memory import HeapContext
+from dsm.worker.runtime.calls import Watchdog
 from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.objects import Barrier
 

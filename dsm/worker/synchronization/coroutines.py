@@ -25,9 +25,9 @@ from typing import TypeVar
 from weakref import WeakValueDictionary
 
 from dsm.errors import DSMError
-from dsm.signalmask import block_signals
-from dsm.wire.calls import Op
-from dsm.worker.calls import Cancellation
+from dsm.protocol.wire.calls import Op
+from dsm.system.processes.signal_mask import block_signals
+from dsm.worker.runtime.calls import Cancellation
 
 T = TypeVar("T")
 #: A blocking wait with a timeout in seconds; it returns False if it timed out or was cancelled.

@@ -1,7 +1,7 @@
 """The base class for handles to synchronization objects.
 
 This module also contains the table of objects that this process has opened, and the messages for failed
-calls.  The home of an object decides which thread gets it and when (`dsm.sync`).
+calls.  The home of an object decides which thread gets it and when (`dsm.protocol.sync`).
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import functools
 import threading
 from typing import Any
 
-from dsm import arguments
+from dsm.base import arguments
+from dsm.base.types import FENCE, SyncObject
 from dsm.errors import Status, UsageError
-from dsm.types import FENCE, SyncObject
-from dsm.wire import control
-from dsm.wire.calls import ACQUIRE_TIMEOUT, NO_RANK, RELEASE_TIMEOUT, Cause, cause_of
-from dsm.worker import current
-from dsm.worker.attachment import Attachment
+from dsm.protocol.wire import control
+from dsm.protocol.wire.calls import ACQUIRE_TIMEOUT, NO_RANK, RELEASE_TIMEOUT, Cause, cause_of
+from dsm.worker.runtime import current
+from dsm.worker.runtime.attachment import Attachment
 
 
 class SyncHandle:
@@ -113,7 +113,7 @@ def _conflicts(known: SyncObject, value: int, bounded: bool) -> bool:
 def explain(info: SyncObject, status: int, result: int) -> str | None:
     """Explain why a call on this object failed and what to do; return None to use the default message.
 
-    `result` contains the cause from the home's reply (`dsm.wire.calls.Cause`).
+    `result` contains the cause from the home's reply (`dsm.protocol.wire.calls.Cause`).
     """
     if status == Status.PAGE_TIMEOUT:
         return _explain_timeout(info, result)

@@ -17,7 +17,9 @@ from itertools import starmap
 from types import TracebackType
 from typing import Any, ClassVar, SupportsIndex, TypeVar
 
-from dsm import _native, arguments
+from dsm import _native
+from dsm.base import arguments
+from dsm.base.types import SyncObject
 from dsm.errors import (
     ClosedError,
     LimitError,
@@ -30,9 +32,8 @@ from dsm.errors import (
     UsageError,
     WaitTimeoutError,
 )
-from dsm.types import SyncObject
-from dsm.wire.calls import NOTIFY_ALL, Op, notify_word
-from dsm.worker import calls
+from dsm.protocol.wire.calls import NOTIFY_ALL, Op, notify_word
+from dsm.worker.runtime import calls
 from dsm.worker.synchronization import owners
 from dsm.worker.synchronization.handle import SyncHandle
 
@@ -317,7 +318,7 @@ class Lock(RobustLock):
     """A cluster-wide mutual exclusion lock, owned by one thread at a time; `Node.lock` returns it.
 
     It is not reentrant: a thread that acquires it twice gets an error, not a deadlock.  Threads that have
-    waited for a millisecond get it in turn (`dsm.sync.queue` explains the order).
+    waited for a millisecond get it in turn (`dsm.protocol.sync.queue` explains the order).
 
     It is robust: if the owner's process dies, the next waiter gets `OwnerDiedError` *and holds
     the lock*.  That thread checks and repairs the data, and calls `consistent`; then it releases the lock, or

@@ -11,13 +11,14 @@ from itertools import starmap
 from types import TracebackType
 from typing import Any, SupportsIndex
 
-from dsm import _native, arguments
+from dsm import _native
+from dsm.base import arguments
+from dsm.base.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.errors import DSMError, UsageError, WaitTimeoutError
-from dsm.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
-from dsm.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
-from dsm.worker import calls
-from dsm.worker.attachment import HOW_TO_START, Attachment
-from dsm.worker.relatives import multiprocessing_parent
+from dsm.protocol.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
+from dsm.worker.discovery.process_tree import multiprocessing_parent
+from dsm.worker.runtime import calls
+from dsm.worker.runtime.attachment import HOW_TO_START, Attachment
 from dsm.worker.synchronization.handle import ObjectTable, SyncHandle, explain
 from dsm.worker.synchronization.owners import task_token, thread_token
 

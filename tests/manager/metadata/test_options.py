@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dsm.base.limits import MAX_NAME_BYTES, MAX_PAGE_BYTES, MAX_REGION_BYTES
+from dsm.base.types import ArrayLayout, RegionOptions
 from dsm.errors import UsageError
-from dsm.limits import MAX_NAME_BYTES, MAX_PAGE_BYTES, MAX_REGION_BYTES
 from dsm.manager.metadata.options import check_options, check_sync, differences
-from dsm.types import ArrayLayout, RegionOptions
 
 MEMBERS = (0, 3)
 

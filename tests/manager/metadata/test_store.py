@@ -9,6 +9,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
+from dsm.base.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REPLICATED_NODES
+from dsm.base.types import FENCE, ArrayLayout, HeapOptions, RegionOptions
 from dsm.errors import (
     FullError,
     InternalError,
@@ -18,12 +20,10 @@ from dsm.errors import (
     UnknownNameError,
     UsageError,
 )
-from dsm.limits import ADDRESS_ALIGNMENT, ADDRESS_HIGH, ADDRESS_LOW, MAX_REPLICATED_NODES
 from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.etcd import EtcdStore
 from dsm.manager.metadata.journal import EtcdJournal
 from dsm.manager.metadata.store import MemberRecord, MetadataStore
-from dsm.types import FENCE, ArrayLayout, HeapOptions, RegionOptions
 from helpers.matrix import repeats
 from simulator.metadata.etcd import SimulatedEtcd
 

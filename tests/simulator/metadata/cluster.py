@@ -9,8 +9,8 @@ from collections import Counter
 from itertools import product
 from unittest.mock import patch
 
-from dsm.log import logger
 from dsm.manager.metadata import journal
+from dsm.system.log import logger
 from simulator.metadata.etcd import MS, SimulatedEtcd
 from simulator.metadata.node import MetadataNode
 from simulator.trace import What

@@ -8,15 +8,15 @@ from functools import partial
 from types import SimpleNamespace
 
 from dsm.errors import AuthenticationError
-from dsm.manager.dialing import Dialed
-from dsm.manager.joining import Admission
-from dsm.manager.link import Inbox, Traffic
-from dsm.manager.membership import Membership
+from dsm.manager.coordinator.joining import Admission
 from dsm.manager.metadata.embedded import EmbeddedStore
-from dsm.manager.peering import Peering
-from dsm.wire import membership as meta
-from dsm.wire.header import Family, unpack
-from dsm.wire.membership import MetaKind
+from dsm.manager.peers.dialing import Dialed
+from dsm.manager.peers.link import Inbox, Traffic
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.peering import Peering
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.header import Family, unpack
+from dsm.protocol.wire.membership import MetaKind
 
 
 def _ignore(*_):

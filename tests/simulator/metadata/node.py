@@ -3,16 +3,16 @@
 from collections import deque
 from types import SimpleNamespace
 
-from dsm.manager.coordinator import Coordinator
-from dsm.manager.link import Inbox, Traffic
-from dsm.manager.membership import Membership
-from dsm.manager.rpc import CoordinatorClient
-from dsm.manager.succession import Succession
-from dsm.types import RegionOptions
-from dsm.wire import control
-from dsm.wire import membership as meta
-from dsm.wire.header import Family, unpack
-from dsm.wire.membership import MetaKind
+from dsm.base.types import RegionOptions
+from dsm.manager.coordinator.coordinator import Coordinator
+from dsm.manager.coordinator.failover import Succession
+from dsm.manager.peers.link import Inbox, Traffic
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.header import Family, unpack
+from dsm.protocol.wire.membership import MetaKind
 from simulator.metadata.etcd import MS, SimulatedKeyspace
 from simulator.world import Violation
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dsm.coherence.adaptive import AdaptiveBulks, AdaptiveRegion, AdaptiveRequester
-from dsm.coherence.bulk import BulkRequests
-from dsm.coherence.messages import SwitchStep
-from dsm.coherence.requester import Requester
-from dsm.coherence.sequential import SequentialRegion
-from dsm.coherence.switch import RegionSwitch, SwitchSequencer
+from dsm.protocol.coherence.adaptive import AdaptiveBulks, AdaptiveRegion, AdaptiveRequester
+from dsm.protocol.coherence.messages import SwitchStep
+from dsm.protocol.coherence.sequential.bulk import BulkRequests
+from dsm.protocol.coherence.sequential.region import SequentialRegion
+from dsm.protocol.coherence.sequential.requester import Requester
+from dsm.protocol.coherence.switch import RegionSwitch, SwitchSequencer
 from simulator.mutants import Mutants
 from simulator.mutants.release import HomeCrashes, Pinned
 from simulator.release.adaptive import BusyShape, Racing

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from dsm.coherence.bounded import (
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.bounded import (
     BoundedDirectory,
     BoundedHolder,
     BoundedRegion,
     BoundedRequester,
     ExpiryTable,
 )
-from dsm.coherence.messages import Discard, Flag, Kind, SendPages, SetExpiry
-from dsm.coherence.serving import Holder
-from dsm.coherence.states import State
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.messages import Discard, Flag, Kind, SendPages, SetExpiry
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.sequential.serving import Holder
 from simulator.bounded import BoundedNode, BoundedShape, BoundedTiming, BoundedTransfer, BoundedWorker
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dsm.coherence.release.base import ReleaseBase
-from dsm.coherence.release.carrier import Carrier
-from dsm.coherence.release.exchanges import Exchanges
-from dsm.coherence.release.flushes import Flushes
-from dsm.coherence.release.privatizer import Privatizer
-from dsm.coherence.release.runs import NO_PAGES, pages_of, union
-from dsm.coherence.release.updates import Updates
-from dsm.coherence.release.writer import Writer
+from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.release.carried.carrier import Carrier
+from dsm.protocol.coherence.release.carried.exchanges import Exchanges
+from dsm.protocol.coherence.release.carried.privatizer import Privatizer
+from dsm.protocol.coherence.release.carried.updates import Updates
+from dsm.protocol.coherence.release.flushes import Flushes
+from dsm.protocol.coherence.release.runs import NO_PAGES, pages_of, union
+from dsm.protocol.coherence.release.writer import Writer
 from simulator.mutants.release import Crowded, HomeCrashes, Locking, mutant
 from simulator.release.cluster import OnePage, ReleaseShape
 from simulator.release.exchanges import EXCHANGING

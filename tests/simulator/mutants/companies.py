@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dsm.companies.chain import Chain
-from dsm.companies.replicator import Replicator
+from dsm.protocol.replication.chain import Chain
+from dsm.protocol.replication.replicator import Replicator
 from simulator.companies import CompaniesCluster, CompanyNode
 from simulator.mutants import Mutants
 

@@ -3,10 +3,10 @@
 import numpy as np
 from msgspec.structs import replace
 
-from dsm.coherence.bounded import BoundedEvictor
-from dsm.coherence.eviction import CopyEvictor, CopyRemovals
-from dsm.coherence.messages import Discard, Kind
-from dsm.savepoints.roles import SavepointedEvictor
+from dsm.protocol.coherence.bounded import BoundedEvictor
+from dsm.protocol.coherence.messages import Discard, Kind
+from dsm.protocol.coherence.sequential.eviction import CopyEvictor, CopyRemovals
+from dsm.protocol.replication.pages.roles import SavepointedEvictor
 from simulator.eviction import AlwaysEvictions, CrashesOfKeepers
 from simulator.mutants import bounded, savepoints
 from simulator.mutants.sequential import mutant

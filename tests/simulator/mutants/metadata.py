@@ -1,9 +1,9 @@
 """Bugs in the election, in the writes to etcd, and in a new coordinator's recovery."""
 
-from dsm.manager.answers import AnswerBook
+from dsm.manager.coordinator.answers import AnswerBook
 from dsm.manager.metadata.election import Election
 from dsm.manager.metadata.journal import EtcdJournal
-from dsm.manager.rpc import Announcer
+from dsm.manager.peers.rpc import Announcer
 from simulator.metadata.etcd import SimulatedEtcd
 from simulator.mutants import Mutants
 

@@ -6,14 +6,14 @@ import math
 
 from msgspec import structs
 
-from dsm.depot import cache
-from dsm.depot.cache import PageCache
-from dsm.depot.copies import PageCopies
-from dsm.depot.host import DepotHost
-from dsm.depot.locks import LockedPage, PageLocks
-from dsm.depot.switchboard import Switchboard
-from dsm.depot.tables import TableService
-from dsm.limits import COPY_EXPIRY_S
+from dsm.base.limits import COPY_EXPIRY_S
+from dsm.protocol.store import cache
+from dsm.protocol.store.cache import PageCache
+from dsm.protocol.store.copies import PageCopies
+from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.locks import LockedPage, PageLocks
+from dsm.protocol.store.replicated import DepotHost
+from dsm.protocol.store.tables import TableService
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.pages.program import PageStyle, TakeoverStyle

@@ -5,23 +5,23 @@ from __future__ import annotations
 import numpy as np
 from msgspec import structs
 
-from dsm.coherence.messages import Apply, Flag, Raise, Twin
-from dsm.coherence.release.acquirer import Acquirer
-from dsm.coherence.release.census import Census
-from dsm.coherence.release.fence import Fence, Ticket
-from dsm.coherence.release.flushes import Flushes
-from dsm.coherence.release.holdings import GONE
-from dsm.coherence.release.home import Home
-from dsm.coherence.release.intervals import Log
-from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.release.replica import RegionReplica
-from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.release.runs import count_of, pages_of, runs_of
-from dsm.coherence.release.writer import Writer
-from dsm.coherence.states import State
-from dsm.sync.lock import LockState
-from dsm.vector_time import join
-from dsm.wire.calls import Op
+from dsm.protocol.coherence.messages import Apply, Flag, Raise, Twin
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.release.acquirer import Acquirer
+from dsm.protocol.coherence.release.fence import Fence, Ticket
+from dsm.protocol.coherence.release.flushes import Flushes
+from dsm.protocol.coherence.release.home import Home
+from dsm.protocol.coherence.release.intervals import Log
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.replicas.holdings import GONE
+from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.release.replicas.replica import RegionReplica
+from dsm.protocol.coherence.release.requester import ReleaseRequester
+from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
+from dsm.protocol.coherence.release.writer import Writer
+from dsm.protocol.sync.lock import LockState
+from dsm.protocol.vector_time import join
+from dsm.protocol.wire.calls import Op
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.release.backups import SimulatedPageMemory

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from dsm.coherence.release.acquirer import Acquirer
-from dsm.coherence.release.base import ReleaseBase
-from dsm.coherence.release.eviction import ReleaseEvictor
-from dsm.coherence.release.flushes import Flushes
-from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.release.runs import NO_PAGES
-from dsm.coherence.release.writer import Writer
-from dsm.coherence.states import State
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.release.acquirer import Acquirer
+from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.release.eviction import ReleaseEvictor
+from dsm.protocol.coherence.release.flushes import Flushes
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import NO_PAGES
+from dsm.protocol.coherence.release.writer import Writer
 from simulator.mutants import Mutants
 from simulator.mutants.release import Crowded, HomeCrashes, Locking, Pinned, Rehoming
 from simulator.release.cluster import SlowSteps

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest import mock
 
-from dsm.coherence.remote import RemoteAccess
 from dsm.errors import Status
+from dsm.protocol.coherence.remote_access import RemoteAccess
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 

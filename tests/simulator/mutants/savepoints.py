@@ -1,15 +1,15 @@
 """Deliberate bugs in savepoints and in the recovery from them."""
 
-from dsm.coherence.bounded import BoundedHolder
-from dsm.coherence.release.fence import Fence
-from dsm.coherence.serving import Holder
-from dsm.savepoints.archive import Archives
-from dsm.savepoints.bounded import SavepointedBoundedHolder
-from dsm.savepoints.region import SavepointedRegion
-from dsm.savepoints.roles import SavepointedHolder, SavepointedRequester
-from dsm.savepoints.rounds import Savepointer
-from dsm.savepoints.service import SavepointService
-from dsm.wire.savepoints import EndSavepoint
+from dsm.protocol.coherence.bounded import BoundedHolder
+from dsm.protocol.coherence.release.fence import Fence
+from dsm.protocol.coherence.sequential.serving import Holder
+from dsm.protocol.replication.pages.backup_store import Archives
+from dsm.protocol.replication.pages.batches import Savepointer
+from dsm.protocol.replication.pages.bounded import SavepointedBoundedHolder
+from dsm.protocol.replication.pages.region import SavepointedRegion
+from dsm.protocol.replication.pages.roles import SavepointedHolder, SavepointedRequester
+from dsm.protocol.replication.pages.service import SavepointService
+from dsm.protocol.wire.page_backups import EndSavepoint
 from simulator.mutants import Mutants
 from simulator.savepoints import CrashesInSavepoints, FaultsAndReleases, OnlyNodeZeroSurvives
 

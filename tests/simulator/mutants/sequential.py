@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dsm.coherence.hold import HoldTimes
-from dsm.coherence.messages import Discard, Flag, Kind, Level, Lower, Message
-from dsm.coherence.requester import Requester
-from dsm.coherence.serving import Directory, Holder
-from dsm.coherence.states import PENDING, State
-from dsm.coherence.table import LOST
-from dsm.coherence.transactions import DirectoryTransaction
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.protocol.coherence.hold import HoldTimes
+from dsm.protocol.coherence.messages import Discard, Flag, Kind, Level, Lower, Message
+from dsm.protocol.coherence.page_table.states import PENDING, State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.sequential.requester import Requester
+from dsm.protocol.coherence.sequential.serving import Directory, Holder
+from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
 from simulator.cluster import Shape
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from dsm.coherence.messages import Flag, Kind
-from dsm.coherence.release.requester import ReleaseRequester
-from dsm.coherence.sequential import SequentialRegion
-from dsm.manager.handover import Handover, Reservations, message_of
-from dsm.manager.plans import PlanTable
+from dsm.manager.pages.handover import Handover, Reservations, message_of
+from dsm.manager.pages.plans import PlanTable
+from dsm.protocol.coherence.messages import Flag, Kind
+from dsm.protocol.coherence.release.requester import ReleaseRequester
+from dsm.protocol.coherence.sequential.region import SequentialRegion
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 from simulator.program import Style

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dsm.sync.barrier import BarrierState
-from dsm.sync.event import EventState
-from dsm.sync.home import SyncHome
-from dsm.sync.lock import ConditionState, LockState
-from dsm.sync.rwlock import RWLockState
-from dsm.sync.semaphore import SemaphoreState
-from dsm.sync.state import Reply
-from dsm.wire.calls import Op
+from dsm.protocol.sync.barrier import BarrierState
+from dsm.protocol.sync.event import EventState
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.sync.lock import ConditionState, LockState
+from dsm.protocol.sync.rwlock import RWLockState
+from dsm.protocol.sync.semaphore import SemaphoreState
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import Op
 from simulator.deaths import RANK_PARTS, MortalNode, WorkerDied
 from simulator.mutants import Mutants
 from simulator.sync import SyncNode

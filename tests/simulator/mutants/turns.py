@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dsm.coherence.requester import Requester
-from dsm.coherence.turns import TurnArbiter, TurnPhase, Turns
+from dsm.protocol.coherence.sequential.requester import Requester
+from dsm.protocol.coherence.sequential.turns import TurnArbiter, TurnPhase, Turns
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
 

@@ -1,4 +1,4 @@
-"""A simulated process that uses the depot.  It models `dsm.depotclient.session` around a real `PageCache`."""
+"""A simulated process that uses the depot.  It models `dsm.store.session` around a real `PageCache`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
 
-from dsm.depot.cache import PageCache
 from dsm.errors import Status
-from dsm.wire.depot import BeginSession, EndSession, JoinSession, Withdraw
-from dsm.wire.pages import Invalidated
+from dsm.protocol.store.cache import PageCache
+from dsm.protocol.wire.store.framing import BeginSession, EndSession, JoinSession, Withdraw
+from dsm.protocol.wire.store.pages import Invalidated
 from simulator.pages.depot import PAGE_LENGTH, TABLE, SimulatedDepot, SimulatedSocket
 from simulator.trace import What
 from simulator.world import Violation

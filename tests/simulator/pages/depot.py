@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from dsm.depot.switchboard import Switchboard
-from dsm.depot.tables import TableService
-from dsm.wire.depot import BeginSession, EndSession
-from dsm.wire.pages import OpenTable
+from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.tables import TableService
+from dsm.protocol.wire.store.framing import BeginSession, EndSession
+from dsm.protocol.wire.store.pages import OpenTable
 from simulator.pages.referee import LockReferee, check_no_deadlock
 from simulator.trace import What
 from simulator.world import Violation, World

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Generator, Iterator
 from typing import Any
 
-from dsm.depot import cache
 from dsm.errors import ConflictError, DSMError, LeaseExpiredError, NodeLostError, UsageError, WaitTimeoutError
-from dsm.wire.depot import Withdraw, value_of
-from dsm.wire.pages import GetVersion, RenewLock, ResizeTable
+from dsm.protocol.store import cache
+from dsm.protocol.wire.store.framing import Withdraw, value_of
+from dsm.protocol.wire.store.pages import GetVersion, RenewLock, ResizeTable
 from histories.checker import PageOperation
 from simulator.pages.client import SimulatedClient
 from simulator.pages.depot import PAGE_LENGTH, SECOND, TABLE, SimulatedSocket

@@ -8,10 +8,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 from typing import Any
 
-from dsm.depot.locks import PageLocks
 from dsm.errors import Status
-from dsm.wire.depot import Withdraw
-from dsm.wire.pages import CommitPages, LockPage, PageKey, RenewLock
+from dsm.protocol.store.locks import PageLocks
+from dsm.protocol.wire.store.framing import Withdraw
+from dsm.protocol.wire.store.pages import CommitPages, LockPage, PageKey, RenewLock
 from simulator.world import Violation
 
 

@@ -11,16 +11,16 @@ from typing import Any
 
 import msgspec
 
-from dsm.companies.planning import plan
-from dsm.companies.replicator import Replicator
-from dsm.depot.front import DepotFront
-from dsm.depot.host import DepotHost
-from dsm.depot.switchboard import Switchboard
-from dsm.depot.tables import TableService
 from dsm.errors import Status
-from dsm.wire.companies import Roster
-from dsm.wire.depot import Forwarded
-from dsm.wire.pages import LockPage, RenewLock
+from dsm.protocol.replication.planning import plan
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.proxy import DepotFront
+from dsm.protocol.store.replicated import DepotHost
+from dsm.protocol.store.tables import TableService
+from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.store.framing import Forwarded
+from dsm.protocol.wire.store.pages import LockPage, RenewLock
 from simulator.pages.depot import SECOND, TABLE, TICK, DelayedStream, SimulatedDepot, check_empty
 from simulator.trace import What
 from simulator.world import Violation, World

@@ -15,8 +15,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from dsm.coherence.adaptive import AdaptiveRegion
-from dsm.coherence.messages import (
+from dsm.base.types import RegionInfo
+from dsm.errors import WireError
+from dsm.protocol.coherence.adaptive import AdaptiveRegion
+from dsm.protocol.coherence.messages import (
     Flag,
     HomeReport,
     Message,
@@ -25,10 +27,8 @@ from dsm.coherence.messages import (
     SwitchStep,
     SwitchWanted,
 )
-from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.switch import SwitchSequencer
-from dsm.errors import WireError
-from dsm.types import RegionInfo
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.switch import SwitchSequencer
 from simulator.cluster import Shape, SimulatedCluster
 from simulator.failures import Losses
 from simulator.network import Transfer

@@ -10,12 +10,12 @@ from functools import cache, partial
 
 import numpy as np
 
-from dsm.coherence.messages import Message, Replicate, Runs, TitleReport, WhenSafe
-from dsm.coherence.release.census import Census
-from dsm.coherence.release.runs import pages_of, union
-from dsm.limits import FILL_STEP_BYTES
-from dsm.vector_time import at
-from dsm.wire.companies import Topic
+from dsm.base.limits import FILL_STEP_BYTES
+from dsm.protocol.coherence.messages import Message, Replicate, Runs, TitleReport, WhenSafe
+from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.release.runs import pages_of, union
+from dsm.protocol.vector_time import at
+from dsm.protocol.wire.companies import Topic
 from simulator.network import Transfer
 from simulator.release.frames import TwinningNode, changes_of, runs_of, touched_pages
 from simulator.release.truth import PAGE_BYTES

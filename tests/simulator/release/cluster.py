@@ -13,13 +13,13 @@ from random import Random
 
 from msgspec.structs import replace
 
-from dsm.coherence.release.intervals import Log
-from dsm.coherence.release.region import ReleaseRegion
-from dsm.coherence.release.writer import Writer
-from dsm.coherence.states import State
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions, SyncObject
-from dsm.wire.calls import Op
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions, SyncObject
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.release.intervals import Log
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.writer import Writer
+from dsm.protocol.wire.calls import Op
 from simulator.cluster import Parts, Shape, SimulatedCluster, name_filled
 from simulator.failures import Losses
 from simulator.node import SimulatedNode

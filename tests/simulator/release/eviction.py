@@ -7,8 +7,8 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from dsm.coherence.messages import Evicted, Wake
-from dsm.coherence.states import State
+from dsm.protocol.coherence.messages import Evicted, Wake
+from dsm.protocol.coherence.page_table.states import State
 from simulator.release.cluster import RELEASE_PARTS
 from simulator.release.lending import LendingNode
 from simulator.world import Violation

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dsm.limits import ADDRESS_LOW
-from dsm.types import RegionInfo, RegionOptions
+from dsm.base.limits import ADDRESS_LOW
+from dsm.base.types import RegionInfo, RegionOptions
 from simulator.release.cluster import RELEASE_PARTS, ReleaseShape
 from simulator.release.program import Cell, Plan, ReleaseStyle
 from simulator.release.truth import PAGE_BYTES

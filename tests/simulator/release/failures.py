@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dsm.coherence.messages import Flag, Kind, Send, SendPages
-from dsm.sync.state import Reply
-from dsm.wire.calls import Op
+from dsm.protocol.coherence.messages import Flag, Kind, Send, SendPages
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.wire.calls import Op
 from simulator.failures import Losses, SimulatedMembership
 from simulator.release.truth import ReleaseTruth
 from simulator.sync import RemoteCall, SyncCall, SyncTruth

@@ -11,7 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from dsm.coherence.messages import (
+from dsm.base.types import RegionInfo
+from dsm.protocol.coherence.messages import (
     DIFF_KINDS,
     Apply,
     DiffPart,
@@ -27,7 +28,6 @@ from dsm.coherence.messages import (
     SendTwins,
     Twin,
 )
-from dsm.types import RegionInfo
 from simulator.network import Transfer
 from simulator.node import NodeRegion
 from simulator.release.truth import ReleaseTruth

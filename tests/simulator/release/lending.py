@@ -1,4 +1,4 @@
-"""A node with locks that are lent to it, driven as by the real manager (`dsm.manager.lending`).
+"""A node with locks that are lent to it, driven as by the real manager (`dsm.manager.sync.cached_locks`).
 
 While a lock is lent to a node, its threads pass it on without asking the home.  The real happens-before among
 them is kept here with the lock, and goes home when the node returns it.
@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
-from dsm.coherence.messages import Released
 from dsm.errors import Status
-from dsm.sync.home import SyncHome
-from dsm.sync.lent import LentLocks, ReturnedLock
-from dsm.sync.queue import Waiter
-from dsm.sync.state import Reply
-from dsm.vector_time import Time
-from dsm.wire.calls import Cause, Op, Returned, SyncKind, cause_word, returned_of
+from dsm.protocol.coherence.messages import Released
+from dsm.protocol.sync.cached_lock import LentLocks, ReturnedLock
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.sync.queue import Waiter
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.vector_time import Time
+from dsm.protocol.wire.calls import Cause, Op, Returned, SyncKind, cause_word, returned_of
 from simulator.release.node import Pending, Stamp, StampedCall, StampedReply, TimedNode
 from simulator.release.program import releases
 from simulator.release.truth import Clock, joined

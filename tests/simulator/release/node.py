@@ -15,12 +15,12 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, NamedTuple
 
-from dsm.coherence.messages import Acquired, Released
-from dsm.coherence.release.intervals import decode, encode
 from dsm.errors import Status
-from dsm.sync.state import Reply
-from dsm.vector_time import ObjectTimes, Time, join
-from dsm.wire.calls import Op
+from dsm.protocol.coherence.messages import Acquired, Released
+from dsm.protocol.coherence.release.intervals import decode, encode
+from dsm.protocol.sync.state import Reply
+from dsm.protocol.vector_time import ObjectTimes, Time, join
+from dsm.protocol.wire.calls import Op
 from simulator.program import REHOME, UNIQUE, Operation, ProgramCall, Touch
 from simulator.release.backups import BackingNode
 from simulator.release.program import TimedCall, acquires, releases

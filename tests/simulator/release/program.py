@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 from dsm.errors import Status
-from dsm.wire.calls import ACQUIRING, RELEASING, Op
+from dsm.protocol.wire.calls import ACQUIRING, RELEASING, Op
 from simulator.program import (
     MERGE,
     PIN,

@@ -1,0 +1,168 @@
+/* Offers work to the short paths.  paths.h states the rules. */
+#include "manager/links.h"
+#include "shared.h"
+#include "system/os.h"
+
+/* ---- for hooks ---- */
+
+bool dsm_is_call(const struct dsm_event *event) { return event->op == DSM_OP_GATHERED || event->op >= DSM_OP_CALL; }
+
+bool dsm_path_reaches(const struct dsm_path *path, uint32_t node) {
+  const struct dsm_links *links = path->paths->links;
+  return node < links->nodes && links->by_node[node];
+}
+
+static struct dsm_header completed(const struct dsm_links *links, struct dsm_header header) {
+  header.magic = DSM_WIRE_MAGIC;
+  header.version = (uint8_t)links->version;
+  header.epoch = links->epoch;
+  return header;
+}
+
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
+                   bool later) {
+  struct dsm_links *links = path->paths->links;
+  if (node >= links->nodes) return;
+  struct dsm_header whole = completed(links, *header);
+  if (dsm_path_reaches(path, node)) {
+    dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
+  } else {
+    dsm_links_add_stray(links, (int)node, &whole, payload);
+    dsm_path_alert(path);
+  }
+}
+
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
+                          struct dsm_extent frames) {
+  struct dsm_links *links = path->paths->links;
+  struct dsm_header whole = completed(links, *header);
+  if (dsm_path_reaches(path, node)) {
+    dsm_link_refer(links->by_node[node], &whole, frames, whole.length);
+  } else {
+    dsm_path_send(path, node, header, frames.memory, false);
+  }
+}
+
+void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children) {
+  for (uint32_t i = 0; i < path->paths->count; i++) {
+    struct dsm_path *each = path->paths->added[i];
+    if (each->arrival) each->arrival(each, barrier, round, children);
+  }
+}
+
+void dsm_path_ask_advice(struct dsm_path *path) { path->paths->wants_advice = true; }
+
+void dsm_path_recorded(struct dsm_path *path) { path->paths->has_records = true; }
+
+void dsm_path_alert(struct dsm_path *path) { path->paths->to_python = true; }
+
+/* ---- for the wait ---- */
+
+/* Slots are not collected in the order in which they were posted, and a thread that does not wait for a reply may
+ * already have posted its next call. */
+static void sort_no_reply_first(struct dsm_event *events, uint32_t count) {
+  for (uint32_t i = 0, sorted = 0; i < count; i++) {
+    if (!(events[i].op & DSM_OP_NO_REPLY)) continue;
+    struct dsm_event event = events[i];
+    memmove(events + sorted + 1, events + sorted, (i - sorted) * sizeof event);
+    events[sorted++] = event;
+  }
+}
+
+static bool offer_event(struct dsm_paths *paths, const struct dsm_event *event) {
+  for (uint32_t i = 0; dsm_is_call(event) && i < paths->count && !paths->to_python; i++) {
+    if (paths->added[i]->call) paths->added[i]->call(paths->added[i], event);
+  }
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (path->event && path->event(path, event)) return true;
+  }
+  return false;
+}
+
+uint32_t dsm_offer_events(struct dsm_paths *paths, struct dsm_event *events, uint32_t count) {
+  sort_no_reply_first(events, count);
+  uint32_t taken = 0;
+  while (taken < count && offer_event(paths, events + taken)) taken++;
+  if (taken == count) return 0;
+  memmove(events, events + taken, (count - taken) * sizeof *events);
+  paths->to_python = true;
+  return count - taken;
+}
+
+static bool offer_message(struct dsm_paths *paths, const struct dsm_link *link, const struct dsm_header *header) {
+  const uint8_t *payload = link->buffer + link->start + sizeof *header;
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (path->message && path->message(path, (uint32_t)link->node, header, payload)) return true;
+  }
+  return false;
+}
+
+static void offer_header(struct dsm_paths *paths, struct dsm_link *link, const struct dsm_header *header) {
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (!path->header) continue;
+    struct dsm_extent sink = path->header(path, (uint32_t)link->node, header);
+    if (!sink.memory) continue;
+    link->receiver = path;
+    memcpy(link->arriving, header, sizeof *header);
+    dsm_link_begin(link, header->length);
+    dsm_link_sink(link, sink.memory, sink.fd, sink.offset);
+    return;
+  }
+}
+
+static void offer_payload(struct dsm_paths *paths, struct dsm_link *link) {
+  struct dsm_path *path = link->receiver;
+  struct dsm_header header;
+  memcpy(&header, link->arriving, sizeof header);
+  if (paths->to_python || !path->message(path, (uint32_t)link->node, &header, NULL)) return;
+  link->receiver = NULL;
+  link->length = 0;
+  link->messages_in++;
+}
+
+static void offer_input(struct dsm_paths *paths, struct dsm_link *link) {
+  struct dsm_header header;
+  if (link->receiver && !link->missing) offer_payload(paths, link);
+  while (dsm_link_peek(link, &header) && offer_message(paths, link, &header)) {
+    link->start += sizeof header + header.length;
+    link->messages_in++;
+  }
+  if (dsm_link_peek_long(link, &header)) offer_header(paths, link, &header);
+}
+
+uint32_t dsm_offer_messages(struct dsm_paths *paths, struct dsm_link *link) {
+  if (link->node >= 0) offer_input(paths, link);
+  uint32_t news = dsm_link_cut(link);
+  if (news) paths->to_python = true;
+  return news;
+}
+
+bool dsm_offer_grant(struct dsm_paths *paths, uint32_t object, uint32_t worker, uint32_t slot) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    struct dsm_path *path = paths->added[i];
+    if (path->grant && path->grant(path, object, worker, slot)) return true;
+  }
+  return false;
+}
+
+uint64_t dsm_offer_pass(struct dsm_paths *paths) {
+  uint64_t earliest = 0;
+  paths->is_busy = paths->is_corked = false;
+  for (uint32_t i = 0; i < paths->count && !paths->to_python; i++) {
+    uint64_t deadline = paths->added[i]->pass ? paths->added[i]->pass(paths->added[i]) : 0;
+    earliest = dsm_earlier(earliest, deadline);
+    paths->is_busy |= paths->added[i]->is_busy;
+    paths->is_corked |= paths->added[i]->is_corked;
+  }
+  return earliest;
+}
+
+bool dsm_offer_idle(struct dsm_paths *paths, bool was_idle) {
+  for (uint32_t i = 0; i < paths->count; i++) {
+    if (paths->added[i]->idle && paths->added[i]->idle(paths->added[i], was_idle)) return true;
+  }
+  return false;
+}

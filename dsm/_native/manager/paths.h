@@ -1,0 +1,98 @@
+/* Short paths: C code that handles common requests and messages inside dsm_board_wait, without returning to Python.
+ *
+ * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
+ * returns true, or leaves it untouched and returns false.  If no hook takes an item, the wait offers nothing more and
+ * returns to Python.  So a hook never overtakes an item that was left for Python.  Only `grant` runs while Python does.
+ * Python must be able to handle every item, because any item may come after one that was left.
+ *
+ * The paths for pages and barriers may have unfinished work when the wait returns.  Python adopts it before it does
+ * anything else (fast_path.py, steady_releases.py).  The exception is *advice*: Python then only predicts accesses, and
+ * continues the same wait.
+ */
+#ifndef DSM_PATHS_H
+#define DSM_PATHS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+/* The header of a message between nodes (dsm/protocol/wire/header.py). */
+struct dsm_header {
+  uint16_t magic;
+  uint8_t version, family, kind, flags;
+  uint16_t node;
+  uint32_t epoch, length, region, count, request, zero;
+  uint64_t page, value;
+};
+_Static_assert(sizeof(struct dsm_header) == 48 && __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "the layout on the wire");
+
+#define DSM_FAMILY_COHERENCE 1u
+#define DSM_FAMILY_SYNC 2u
+#define DSM_FAMILY_METADATA 3u
+
+#define DSM_INLINE_BYTES 65536u /* payloads up to this size always arrive in the link's buffer */
+
+/* What a worker has posted.  Only `worker` and `slot` are known to be valid.  For DSM_OP_DONE, a is commands_done. */
+struct dsm_event {
+  uint64_t worker, slot, op, object, a, b, c, ip;
+};
+
+/* Where a long payload is, or belongs. */
+struct dsm_extent {
+  void *memory;
+  int fd; /* -1, or the file that `memory` maps.  Using it saves a copy when sending, and page faults when receiving. */
+  uint64_t offset;
+};
+
+/* A short path makes this the first member of its state, and sets the hooks that it needs. */
+struct dsm_path {
+  /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
+  bool (*event)(struct dsm_path *path, const struct dsm_event *event);
+  /* `sender` is the node at the other end of the link.  The header has passed the checks of header.py, but no others.
+   * The payload is not aligned, and is valid only during the call. */
+  bool (*message)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header, const uint8_t *payload);
+  /* A long payload has begun to arrive.  When it is complete, `message` gets the header again, with NULL as its
+   * payload.  Return NULL as `memory` to decline the message. */
+  struct dsm_extent (*header)(struct dsm_path *path, uint32_t sender, const struct dsm_header *header);
+  /* A worker's synchronization call is about to be offered. */
+  void (*call)(struct dsm_path *path, const struct dsm_event *event);
+  /* A path or Python has granted an object that a thread was waiting for.  Return true to withhold the answer until
+   * dsm_resume.  This hook may run while Python does. */
+  bool (*grant)(struct dsm_path *path, uint32_t object, uint32_t worker, uint32_t slot);
+  /* All threads of this node have arrived at a round of a barrier, and its message is about to be sent.
+   * `children` is 0 except at the root of the barrier's tree. */
+  void (*arrival)(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
+  /* Called between two passes of the wait.  Returns the time by which it must be called again, or 0. */
+  uint64_t (*pass)(struct dsm_path *path);
+  /* The wait is about to poll or sleep.  Return true to keep it awake for work that the path can do in advance.  Do a
+   * little of this work if `was_idle`, which means that the latest pass found no event and no socket ready. */
+  bool (*idle)(struct dsm_path *path, bool was_idle);
+  bool is_busy;   /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
+  bool is_corked; /* more messages are about to follow, so the wait should send none yet */
+  /* Set when the path is added: */
+  struct dsm_board *board; /* for dsm_complete */
+  struct dsm_paths *paths;
+};
+
+/* True for a call from Python and for the report of a full meeting. */
+bool dsm_is_call(const struct dsm_event *event);
+/* True if this node has a link to `node`. */
+bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);
+/* Send a message after all that C or Python has sent to `node` so far.  This fills in magic, version and epoch, and
+ * copies the header and header->length bytes of payload.  Messages leave together before the wait polls again or
+ * returns.  With `later`, the message waits a few microseconds for another one.  If sending fails, Python loses the
+ * link.  If there is no link, the wait returns, and Python opens one unless the node is dead. */
+void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header *header, const void *payload,
+                   bool later);
+/* The same, but without a copy of the payload, which must be frames (ordering rule 11). */
+void dsm_path_send_frames(struct dsm_path *path, uint32_t node, const struct dsm_header *header,
+                          struct dsm_extent frames);
+/* Call the `arrival` hooks. */
+void dsm_path_arrived(struct dsm_path *path, uint32_t barrier, uint64_t round, uint32_t children);
+/* Let Python give advice after this pass. */
+void dsm_path_ask_advice(struct dsm_path *path);
+/* Make Python take the pages back when the wait returns. */
+void dsm_path_recorded(struct dsm_path *path);
+/* Offer nothing more and return to Python, because it must act now. */
+void dsm_path_alert(struct dsm_path *path);
+
+#endif

@@ -1,0 +1,261 @@
+/* The manager's side of a region's tables: granting and revoking access.
+ *
+ * Workers change the tables at the same time as the manager.  Every access to a table is atomic, in the order that
+ * shared.h explains.
+ */
+#include "manager/member.h"
+#include "memory/huge.h"
+
+#include <stdlib.h>
+#include <sys/mman.h>
+
+struct sharer {
+  uint32_t worker;
+  _Atomic uint8_t *applied;
+};
+
+struct dsm_tables {
+  struct dsm_board *board;
+  uint32_t region;
+  uint32_t count;
+  uint64_t pages;
+  uint64_t wanted_bytes;
+  _Atomic uint8_t *wanted;
+  _Atomic uint64_t *expiries; /* NULL: none */
+  struct dsm_gate *gate;
+  struct sharer *sharers;
+  struct {
+    bool is_downgraded : 1; /* its latest revocation took only the write access */
+    bool was_writable : 1;  /* after its latest grant */
+  } history[];              /* of each page */
+};
+
+/* ---- tables ---- */
+
+uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }
+
+struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint64_t pages, int wanted_fd,
+                                  int expires) {
+  struct dsm_tables *tables = calloc(1, sizeof *tables + pages * sizeof *tables->history);
+  if (!tables) return NULL;
+  tables->board = board;
+  tables->region = region;
+  tables->pages = pages;
+  tables->wanted_bytes = DSM_WANTED_BYTES(pages, expires);
+  tables->wanted = dsm_map_file(wanted_fd, tables->wanted_bytes, true);
+  if (!tables->wanted) {
+    free(tables);
+    return NULL;
+  }
+  if (expires) tables->expiries = (void *)(tables->wanted + DSM_EXPIRIES_AT(pages));
+  tables->gate = (void *)(tables->wanted + DSM_GATE_AT(pages, expires));
+  return tables;
+}
+
+void dsm_tables_free(struct dsm_tables *tables) {
+  if (!tables) return;
+  while (tables->count) dsm_tables_remove(tables, tables->sharers[0].worker);
+  munmap((void *)tables->wanted, tables->wanted_bytes);
+  free(tables->sharers);
+  free(tables);
+}
+
+int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd) {
+  if (worker >= DSM_WORKERS) return -EINVAL;
+  for (uint32_t i = 0; i < tables->count; i++) {
+    if (tables->sharers[i].worker == worker) return -EEXIST;
+  }
+  struct sharer *sharers = realloc(tables->sharers, (tables->count + 1) * sizeof *sharers);
+  if (!sharers) return -ENOMEM;
+  tables->sharers = sharers;
+  _Atomic uint8_t *applied = dsm_map_file(applied_fd, tables->pages, false);
+  if (!applied) return -errno;
+  sharers[tables->count++] = (struct sharer){worker, applied};
+  return 0;
+}
+
+int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker) {
+  for (uint32_t i = 0; i < tables->count; i++) {
+    if (tables->sharers[i].worker != worker) continue;
+    munmap((void *)tables->sharers[i].applied, tables->pages);
+    tables->sharers[i] = tables->sharers[--tables->count];
+    return 0;
+  }
+  return -ENOENT;
+}
+
+/* ---- granting access ---- */
+
+void dsm_raise(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t mark) {
+  if (page >= tables->pages || count > tables->pages - page) return;
+  for (uint64_t p = page; p < page + count; p++) {
+    uint8_t byte = (load_relaxed(&tables->wanted[p]) & (DSM_LEVEL | DSM_PROBE)) | (uint8_t)level;
+    store_release(&tables->wanted[p], p == mark ? byte | DSM_MARK : byte);
+    if (level & DSM_LEVEL) tables->history[p].was_writable = (byte & DSM_LEVEL) == DSM_WRITE;
+  }
+  fence_ordered();
+}
+
+void dsm_probe(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t order) {
+  if (page >= tables->pages || count > tables->pages - page) return;
+  for (_Atomic uint8_t *wanted = tables->wanted + page; count--; wanted++) {
+    store_relaxed(wanted, (uint8_t)((load_relaxed(wanted) & ~DSM_PROBE) | (order + 1) << DSM_PROBE_SHIFT));
+  }
+}
+
+void dsm_read_probes(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
+  for (uint64_t i = 0; i < count; i++) {
+    out[i] = page + i < tables->pages && load_relaxed(&tables->wanted[page + i]) & DSM_PROBE;
+  }
+}
+
+void dsm_read_written(struct dsm_tables *tables, uint64_t page, uint64_t count, uint8_t *out) {
+  for (uint64_t p = page; p < page + count; p++) {
+    *out++ = p < tables->pages && tables->history[p].was_writable && !(load_relaxed(&tables->wanted[p]) & DSM_PROBE);
+  }
+}
+
+uint64_t dsm_count_rewritable(struct dsm_tables *tables, uint64_t page, uint64_t last) {
+  uint64_t count = 0, step = last < page ? UINT64_MAX : 1;
+  for (uint64_t p = page; p != last + step && p < tables->pages; p += step, count++) {
+    bool is_writable = (load_relaxed(&tables->wanted[p]) & DSM_LEVEL) == DSM_WRITE;
+    if (!tables->history[p].is_downgraded && (p == page || !is_writable)) break;
+  }
+  return count;
+}
+
+bool dsm_end_probe(struct dsm_tables *tables, uint64_t page) {
+  if (!(load_relaxed(&tables->wanted[page]) & DSM_PROBE)) return false;
+  return atomic_fetch_and(&tables->wanted[page], (uint8_t)~DSM_PROBE) & DSM_PROBE;
+}
+
+void dsm_set_gate(struct dsm_tables *tables, uint8_t order) { store_ordered(&tables->gate->order, order); }
+
+void dsm_set_section(struct dsm_tables *tables, uint64_t section, bool open) {
+  if (section < tables->pages) store_ordered(&tables->gate->open[section], open);
+}
+
+bool dsm_is_open(struct dsm_tables *tables, uint64_t page) { return dsm_gate_is_open(tables->gate, page); }
+
+void dsm_allow_huge(struct dsm_tables *tables) { store_relaxed(&tables->gate->allows_huge, true); }
+
+bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high) {
+  _Atomic uint8_t *flags = dsm_slab_flags(tables->gate, tables->pages);
+  if (!flags) return false;
+  bool has_all = true;
+  for (uint64_t slab = low / DSM_SLAB_BYTES; slab * DSM_SLAB_BYTES < high; slab++) {
+    has_all &= dsm_fill_slab(flags, frames, tables->pages * page_size, slab);
+  }
+  return has_all;
+}
+
+void dsm_set_expiry(struct dsm_tables *tables, uint64_t page, uint64_t count, uint64_t time) {
+  if (!tables->expiries || page >= tables->pages || count > tables->pages - page) return;
+  for (uint64_t p = page; p < page + count; p++) store_ordered(&tables->expiries[p], time);
+}
+
+/* ---- revoking access ---- */
+
+#define EIGHT UINT64_C(0x0101010101010101) /* times a byte: the same byte for eight pages */
+
+static bool exceeds(uint8_t applied, uint32_t level) { return (applied & DSM_LOCKED) || (applied & DSM_LEVEL) > level; }
+
+/* Find the first page to which this worker may have more access than `level`, or which it has locked. */
+static uint64_t next_exceeding(const _Atomic uint8_t *applied, uint64_t page, uint64_t end, uint32_t level) {
+  /* Levels are nested sets of bits: every higher level has a bit that `level` lacks. */
+  const uint64_t bits = EIGHT * (DSM_LOCKED | (DSM_LEVEL & ~level));
+  while (page < end) {
+    if (page % 8 == 0 && end - page >= 8) {
+      /* Check eight pages with one load.  Each byte may change at any time, so the load need not be atomic as a whole.
+       */
+      uint64_t word = __atomic_load_n((const uint64_t *)(const void *)(applied + page), __ATOMIC_SEQ_CST);
+      if (!(word & bits)) {
+        page += 8;
+        continue;
+      }
+    }
+    if (exceeds(load_ordered(&applied[page]), level)) return page;
+    page++;
+  }
+  return end;
+}
+
+/* Returns the value of commands_done that acknowledges the command. */
+static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_t page, uint64_t count) {
+  struct dsm_worker_board *board = member->board;
+  uint64_t posted = load_relaxed(&board->commands_posted);
+  if (posted - load_acquire(&board->commands_done) < DSM_COMMANDS && count <= UINT32_MAX) {
+    board->commands[posted % DSM_COMMANDS] = (struct dsm_command){region, (uint32_t)count, page};
+  } else {
+    /* The ring is full.  In this order, a worker that sees the new count also sees `sweep`.  If it sees `sweep`
+     * earlier, it finds the new wanted levels, which were stored before.  The stale command in the ring does no harm.
+     */
+    store_ordered(&board->sweep, 1);
+  }
+  store_ordered(&board->commands_posted, posted + 1);
+  fence_ordered();
+  if (!load_ordered(&board->pollers)) dsm_nudge(board, member->nudge_fd);
+  return posted + 1;
+}
+
+static void want_at_most(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level) {
+  for (uint64_t p = page; p < page + count; p++) {
+    uint8_t wanted = load_relaxed(&tables->wanted[p]);
+    if ((wanted & DSM_LEVEL) > level) tables->history[p].is_downgraded = level == DSM_READ;
+    /* Levels are nested sets of bits.  This also clears the mark. */
+    store_release(&tables->wanted[p], wanted & (uint8_t)(level | DSM_PROBE));
+  }
+}
+
+int dsm_lower(struct dsm_tables *tables, uint64_t page, uint64_t count, uint32_t level, uint64_t *awaited) {
+  const uint64_t run[2] = {page, count};
+  return dsm_lower_runs(tables, run, 1, level, awaited);
+}
+
+#define MOST_COMMANDS 4 /* for more runs than this, post one command that spans them all */
+
+/* Post commands to one worker.  Returns the sequence to wait for, or 0 if the worker has no access to revoke. */
+static uint64_t revoke_from(struct dsm_member *member, uint32_t region, const _Atomic uint8_t *applied,
+                            const uint64_t *runs, uint64_t count, uint32_t level) {
+  uint64_t found[MOST_COMMANDS], number = 0, low = 0, high = 0;
+  for (uint64_t i = 0; i < count; i++) {
+    uint64_t end = runs[2 * i] + runs[2 * i + 1];
+    uint64_t first = next_exceeding(applied, runs[2 * i], end, level);
+    if (first == end) continue;
+    if (!number) low = first;
+    high = end;
+    if (number < MOST_COMMANDS) found[number] = i;
+    number++;
+  }
+  if (!number) return 0;
+  /* The worker compares each page with its wanted level, so pages between the runs keep their access. */
+  if (number > MOST_COMMANDS) return post_command(member, region, low, high - low);
+  uint64_t sequence = 0;
+  for (uint64_t i = 0; i < number; i++) {
+    sequence = post_command(member, region, runs[2 * found[i]], runs[2 * found[i] + 1]);
+  }
+  return sequence;
+}
+
+int dsm_lower_runs(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited) {
+  for (uint64_t i = 0; i < count; i++) {
+    if (runs[2 * i] >= tables->pages || runs[2 * i + 1] > tables->pages - runs[2 * i]) return -EINVAL;
+  }
+  for (uint64_t i = 0; i < count; i++) want_at_most(tables, runs[2 * i], runs[2 * i + 1], level);
+  return dsm_revoke(tables, runs, count, level, awaited);
+}
+
+int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, uint32_t level, uint64_t *awaited) {
+  fence_ordered();
+  int workers = 0;
+  for (uint32_t i = 0; i < tables->count; i++) {
+    struct dsm_member *member = dsm_board_member(tables->board, tables->sharers[i].worker);
+    if (!member->board) continue;
+    uint64_t sequence = revoke_from(member, tables->region, tables->sharers[i].applied, runs, count, level);
+    if (!sequence) continue;
+    awaited[2 * workers] = tables->sharers[i].worker;
+    awaited[2 * workers + 1] = sequence;
+    workers++;
+  }
+  return workers;
+}

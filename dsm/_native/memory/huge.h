@@ -1,0 +1,15 @@
+/* See huge.c. */
+#ifndef DSM_HUGE_H
+#define DSM_HUGE_H
+
+#include "system/os.h"
+
+/* A scan is about to fill a slab.  Give it a huge page and set its flag, if that seems worthwhile.  `frames` is any map
+ * of all `bytes` of the frames.  Returns true only if the whole slab is in memory now, in huge or small pages. */
+SIGNAL_SAFE bool dsm_fill_slab(_Atomic uint8_t *flags, uint64_t frames, uint64_t bytes, uint64_t slab);
+
+struct dsm_tables;
+/* The same for the bytes [low, high) of the manager's frames, if scans may ask for huge pages (tables.c). */
+bool dsm_fill_slabs(struct dsm_tables *tables, uint64_t frames, uint32_t page_size, uint64_t low, uint64_t high);
+
+#endif

@@ -1,0 +1,104 @@
+/* Compares and stores the changed lines of a block (diff.c).  Unlike a packed diff, a line needs no shuffling. */
+#ifndef DSM_LINES_H
+#define DSM_LINES_H
+
+#include "release/simd.h"
+
+/* Part of a payload, so it may have any alignment. */
+struct __attribute__((packed, may_alias)) dsm_line {
+  uint64_t mask;
+  uint8_t bytes[64];
+};
+
+/* The changes of a block. */
+struct dsm_changes {
+  _Alignas(64) uint8_t snapshot[DSM_BLOCK]; /* valid only in the changed lines */
+  uint64_t masks[DSM_WORDS];
+  uint64_t present; /* a bit for each changed line */
+  uint32_t bytes;   /* the number of changed bytes */
+};
+
+typedef uint64_t dsm_take_t(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep);
+
+__attribute__((always_inline)) static inline void dsm_take_lines_with(dsm_take_t *take, const uint8_t *frame,
+                                                                      uint8_t *twin, bool keep, uintptr_t ahead,
+                                                                      struct dsm_changes *out) {
+  uint64_t present = 0;
+  uint32_t bytes = 0;
+  for (uint32_t i = 0; i < DSM_WORDS; i++, frame += 64, twin += 64) {
+    __builtin_prefetch((const void *)((uintptr_t)frame + ahead), 0, 2);
+    __builtin_prefetch((const void *)((uintptr_t)twin + ahead), 0, 2);
+    uint64_t mask = out->masks[i] = take(frame, twin, out->snapshot + 64 * i, keep);
+    if (!mask) continue;
+    present |= UINT64_C(1) << i;
+    bytes += (uint32_t)__builtin_popcountll(mask);
+  }
+  out->present = present;
+  out->bytes = bytes;
+}
+
+#ifdef DSM_X86
+#define DSM_AVX2 __attribute__((target("avx2,popcnt")))
+
+DSM_AVX2 static inline uint64_t dsm_take_avx2(const uint8_t *frame, uint8_t *twin, uint8_t *snapshot, bool keep) {
+  const volatile __m256i *now = (const void *)frame;
+  __m256i *old = (void *)twin, low = now[0], high = now[1];
+  uint64_t same = (uint32_t)_mm256_movemask_epi8(_mm256_cmpeq_epi8(low, old[0]));
+  same |= (uint64_t)(uint32_t)_mm256_movemask_epi8(_mm256_cmpeq_epi8(high, old[1])) << 32;
+  if (~same == 0) return 0;
+  _mm256_storeu_si256((void *)snapshot, low);
+  _mm256_storeu_si256((void *)(snapshot + 32), high);
+  if (keep) {
+    old[0] = low;
+    old[1] = high;
+  }
+  return ~same;
+}
+
+DSM_AVX2 static void dsm_take_lines_avx2(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
+                                         struct dsm_changes *out) {
+  dsm_take_lines_with(dsm_take_avx2, frame, twin, keep, ahead, out);
+}
+
+DSM_BYTE_MASKS static void dsm_store_lines_masked(uint64_t present, const struct dsm_line *line, uint8_t *frame) {
+  for (; present; present &= present - 1, line++) {
+    uint8_t *to = frame + 64 * __builtin_ctzll(present);
+    uint64_t mask = line->mask;
+    _mm256_mask_storeu_epi8(to, (uint32_t)mask, _mm256_loadu_si256((const void *)line->bytes));
+    _mm256_mask_storeu_epi8(to + 32, (uint32_t)(mask >> 32), _mm256_loadu_si256((const void *)(line->bytes + 32)));
+  }
+}
+#endif
+
+/* Apply dsm_take to each line of a block.  Prefetch the block that is `ahead` bytes further. */
+static inline void dsm_take_lines(const uint8_t *frame, uint8_t *twin, bool keep, uintptr_t ahead,
+                                  struct dsm_changes *out) {
+#ifdef DSM_X86
+  if (__builtin_cpu_supports("avx2")) {
+    dsm_take_lines_avx2(frame, twin, keep, ahead, out);
+    return;
+  }
+#endif
+  dsm_take_lines_with(dsm_take, frame, twin, keep, ahead, out);
+}
+
+/* Store only the changed bytes of the lines in a block. */
+static inline void dsm_store_lines(uint64_t present, const struct dsm_line *line, uint8_t *frame) {
+#ifdef DSM_X86
+  if (dsm_has_byte_masks()) {
+    dsm_store_lines_masked(present, line, frame);
+    return;
+  }
+#endif
+  for (; present; present &= present - 1, line++) {
+    uint8_t *to = frame + 64 * __builtin_ctzll(present);
+    uint64_t mask = line->mask;
+#pragma GCC unroll 8
+    for (uint32_t at = 0; at < 64; at += 8, mask >>= 8) {
+      const struct dsm_moves *moves = &dsm_moves_by_mask[mask & 255];
+      dsm_move(moves->width, to + at, moves->spread, line->bytes + at, moves->spread);
+    }
+  }
+}
+
+#endif

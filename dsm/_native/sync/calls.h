@@ -1,0 +1,42 @@
+/* The synchronization calls that C knows.  tests/native/test_calls.py compares them with dsm/protocol/wire/calls.py. */
+#ifndef DSM_CALLS_H
+#define DSM_CALLS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#define DSM_OP_LOCK_ACQUIRE 32u
+#define DSM_OP_LOCK_RELEASE 33u
+#define DSM_OP_BARRIER_WAIT 34u
+#define DSM_OP_ATOMIC_LOAD 35u
+#define DSM_OP_ATOMIC_STORE 36u
+#define DSM_OP_ATOMIC_ADD 37u
+#define DSM_OP_ATOMIC_EXCHANGE 38u
+#define DSM_OP_ATOMIC_COMPARE_EXCHANGE 39u
+#define DSM_OP_BARRIER_RESET 40u
+#define DSM_OP_BARRIER_ABORT 41u
+#define DSM_OP_RW_READ 42u
+#define DSM_OP_RW_WRITE 43u
+#define DSM_OP_RW_RELEASE 44u
+#define DSM_OP_SEMAPHORE_ACQUIRE 45u
+#define DSM_OP_SEMAPHORE_RELEASE 46u
+#define DSM_OP_EVENT_SET 49u
+#define DSM_OP_EVENT_CLEAR 50u
+#define DSM_OP_EVENT_WAIT 52u
+#define DSM_OP_CONDITION_WAIT 53u
+
+/* Sets of calls. */
+#define DSM_CALL(name) (UINT64_C(1) << DSM_OP_##name)
+#define DSM_RELEASING_CALLS                                                                               \
+  (DSM_CALL(LOCK_RELEASE) | DSM_CALL(RW_RELEASE) | DSM_CALL(BARRIER_WAIT) | DSM_CALL(BARRIER_RESET) |     \
+   DSM_CALL(BARRIER_ABORT) | DSM_CALL(SEMAPHORE_RELEASE) | DSM_CALL(EVENT_SET) | DSM_CALL(EVENT_CLEAR) |  \
+   DSM_CALL(CONDITION_WAIT) | DSM_CALL(ATOMIC_STORE) | DSM_CALL(ATOMIC_ADD) | DSM_CALL(ATOMIC_EXCHANGE) | \
+   DSM_CALL(ATOMIC_COMPARE_EXCHANGE))
+#define DSM_ATOMIC_UPDATES (DSM_CALL(ATOMIC_ADD) | DSM_CALL(ATOMIC_EXCHANGE) | DSM_CALL(ATOMIC_COMPARE_EXCHANGE))
+#define DSM_WAITING_CALLS                                                                     \
+  (DSM_CALL(LOCK_ACQUIRE) | DSM_CALL(RW_READ) | DSM_CALL(RW_WRITE) | DSM_CALL(BARRIER_WAIT) | \
+   DSM_CALL(SEMAPHORE_ACQUIRE) | DSM_CALL(EVENT_WAIT) | DSM_CALL(CONDITION_WAIT))
+
+static inline bool dsm_is_among(uint32_t op, uint64_t calls) { return op < 64 && calls >> op & 1; }
+
+#endif

@@ -1,0 +1,217 @@
+/* One node's part in the tree of a lent barrier (dsm/manager/sync/tree_barriers.py).
+ *
+ * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
+ * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
+ * indices back down.  Both list a node's own parties first, then those of each child.
+ *
+ * The dsm_tree functions do no I/O.  The short path at the end of this file calls them if rounds need no acquire, and
+ * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
+ */
+#include "manager/paths.h"
+#include "release/exchange.h"
+#include "shim.h"
+#include "sync/local_barrier.h"
+
+#include <stdlib.h>
+#include <sys/mman.h>
+
+enum { ARRIVE = 13, PROCEED = 14 }; /* dsm/protocol/wire/calls.py */
+
+struct dsm_barriers {
+  struct dsm_path path;
+  struct dsm_node_board *node;
+  struct dsm_tree *trees[DSM_MEETINGS]; /* those that the short path serves */
+  struct dsm_exchanges exchanges;
+};
+
+/* ---- rounds ---- */
+
+int dsm_tree_gather(struct dsm_tree *tree) {
+  uint32_t own = tree->first[0];
+  if (!own || tree->stage != DSM_GATHERING) return 0;
+  if (dsm_meeting_list(tree->meetings, tree->object, tree->seated, own) < own) return 0;
+  for (uint32_t i = 0; i < own; i++) tree->times[i] = tree->seated[i].since;
+  tree->stage = DSM_RELEASING;
+  return 1;
+}
+
+int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
+                    uint64_t now) {
+  uint32_t child = 0;
+  while (child < tree->children && tree->child[child] != sender) child++;
+  if (child == tree->children || round != tree->round || tree->arrived >> child & 1) return -EPROTO;
+  if (count != tree->first[child + 1] - tree->first[child]) return -EPROTO;
+  uint64_t *times = tree->times + tree->first[child];
+  memcpy(times, ages, count * sizeof *times);
+  for (uint32_t i = 0; i < count; i++) times[i] = times[i] < now ? now - times[i] : 0;
+  tree->arrived |= 1u << child;
+  return 0;
+}
+
+static int by_time(const void *left, const void *right, void *context) {
+  const uint64_t *times = context, a = *(const uint64_t *)left, b = *(const uint64_t *)right;
+  return times[a] != times[b] ? (times[a] > times[b]) - (times[a] < times[b]) : (a > b) - (a < b);
+}
+
+static void number_parties(struct dsm_tree *tree, uint32_t total) {
+  for (uint32_t i = 0; i < total; i++) tree->indices[i] = i;
+  qsort_r(tree->indices, total, sizeof *tree->indices, by_time, tree->times);
+  for (uint32_t i = 0; i < total; i++) tree->times[tree->indices[i]] = i;
+  memcpy(tree->indices, tree->times, total * sizeof *tree->indices);
+}
+
+static void complete_round(struct dsm_tree *tree) {
+  tree->round++;
+  tree->arrived = 0;
+  tree->stage = DSM_ACQUIRING;
+}
+
+int dsm_tree_combine(struct dsm_tree *tree, uint64_t now) {
+  if (tree->stage != DSM_RELEASED || tree->arrived != (1u << tree->children) - 1) return 0;
+  uint32_t total = tree->first[tree->children];
+  if (tree->parent < 0) {
+    number_parties(tree, total);
+    complete_round(tree);
+  } else {
+    for (uint32_t i = 0; i < total; i++) tree->times[i] = tree->times[i] < now ? now - tree->times[i] : 0;
+    tree->stage = DSM_REPORTED;
+  }
+  return 1;
+}
+
+int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *indices) {
+  if (tree->stage != DSM_REPORTED || sender != (uint32_t)tree->parent || round != tree->round) return -EPROTO;
+  if (count != tree->first[tree->children]) return -EPROTO;
+  memcpy(tree->indices, indices, count * sizeof *tree->indices);
+  for (uint32_t i = 0; i < count; i++) {
+    if (tree->indices[i] >= tree->parties) return -EPROTO;
+  }
+  complete_round(tree);
+  return 0;
+}
+
+void dsm_tree_restart(struct dsm_tree *tree) {
+  tree->stage = tree->first[0] ? DSM_GATHERING : DSM_RELEASED;
+  dsm_meeting_restart(tree->meetings, tree->object);
+}
+
+/* ---- the short path ---- */
+
+static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t node, uint8_t kind,
+                       const uint64_t *words, uint32_t count) {
+  const struct dsm_header header = {.family = DSM_FAMILY_SYNC,
+                                    .kind = kind,
+                                    .node = tree->node,
+                                    .length = count * sizeof *words,
+                                    .region = tree->object,
+                                    .count = count,
+                                    .page = tree->loan,
+                                    .value = tree->round - (kind == PROCEED)};
+  dsm_path_send(path, node, &header, words, false);
+}
+
+static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
+  for (uint32_t i = 0; i < tree->children; i++) {
+    uint32_t first = tree->first[i];
+    send_words(path, tree, tree->child[i], PROCEED, tree->indices + first, tree->first[i + 1] - first);
+  }
+  dsm_tree_restart(tree);
+  for (uint32_t i = 0; i < tree->first[0]; i++) {
+    uint16_t waiter = tree->seated[i].waiter;
+    dsm_complete(path->board, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i]);
+  }
+}
+
+static void advance(struct dsm_path *path, struct dsm_tree *tree) {
+  if (!dsm_tree_combine(tree, dsm_now())) return;
+  if (tree->parent < 0) {
+    let_proceed(path, tree);
+  } else {
+    send_words(path, tree, (uint32_t)tree->parent, ARRIVE, tree->times, tree->first[tree->children]);
+  }
+}
+
+static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
+  struct dsm_tree *tree = ((struct dsm_barriers *)path)->trees[object % DSM_MEETINGS];
+  return tree && tree->object == object ? tree : NULL;
+}
+
+static void released(struct dsm_path *path, struct dsm_tree *tree) {
+  tree->stage = DSM_RELEASED;
+  dsm_path_arrived(path, tree->object, tree->round, tree->parent < 0 ? tree->children : 0);
+  advance(path, tree);
+}
+
+static struct dsm_exchanges *exchanges_of(struct dsm_path *path) { return &((struct dsm_barriers *)path)->exchanges; }
+
+static void continue_release(struct dsm_path *path) {
+  struct dsm_exchanges *exchanges = exchanges_of(path);
+  struct dsm_tree *tree = exchanges->tree;
+  path->is_busy = tree && !dsm_exchange_advance(exchanges, path);
+  if (!tree || path->is_busy) return;
+  exchanges->tree = NULL;
+  released(path, tree);
+}
+
+static bool on_event(struct dsm_path *path, const struct dsm_event *event) {
+  struct dsm_tree *tree = event->op == DSM_OP_GATHERED ? find_tree(path, event->object) : NULL;
+  if (!tree || (tree->is_fenced && !dsm_exchange_is_ready(exchanges_of(path), tree->round))) return false;
+  if (!dsm_tree_gather(tree)) return false;
+  if (tree->is_fenced) {
+    dsm_exchange_begin(exchanges_of(path), tree);
+    continue_release(path);
+  } else {
+    released(path, tree);
+  }
+  return true;
+}
+
+static uint64_t on_pass(struct dsm_path *path) {
+  if (path->is_busy) continue_release(path);
+  return path->is_busy && dsm_exchange_can_send(exchanges_of(path)) ? dsm_now() : 0;
+}
+
+static bool on_idle(struct dsm_path *path, bool was_idle) {
+  (void)was_idle;
+  return path->is_busy && dsm_exchange_can_send(exchanges_of(path));
+}
+
+static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_header *header,
+                       const uint8_t *payload) {
+  if (header->family == DSM_FAMILY_COHERENCE)
+    return dsm_exchange_receive(exchanges_of(path), path, sender, header, payload);
+  if (header->family != DSM_FAMILY_SYNC || (header->kind != ARRIVE && header->kind != PROCEED)) return false;
+  struct dsm_tree *tree = find_tree(path, header->region);
+  if (!tree || header->page != tree->loan || header->length != header->count * sizeof(uint64_t)) return false;
+  if (header->kind == ARRIVE) {
+    if (dsm_tree_arrive(tree, sender, header->value, header->count, payload, dsm_now()) < 0) return false;
+    advance(path, tree);
+  } else {
+    if (dsm_tree_proceed(tree, sender, header->value, header->count, payload) < 0) return false;
+    let_proceed(path, tree);
+  }
+  return true;
+}
+
+struct dsm_barriers *dsm_barriers_new(int node_fd) {
+  struct dsm_barriers *barriers = calloc(1, sizeof *barriers);
+  if (!barriers) return NULL;
+  barriers->path = (struct dsm_path){.event = on_event, .message = on_message, .pass = on_pass, .idle = on_idle};
+  barriers->node = dsm_map_file(node_fd, sizeof *barriers->node, true);
+  if (barriers->node) return barriers;
+  free(barriers);
+  return NULL;
+}
+
+void dsm_barriers_free(struct dsm_barriers *barriers) {
+  munmap(barriers->node, sizeof *barriers->node);
+  free(barriers);
+}
+
+struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers) { return &barriers->node->meetings; }
+
+struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers) { return &barriers->exchanges; }
+
+void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree) {
+  barriers->trees[object % DSM_MEETINGS] = tree;
+}

@@ -1,0 +1,1 @@
+"""Types, limits, settings, units and argument checks, which all other layers use."""

@@ -1,0 +1,170 @@
+"""Descriptions of regions, heaps and synchronization objects that all processes of a cluster share."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+#: Consistency models that a region can use.
+CONSISTENCIES = ("sequential", "release", "bounded")
+#: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
+PLACEMENTS = ("first-touch", "block", "cyclic")
+#: What a region holds: an array or raw memory that the program created, an extent of a heap's pool, a single
+#: block, or a lease.
+USES = ("array", "extent", "block", "lease")
+#: When a heap allocates its memory: when it is created, or when it is first used.
+HEAP_KINDS = ("eager", "lazy")
+#: How a heap allocates blocks: from the extents of a pool, or each in its own region.
+HEAP_MANAGERS = ("pooled", "direct")
+#: Consistency models that a heap can use.
+HEAP_CONSISTENCIES = ("sequential", "release")
+#: Maximum number of parties of a barrier.
+MAX_PARTIES = 2**31 - 1
+#: Maximum number of units of a semaphore.
+MAX_UNITS = 2**63 - 1
+
+#: Name of the barrier that all workers of a job share.
+JOB_BARRIER = "dsm.job"
+#: Name of the atomic that `Node.acquire` reads and `Node.release` writes.
+FENCE = "dsm.fence"
+#: If a condition creates its own lock, the lock's name is this prefix followed by the name of the condition.
+CONDITION_LOCK = "dsm.condition."
+
+
+class ArrayLayout(msgspec.Struct, frozen=True):
+    """Shape, dtype and order of the array at the start of a region."""
+
+    shape: tuple[int, ...]
+    #: The dtype as JSON, encoded by `dsm.worker.arrays.layouts`.
+    dtype: str
+    #: ``"C"`` or ``"F"``.
+    order: str = "C"
+
+
+#: A position in a file or region.
+Offset = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+
+
+class SourceFile(msgspec.Struct, frozen=True):
+    """A file that holds the initial contents of a region."""
+
+    path: bytes
+    #: The loading worker's descriptor in /proc, in case the file is replaced before a node has opened it.
+    alias: bytes
+    #: The only host that may read the file; empty if any host may.
+    host: str
+    inode: int
+    size: int
+    modified_ns: int
+    #: Position of the region's first byte in the file.
+    offset: Offset
+
+
+class FileOrigin(msgspec.Struct, frozen=True):
+    """The file that a region was loaded from, on demand or not."""
+
+    path: bytes
+    #: The loading worker's host.  Other hosts may have their own copies, with other modification times.
+    host: str
+    modified_ns: int
+
+
+class RegionOptions(msgspec.Struct, frozen=True):
+    """The options that a region was created with."""
+
+    nbytes: int
+    name: str | None = None
+    page_size: int = 4096
+    #: One of `CONSISTENCIES`.
+    consistency: str = "sequential"
+    #: One of `PLACEMENTS`, or a node's number.
+    home: str | int = "first-touch"
+    #: A pattern that is repeated to fill the region when it is created; if it is empty, the region is zeroed.
+    fill: bytes = b""
+    layout: ArrayLayout | None = None
+    #: Maximum age of a value in nanoseconds if the consistency is "bounded"; otherwise 0.
+    max_staleness_ns: int = 0
+    #: One of `USES`.
+    use: str = "array"
+    #: Name of the heap that this memory belongs to.  The region counts toward that heap's size limit.
+    heap: str | None = None
+    #: Number of backups of each page.  The coordinator replaces None with the cluster's default.
+    replicas: int | None = None
+    #: If set, untouched pages come from this file instead of `fill`.
+    source: SourceFile | None = None
+    #: The only rank that may write; None if all workers may.
+    writer: int | None = None
+    #: True if a "release" region starts with the single-writer protocol.  The creator only allows this; the
+    #: coordinator decides.
+    starts_single: bool = False
+    #: Lets `Node.load` tell whether an existing region holds the requested file.  Nodes ignore it.
+    origin: FileOrigin | Literal["checkpoint"] | None = None
+
+    @property
+    def starts_as_zeros(self) -> bool:
+        """True if untouched pages need not be filled."""
+        return not self.fill and self.source is None
+
+
+class RegionInfo(msgspec.Struct, frozen=True):
+    """Describes a region in the metadata store and in all processes of the cluster."""
+
+    #: The region's number, starting at 1.  The cluster never reuses a number.
+    region: int
+    options: RegionOptions
+    #: Address of the region's first byte, which is the same in every worker.
+    address: int
+    #: Nodes that can be the home of the region's pages: those that were alive when the region was created.
+    members: tuple[int, ...]
+
+    @property
+    def pages(self) -> int:
+        """Number of pages: at least one, so that even an empty array has an address."""
+        return max(1, -(-self.options.nbytes // self.options.page_size))
+
+    @property
+    def size(self) -> int:
+        """Size in bytes, rounded up to whole pages."""
+        return self.pages * self.options.page_size
+
+
+class HeapOptions(msgspec.Struct, frozen=True):
+    """The options that a heap was created with; `dsm.base.heap_properties` defines the defaults."""
+
+    name: str
+    #: One of `HEAP_KINDS`.
+    kind: str
+    #: One of `HEAP_MANAGERS`.  This is the default, which each allocation can override.
+    manager: str
+    #: Size in bytes of the extents that are added to a pool when it grows.
+    min_system_alloc: int
+    #: Maximum size in bytes of the heap's memory on all nodes together; 0: no limit.
+    max_bytes: int
+    page_size: int
+    #: One of `HEAP_CONSISTENCIES`.
+    consistency: str
+    debug: bool
+
+
+class HeapRecord(msgspec.Struct, frozen=True):
+    """Describes a heap in the metadata store."""
+
+    #: The heap's number, starting at 1.  The cluster never reuses a number.
+    number: int
+    options: HeapOptions
+
+
+class SyncObject(msgspec.Struct, frozen=True):
+    """Describes a synchronization object in the metadata store."""
+
+    #: The object's number, starting at 1.  The cluster never reuses a number.
+    object: int
+    #: ``"lock"``, ``"rwlock"``, ``"semaphore"``, ``"condition"``, ``"event"``, ``"barrier"`` or ``"atomic"``.
+    kind: str
+    name: str
+    #: The node that keeps the object's state.
+    home: int
+    #: The number of parties of a barrier, the initial value of an atomic, the units of a semaphore, or the
+    #: number of a condition's lock; otherwise 0.
+    value: int = 0
+    #: True for a semaphore whose units must be released by the process that acquired them.
+    bounded: bool = False

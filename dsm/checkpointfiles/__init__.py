@@ -1,1 +1,0 @@
-"""Checkpoints on disk, as docs/internals/checkpoint-format.md specifies them."""

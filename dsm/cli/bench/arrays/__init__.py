@@ -1,0 +1,1 @@
+"""Benchmarks of the ways in which programs use arrays."""

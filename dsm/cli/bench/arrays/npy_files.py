@@ -1,0 +1,79 @@
+"""Benchmarks of `node.save` and `node.load` against numpy, with two nodes and one disk.
+
+Both kinds of saving end with fsync.  Both kinds of loading read a cached file, and include summing all items.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+
+from dsm.cli.bench.basic import destroy
+from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.testing import Cluster
+
+_ITEMS = 1 << 25
+
+
+def _save(progress: Progress) -> Iterator[BenchRow]:
+    values, floors = [], []
+    with tempfile.TemporaryDirectory(prefix="dsm-bench-") as directory, Cluster(nodes=2) as cluster:
+        path, private = os.path.join(directory, "array.npy"), np.ones(_ITEMS)
+        for worker in cluster.workers:
+            worker.call(_fill_part)
+        for _ in rounds("npy-save", progress):
+            values.append(_milliseconds(lambda: cluster.workers[0].call(_save_shared, path)))
+            os.unlink(path)
+            floors.append(_milliseconds(lambda: _save_private(path, private)))
+            os.unlink(path)
+    yield combine("npy-save", "ms", values, floors, target=1.2)
+
+
+def _load(progress: Progress) -> Iterator[BenchRow]:
+    values, floors = [], []
+    with tempfile.TemporaryDirectory(prefix="dsm-bench-") as directory, Cluster(nodes=2) as cluster:
+        path = os.path.join(directory, "array.npy")
+        _save_private(path, np.ones(_ITEMS))
+
+        def load() -> None:
+            for future in [worker.start(_sum_part, path) for worker in cluster.workers]:
+                future.result()
+
+        for _ in rounds("npy-load", progress):
+            floors.append(_milliseconds(lambda: np.load(path).sum()))
+            values.append(_milliseconds(load))
+            cluster.workers[0].call(destroy, "array")
+    yield combine("npy-load", "ms", values, floors, target=1.2)
+
+
+ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"npy-save": _save, "npy-load": _load}
+
+
+def _milliseconds(action: Callable[[], object]) -> float:
+    start = time.perf_counter()
+    action()
+    return 1000 * (time.perf_counter() - start)
+
+
+def _fill_part(node: Any) -> None:
+    np.split(node.array("array", _ITEMS), node.size)[node.rank][:] = 1
+
+
+def _sum_part(node: Any, path: str) -> None:
+    np.split(node.load(path, "array"), node.size)[node.rank].sum()
+
+
+def _save_shared(node: Any, path: str) -> None:
+    node.save(path, node.open("array"))
+
+
+def _save_private(path: str, array: np.ndarray[Any, Any]) -> None:
+    with open(path, "wb") as file:
+        np.save(file, array)
+        file.flush()
+        os.fsync(file.fileno())

@@ -1,0 +1,1 @@
+"""Benchmarks of moving pages between nodes."""

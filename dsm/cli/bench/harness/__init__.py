@@ -1,0 +1,1 @@
+"""Baselines, and the code that runs and reports benchmarks."""

@@ -1,0 +1,87 @@
+"""Starts the servers that benchmarks compare: ``dsm serve`` and Redis."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import importlib.util
+import os
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import msgspec
+
+from dsm.system.processes.interpreter import module_command, search_path
+
+START_S = 20.0
+
+
+def missing_redis() -> str:
+    """Return installation advice if the comparison with Redis cannot run; otherwise an empty string."""
+    if importlib.util.find_spec("redis") is None:
+        return "no floor: redis-py is not installed; pip install 'dsm[bench]'"
+    if shutil.which("redis-server") is None:
+        return "no floor: there is no redis-server; apt-get install redis-server"
+    return ""
+
+
+@contextlib.contextmanager
+def on_processors(cpus: set[int] | None) -> Iterator[None]:
+    """Restrict this process to `cpus` during the ``with`` block; new children inherit the restriction."""
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cpus or before)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
+
+
+@contextlib.contextmanager
+def lease_server(size: str = "512M") -> Iterator[str]:
+    """Run ``dsm serve`` on a free loopback port; yield its address."""
+    server = subprocess.Popen(
+        module_command("dsm", "serve", "--listen", "127.0.0.1:0", "--size", size, "--json"),
+        stdout=subprocess.PIPE,
+        text=True,
+        env={**os.environ, "DSM_PRIVATE": "1", "PYTHONPATH": search_path()},
+    )
+    try:
+        assert server.stdout is not None
+        yield str(msgspec.json.decode(server.stdout.readline())["address"])
+    finally:
+        server.terminate()
+        server.wait(START_S)
+
+
+@contextlib.contextmanager
+def redis_client() -> Iterator[Any]:
+    """Run a Redis server on a free loopback port; yield a client for it."""
+    redis: Any = importlib.import_module("redis")
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    options = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
+    server = subprocess.Popen(["redis-server", *options], stdout=subprocess.DEVNULL)
+    client = redis.Redis(port=port)
+    try:
+        _wait_until_it_answers(client.ping, redis.ConnectionError)
+        yield client
+    finally:
+        client.close()
+        server.terminate()
+        server.wait(START_S)
+
+
+def _wait_until_it_answers(ask: Callable[[], object], refused: type[Exception]) -> None:
+    deadline = time.monotonic() + START_S
+    while True:
+        try:
+            ask()
+            return
+        except refused:
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.01)

@@ -1,0 +1,116 @@
+"""Times each kernel on two nodes under both consistency models, against its MPI version in the same round.
+
+The comparison needs mpi4py and Open MPI (the ``bench`` extra); without them the rows have no floor.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import msgspec
+
+from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.kernels.programs import KERNELS
+from dsm.cli.bench.kernels.running import KernelRun, run_shared
+from dsm.errors import UsageError
+from dsm.system.processes import cpu_binding
+from dsm.system.processes.interpreter import module_command, search_path
+from dsm.testing import Cluster
+
+_RANKS = 2
+_MODELS = ("sequential", "release")
+_TIMEOUT_S = 120.0
+#: For both versions.  By default, chance decides whether malloc returns numpy's temporary arrays to the
+#: system after each step, and faulting them in again can double the time.  These limits make it keep them.
+_ENVIRONMENT = {
+    "MALLOC_TRIM_THRESHOLD_": str(2_000_000_000),
+    "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
+    "MALLOC_TOP_PAD_": str(64 << 20),
+    "OMP_NUM_THREADS": "1",
+    "OPENBLAS_NUM_THREADS": "1",
+}
+
+
+def _compare(name: str, progress: Progress) -> Iterator[BenchRow]:
+    mpirun, missing = find_mpi()
+    times: dict[str, list[float]] = {model: [] for model in _MODELS}
+    floors = []
+    with mock.patch.dict(os.environ, _ENVIRONMENT):
+        for _ in rounds(name, progress):
+            if mpirun is not None:
+                floors.append(_checked_ms(_run_with_mpi(mpirun, name)))
+            for model, values in times.items():
+                values.append(_checked_ms(_run_with_dsm(name, model)))
+    for model, goal in zip(_MODELS, KERNELS[name].goals, strict=True):
+        yield combine(f"{name}, {model}", "ms", times[model], floors, target=goal, missing=missing)
+
+
+def _checked_ms(run: KernelRun) -> float:
+    run.check()
+    return run.seconds * 1000
+
+
+def _run_with_dsm(name: str, model: str) -> KernelRun:
+    """Use a new cluster, so that a run gains nothing from what the managers learned in the previous one."""
+    kernel = KERNELS[name]
+    with Cluster(nodes=_RANKS, direct_copy=False) as cluster:
+        ranks = [range(rank, rank + 1) for rank in range(_RANKS)]
+        shares = cpu_binding.deal_processors(cpu_binding.usable_processors(), ranks)
+        for node, processors in shares.items():  # as under `dsm run`
+            cpu_binding.bind(cluster.managers[node].pid, processors)
+            cpu_binding.bind(cluster.workers[node].pid, processors)
+        runs: list[KernelRun] = cluster.all(
+            run_shared, name, model, kernel.size, kernel.steps, timeout=_TIMEOUT_S
+        )
+    return runs[0]
+
+
+def find_mpi() -> tuple[str | None, str]:
+    """Return (path of Open MPI's ``mpirun``, ""), or (None, installation advice) if it is unavailable."""
+    own = Path(sys.executable).parent / "mpirun"  # installed by dsm[bench]
+    mpirun = str(own) if own.exists() else shutil.which("mpirun")
+    if importlib.util.find_spec("mpi4py") is None:
+        return None, "no floor: mpi4py is not installed; pip install 'dsm[bench]'"
+    if mpirun is None:
+        return None, "no floor: there is no mpirun; pip install 'dsm[bench]' or apt-get install openmpi-bin"
+    version = subprocess.run([mpirun, "--version"], capture_output=True, text=True, check=False).stdout
+    if "Open MPI" not in version:
+        return None, f"no floor: {mpirun} is not Open MPI; pip install 'dsm[bench]'"
+    return mpirun, ""
+
+
+def _run_with_mpi(mpirun: str, name: str) -> KernelRun:
+    """Run the MPI version over TCP on loopback, like dsm.  Open MPI binds each rank to a core if it can."""
+    fabric = ["--mca", "pml", "ob1", "--mca", "btl", "tcp,self", "--mca", "btl_tcp_if_include", "lo"]
+    placement = ["--oversubscribe", "-n", str(_RANKS)]
+    root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
+    kernel = KERNELS[name]
+    program = module_command("dsm.cli.bench.kernels.running", name, str(kernel.size), str(kernel.steps))
+    done = subprocess.run(
+        [mpirun, *root, *fabric, *placement, *program],
+        env={**os.environ, "PYTHONPATH": search_path()},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=_TIMEOUT_S,
+        check=False,
+    )
+    if done.returncode:
+        raise UsageError(
+            f"cannot run the MPI version of {name}: mpirun exited with status {done.returncode}: "
+            f"{done.stderr.strip()[-500:]}"
+        )
+    return msgspec.json.decode(done.stdout.splitlines()[-1], type=KernelRun)
+
+
+ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
+    name: partial(_compare, name) for name in KERNELS
+}

@@ -1,0 +1,1 @@
+"""Benchmarks of heaps, leases, versioned pages and data objects."""

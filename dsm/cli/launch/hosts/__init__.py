@@ -1,0 +1,1 @@
+"""``dsm run --hosts``: starts managers and workers over ssh."""

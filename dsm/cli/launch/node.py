@@ -1,0 +1,335 @@
+"""The ``dsm node`` command: runs one node in the foreground, so that several hosts can form a cluster.
+
+The node's manager is a child process.  It always exits with this process, even if this process is killed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import signal
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from dsm.base import settings
+from dsm.base.units import show_bytes
+from dsm.cli.launch.managers import END_S, READY_S, LaunchedManager
+from dsm.cli.launch.options import add_shared_options, apply_shared_options
+from dsm.cli.launch.signals import Signals
+from dsm.errors import DSMError, UsageError
+from dsm.inspection import SilentManager, ask_status
+from dsm.protocol.replication.planning import survives
+from dsm.protocol.wire.address import parse_address
+from dsm.protocol.wire.monitoring.status import ClusterStatus
+from dsm.protocol.wire.secret import create_secret_file, load_secret
+from dsm.system import log
+from dsm.system.etcd.server import provide_etcd
+from dsm.system.loop import Loop
+from dsm.system.processes.manager_process import DRAINED_STATUS, manager_command, manager_environment
+from dsm.system.tls.settings import file_variables
+
+_EPILOG = """\
+The nodes of a cluster share a secret.  Set DSM_SECRET, or name a file with --secret-file or DSM_SECRET_FILE.
+The first node, which you start without --join, creates the file if it does not exist.  Copy the file to the
+other hosts and set its mode to 0600.  Nodes authenticate each other, but encrypt their traffic only with
+--tls.  Unless DSM_TLS_CERT is set, the first node then also creates F.pem; copy it with the secret file.
+
+Jobs of `dsm run --hosts`, srun, mpirun and mpiexec start their own nodes and do not need this command.
+
+example with two hosts, a and b:
+  a$ dsm node --listen a:7000 --secret-file ~/.dsm-secret --name a0
+  b$ dsm node --listen b:7000 --secret-file ~/.dsm-secret --name b0 --join a:7000
+
+Then start the workers of a job.  Give each one its rank and the total number of workers:
+  a$ DSM_NODE=@dsm-a0 DSM_RANK=0 DSM_SIZE=2 python program.py
+  b$ DSM_NODE=@dsm-b0 DSM_RANK=1 DSM_SIZE=2 python program.py
+"""
+_ANY = ("0.0.0.0", "::", "")
+#: How many seconds a node can delay its shutdown to find out what data will be lost.
+_STATUS_S = 0.5
+
+
+def _address(text: str) -> str:
+    try:
+        parse_address(text, default_port=None)
+    except UsageError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is not HOST:PORT with a port up to 65535, like alpha:7000 or [::1]:7000"
+        ) from None
+    return text
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="dsm node",
+        description="Run one node in the foreground until Ctrl-C.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "--listen",
+        type=_address,
+        required=True,
+        metavar="HOST:PORT",
+        help="the address where other nodes can reach this one; port 0 chooses a free port",
+    )
+    parser.add_argument(
+        "--join",
+        type=_address,
+        metavar="HOST:PORT",
+        help="the address of the first node, or with etcd of any node (default: start a new cluster)",
+    )
+    parser.add_argument(
+        "--secret-file", type=Path, metavar="F", help="the file that contains the cluster's secret"
+    )
+    add_shared_options(parser)
+    parser.add_argument(
+        "--name", metavar="HEX", help="hexadecimal name for DSM_NODE=@dsm-HEX (default: random)"
+    )
+    return parser
+
+
+def _secret_file(given: Path | None, joining: bool) -> Path | None:
+    """Return the path of the secret file, or None if DSM_SECRET is set instead.
+
+    The first node of a cluster creates the file if it does not exist.
+    """
+    if given is None and os.environ.get("DSM_SECRET"):
+        return None
+    path = given or (Path(value) if (value := os.environ.get("DSM_SECRET_FILE")) else None)
+    if path is None:
+        raise UsageError(
+            "nodes need a secret. Pass --secret-file F. The first node creates the file if it does not exist"
+        )
+    path = path.expanduser().absolute()
+    if not path.exists():
+        if joining:
+            raise UsageError(
+                f"the secret file {path} does not exist. Copy it from the first node, with mode 0600"
+            )
+        create_secret_file(str(path))
+    load_secret({"DSM_SECRET_FILE": str(path)})  # report an invalid file before starting a manager
+    return path
+
+
+# -- addresses -------------------------------------------------------------------------------------------
+
+
+def _host(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+def _is_loopback(host: str) -> bool:
+    return any(ip.startswith("127.") or ip == "::1" for ip in _resolve(host))
+
+
+def _is_this_host(host: str) -> bool:
+    """Return whether a name or address belongs to this host, by trying to bind a socket to it."""
+    for ip in _resolve(host):
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            try:
+                probe.bind((ip, 0))
+            except OSError:
+                continue
+            return True
+    return False
+
+
+def _resolve(host: str) -> list[str]:
+    try:
+        return [str(info[4][0]) for info in socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)]
+    except OSError:
+        return []  # the manager reports this error
+
+
+def check_reachable(listen: str, join: str | None) -> None:
+    """Check that nodes on other hosts can connect to this one.
+
+    Raises
+    ------
+    UsageError
+        The cluster is on another host, but this node listens on a loopback address.
+    """
+    if join is not None and _is_loopback(_host(listen)) and not _is_this_host(_host(join)):
+        raise UsageError(
+            f"cannot join {join} while listening on {listen}: the other nodes must connect to this one, and "
+            f"{_host(listen)} can be reached only from this host. Use --listen with the name or address of "
+            "this host"
+        )
+
+
+def instructions(manager: LaunchedManager, secret: Path | None, first: str | None) -> str:
+    """Return instructions for using a node that has just started.
+
+    Parameters
+    ----------
+    manager
+        The node's manager, which must be ready.
+    secret
+        The path of the secret file, or None if the secret is in DSM_SECRET.
+    first
+        The address that this node has joined, or None if this is the first node.
+    """
+    host, _, port = manager.listen.rpartition(":")
+    first = first or (f"{socket.gethostname()}:{port}" if host.strip("[]") in _ANY else manager.listen)
+    option = f" --secret-file {shlex.quote(str(secret))}" if secret else ""
+    lines = [
+        f"node {manager.node} listens on {manager.listen}"
+        + (f"; the secret is in {secret}" if secret else "")
+    ]
+    if settings.tls(os.environ):
+        option += " --tls"
+        lines[0] += f"; the TLS certificate is in {os.environ['DSM_TLS_CERT']}"
+    lines.append(f"attach a program on this host:  DSM_NODE={manager.socket} python program.py")
+    if _is_loopback(host.strip("[]")):
+        lines.append(f"join from this host:            dsm node --listen localhost:0 --join {first}{option}")
+        lines.append(
+            "join from another host:         not possible, because this node listens on a loopback address; "
+            "use --listen with the name or address of this host"
+        )
+    else:
+        lines.append(f"join from another host:         dsm node --listen HOST:PORT --join {first}{option}")
+    lines.append(f"end this node:                  Ctrl-C, or kill {os.getpid()}")
+    return "\n".join(lines)
+
+
+# -- the node --------------------------------------------------------------------------------------------
+
+
+def describe_loss(cluster: ClusterStatus, number: int) -> str:
+    """Describe the data that is lost when a node shuts down; return "" if there is none.
+
+    Parameters
+    ----------
+    cluster
+        A status that includes the node.
+    number
+        The node's number.
+    """
+    is_last = any(node.members == (number,) for node in cluster.nodes)
+    if is_last or (number == 0 and not any(node.etcd for node in cluster.nodes)):
+        sizes = {region.region: region.nbytes for node in cluster.nodes for region in node.regions}
+        if not sizes:
+            return ""
+        arrays = f"{len(sizes)} array{'' if len(sizes) == 1 else 's'} ({show_bytes(sum(sizes.values()))})"
+        return f"the cluster shuts down with its {'last' if number else 'first'} node, losing {arrays}"
+    regions = [
+        region
+        for node in cluster.nodes
+        if node.node == number
+        for region in node.regions
+        if not (region.replicas and survives(node.roster, set(node.members) - {number}))
+    ]
+    size = sum(max(0, region.exclusive) * region.page_size for region in regions)
+    if not size:
+        return ""
+    return f"node {number} shuts down, losing {show_bytes(size)} of pages that no other node had"
+
+
+class _Foreground:
+    """Runs a manager for as long as this process is running."""
+
+    def __init__(
+        self, command: Sequence[str], environment: dict[str, str], secret: Path | None, first: str | None
+    ) -> None:
+        self._secret = secret
+        self._first = first
+        self._loop = Loop()
+        #: The exit status; None until the node has failed or has been asked to shut down.
+        self._status: int | None = None
+        self._signals = Signals(
+            self._loop, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP), lambda _number: self._end()
+        )
+        self._manager = LaunchedManager(self._loop, command, environment, self._ready, capture=False)
+        self._loop.watch(self._manager.pidfd, lambda _: None)
+
+    def _ready(self, manager: LaunchedManager) -> None:
+        if manager.error:
+            self._fail(f"the manager did not start: {manager.error}")
+        else:
+            print(instructions(manager, self._secret, self._first), flush=True)
+
+    def _check_ready(self) -> None:
+        if not self._manager.socket and self._status is None:
+            self._fail(f"the manager was not ready after {READY_S:.0f} s")
+
+    def _fail(self, message: str) -> None:
+        print(f"dsm node: {message}", file=sys.stderr)
+        self._status = 1
+        self._end()
+
+    def _end(self) -> None:
+        """Ask the manager to shut down; if this is called a second time, kill it."""
+        if self._status is None:
+            self._status = 0
+            if self._manager.socket:
+                self._print_loss()
+        elif self._manager.socket:
+            self._manager.signal_group(signal.SIGKILL)
+        self._manager.signal_group(signal.SIGTERM)
+        self._loop.call_later(END_S, lambda: self._manager.signal_group(signal.SIGKILL))
+
+    def _print_loss(self) -> None:
+        try:
+            cluster = ask_status(self._manager.socket, _STATUS_S, is_local=True)
+        except (OSError, DSMError):
+            return
+        if isinstance(cluster, SilentManager):
+            text = "any pages that only this node had are lost"
+        else:
+            text = describe_loss(cluster, self._manager.node)
+        if text:
+            print(f"dsm node: {text}", file=sys.stderr)
+
+    def run(self) -> int:
+        """Wait until the manager exits, on its own or because of a signal; return the exit status."""
+        manager = self._manager
+        with self._signals:
+            self._loop.call_later(READY_S, self._check_ready)
+            self._loop.run_until(manager.has_ended)
+        if manager.status == DRAINED_STATUS:
+            print(f"dsm node: node {manager.node} was drained and has left the cluster", file=sys.stderr)
+            self._status = 0
+        if self._status is None:
+            print(f"dsm node: the manager ended with {manager.describe_end()}", file=sys.stderr)
+            self._status = manager.status or 1
+        self._loop.unwatch(manager.pidfd)
+        manager.close()
+        manager.reap()
+        self._loop.close()
+        return self._status
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run ``dsm node``; return its exit status."""
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    apply_shared_options(parser, options)
+    try:
+        log.configure(os.environ)
+        check_reachable(options.listen, options.join)
+        secret = _secret_file(options.secret_file, options.join is not None)
+        os.environ.update(file_variables(os.environ, str(secret) if secret else None, not options.join))
+    except UsageError as error:
+        parser.error(str(error))
+    environment = manager_environment(None if secret else os.environ["DSM_SECRET"])
+    if secret:
+        environment["DSM_SECRET_FILE"] = str(secret)
+    command = [*manager_command(), "--listen", options.listen]
+    for name in ("join", "name"):
+        if getattr(options, name):
+            command += [f"--{name}", getattr(options, name)]
+    try:
+        etcd = None if options.join else provide_etcd(environment)
+    except DSMError as error:
+        parser.error(str(error))
+    try:
+        return _Foreground(command, environment, secret, options.join).run()
+    finally:
+        if etcd is not None:
+            etcd.close()

@@ -1,0 +1,1 @@
+"""``dsm sql`` and ``dsm pages``."""

@@ -1,0 +1,1 @@
+"""Answers workers' requests about regions and ranges of their pages."""

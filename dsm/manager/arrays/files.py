@@ -1,0 +1,228 @@
+"""This node's part in `node.save` and `node.load`.
+
+A saving worker asks each node which stripes it has, and then tells it to write some of them.  A thread copies
+them from the frames, so that a slow disk does not stall the loop.  No page changes state.  If a page leaves
+during the copy, the node reports failure and the worker writes the range itself.  The loop reads only edges,
+which are smaller than a file block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.errors import Status
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import CoordinatorClient, Fanout
+from dsm.manager.storage.frames import Frames
+from dsm.manager.storage.source_file import SourceReader, copy_bytes, open_regular
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.coherence.page_table.rows import UNKNOWN
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.wire import control, files
+from dsm.protocol.wire.files import FileAnswer, Stripe
+from dsm.protocol.wire.membership import MetaKind
+from dsm.system.files.spill import is_hole
+from dsm.system.libc import libc
+from dsm.system.log import logger
+from dsm.system.loop import Loop
+from dsm.system.processes import proc
+
+#: How often to check whether a process is waiting to write to a loaded file.
+_WATCH_S = 0.1
+_SYNC_FILE_RANGE_WRITE = 2
+
+Reply = Callable[[FileAnswer], None]
+
+
+class FileRequests:
+    """Answers the questions of `dsm.protocol.wire.files`, and watches the files of loaded regions.
+
+    `timeout` is the number of seconds that a node may take to answer; 0 for no limit.
+    """
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        members: Membership,
+        loop: Loop,
+        coordinator: CoordinatorClient,
+        pages: PageDriver,
+        timeout: float,
+    ) -> None:
+        self._node = members.node
+        self._loop = loop
+        self._coordinator = coordinator
+        self._pages = pages
+        self._timeout = timeout
+        self._handlers: dict[type, Callable[[Any, Reply], None]] = {
+            files.ProbeSource: self._probe,
+            files.FindStripes: self._find,
+            files.WriteStripes: self._write,
+            files.ReadEdge: self._read,
+        }
+        self.forwarded: Fanout[FileAnswer] = Fanout(
+            members, loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
+        )
+        sessions.on(files.AskAboutFile, self._ask)
+        pages.on_loaded = self._add_source
+
+    def _ask(self, session: WorkerSession, number: int, body: files.AskAboutFile) -> None:
+        answered = False
+
+        def finish(answer: FileAnswer | None = None) -> None:
+            nonlocal answered
+            if not answered:
+                answered = True
+                silent = control.Failed(Status.PAGE_TIMEOUT, f"node {body.node} did not answer")
+                session.answer(number, answer or silent)
+
+        if body.node == self._node:
+            self._answer(body.question, finish)
+        else:
+            self.forwarded.ask_one(body.node, body.question, finish)
+        if self._timeout and not answered:
+            self._loop.call_later(self._timeout, finish)
+
+    def _answer(self, question: files.FileQuestion, reply: Reply) -> None:
+        self._handlers[type(question)](question, reply)
+
+    # -- loading -----------------------------------------------------------------------------------------
+
+    def _probe(self, question: files.ProbeSource, reply: Reply) -> None:
+        source = SourceReader(question.source, 0)
+        source.close()
+        reply(FileAnswer(not source.problem))
+
+    def _add_source(self, region: int, source: SourceReader) -> None:
+        source.on_failed = partial(self._loop.call_later, 0, partial(self._destroy, region, source))
+        self._watch(source)
+
+    def _watch(self, source: SourceReader) -> None:
+        if source.watch():
+            self._loop.call_later(_WATCH_S, partial(self._watch, source))
+
+    def _destroy(self, region: int, source: SourceReader) -> None:
+        """Destroy a region whose frames could not be filled, starting on this node."""
+        path = os.fsdecode(source.file.path)
+        logger.warning(
+            "destroying region %d: cannot read its pages from %r: %s", region, path, source.problem
+        )
+        request = control.DestroyRegion(region)
+        self._pages.drop_region(region, lambda: self._coordinator.ask(-1, request, lambda reply: None))
+
+    # -- saving ------------------------------------------------------------------------------------------
+
+    def _current(self, frames: Frames, page: int, end: int) -> npt.NDArray[np.bool_]:
+        """Return, for each page of a range, whether its frame holds the page's current contents."""
+        region = self._pages.engine.regions.get(frames.region.region)
+        if region is None or frames.failed or frames.overflow_bytes:
+            return np.zeros(end - page, np.bool_)
+        states = region.table.states[page:end]
+        current: npt.NDArray[np.bool_] = states == int(State.EXCLUSIVE)
+        if not frames.live:
+            current |= states == int(State.SHARED)
+        if frames.sheddings:
+            current &= ~frames.is_shed[page:end]
+        if isinstance(region, ReleaseRegion):
+            current &= region.placement.mine(np.arange(page, end)) & (not region.placement.phase)
+        return current
+
+    def _find(self, question: files.FindStripes, reply: Reply) -> None:
+        frames, engine = self._pages.frames.get(question.region), self._pages.engine
+        step = max(1, files.STRIPE_BYTES // frames.page_size) if frames else 1
+        page = question.first * step
+        if frames is None or page >= frames.region.pages:
+            reply(FileAnswer(False))
+            return
+        end = min(page + question.count * step, frames.region.pages)
+        starts = np.arange(0, end - page, step)
+        stripes = np.zeros(len(starts), np.uint8)
+        stripes[np.logical_and.reduceat(self._current(frames, page, end), starts)] = Stripe.HERE
+        size = step * frames.page_size
+        for index in np.flatnonzero(stripes).tolist():  # a lone node owns even its untouched pages
+            if is_hole(frames.frames_fd, (question.first + index) * size, size):
+                stripes[index] = Stripe.ZEROS
+        options = frames.region.options
+        # A directory that is being rebuilt also has pages without an owner.
+        if not stripes.all() and options.starts_as_zeros and not options.replicas and not engine.dead:
+            rows = engine.rows(question.region, page, end - page, time.monotonic_ns())
+            untouched = (rows["copyset"] == 0) & (rows["owner"] == UNKNOWN) & (rows["state"] == State.INVALID)
+            stripes[np.logical_and.reduceat(untouched, starts)] = Stripe.ZEROS
+        reply(FileAnswer(True, stripes.tobytes()))
+
+    def _versions(
+        self, frames: Frames, question: files.WriteStripes | files.ReadEdge
+    ) -> tuple[bytes, int, int] | None:
+        """Return a value that changes if a frame is freed and refilled; None unless all pages are current."""
+        page, end = question.start // frames.page_size, -(-question.stop // frames.page_size)
+        if not page < end <= frames.region.pages or not self._current(frames, page, end).all():
+            return None
+        versions = self._pages.engine.regions[question.region].table.versions
+        return versions.read(page, end - page).tobytes(), frames.sheddings, frames.splits
+
+    def _read(self, question: files.ReadEdge, reply: Reply) -> None:
+        frames, length = self._pages.frames.get(question.region), question.stop - question.start
+        answer = FileAnswer(False)
+        if frames and 0 < length <= files.FILE_BLOCK_BYTES and (before := self._versions(frames, question)):
+            with contextlib.suppress(OSError):  # the worker's own attempt reports the error
+                data = os.pread(frames.frames_fd, length, question.start)
+                if len(data) == length and self._versions(frames, question) == before:
+                    answer = FileAnswer(True, data=data)
+        reply(answer)
+
+    def _write(self, question: files.WriteStripes, reply: Reply) -> None:
+        frames = self._pages.frames.get(question.region)
+        if frames is None or (before := self._versions(frames, question)) is None:
+            reply(FileAnswer(False))
+            return
+        written = threading.Event()
+        descriptors = contextlib.ExitStack()
+
+        def write() -> None:
+            try:
+                with contextlib.suppress(OSError, ValueError):  # the worker's own attempt reports the error
+                    _write_draft(question, frames_fd)
+                    written.set()
+            finally:
+                os.eventfd_write(done_fd, 1)
+
+        def finish(_events: int) -> None:
+            descriptors.close()
+            reply(FileAnswer(written.is_set() and self._versions(frames, question) == before))
+
+        try:
+            descriptors.callback(os.close, frames_fd := os.dup(frames.frames_fd))
+            descriptors.callback(os.close, done_fd := os.eventfd(0, os.EFD_CLOEXEC))
+            self._loop.watch(done_fd, finish)
+            descriptors.callback(self._loop.unwatch, done_fd)
+            threading.Thread(target=write, name="dsm-save", daemon=True).start()
+        except (OSError, RuntimeError):  # no descriptor or thread is left
+            finish(0)
+
+
+def _write_draft(question: files.WriteStripes, frames_fd: int) -> None:
+    length, mark = question.stop - question.start, files.DRAFT_PREFIX + question.token
+    with contextlib.ExitStack() as stack:
+        found = open_regular(question.path, lambda status: status.st_size >= question.offset + length)
+        stack.callback(os.close, found)
+        # Read-ahead could cache several file blocks as one large page, which NFS would write back whole.
+        os.posix_fadvise(found, 0, 0, os.POSIX_FADV_RANDOM)
+        if os.pread(found, len(mark), 0) != mark:
+            raise FileNotFoundError(question.path)
+        stack.callback(os.close, draft := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))
+        copy_bytes(frames_fd, question.start, draft, question.offset, length)
+        if question.host == proc.host_identity():
+            libc.sync_file_range(draft, question.offset, length, _SYNC_FILE_RANGE_WRITE)
+        else:
+            os.fdatasync(draft)

@@ -1,0 +1,109 @@
+"""Answers requests about leases from this node's workers.
+
+This module forwards the requests to the coordinator, which makes all decisions about leases
+(`dsm.manager.coordinator.leases`).  It also records which of each worker's mapped leases have ended, until
+the worker asks for that list.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, get_args
+
+from dsm.errors import Status
+from dsm.manager.arrays.regions import RegionRequests
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.memory import mapped_leases
+
+#: Maximum number of leases in one `LeasesEnded`.
+MAX_REPORTED: Final = 4096
+#: Maximum number of ended leases to keep for a worker that does not request the list.  A process cannot map
+#: more regions than this at a time (vm.max_map_count is 65530 by default), so it has already closed the
+#: regions of any older leases.
+MAX_PENDING: Final = 65536
+
+
+class LeaseRequests:
+    """Answers requests about leases.
+
+    Parameters
+    ----------
+    sessions
+        This node's workers.
+    coordinator
+        Makes the decisions about leases.
+    regions
+        Sends a worker the descriptors of a region.
+    pages
+        Knows which workers have mapped a region.
+    """
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        coordinator: CoordinatorClient,
+        regions: RegionRequests,
+        pages: PageDriver,
+    ) -> None:
+        self._sessions = sessions
+        self._coordinator = coordinator
+        self._regions = regions
+        self._pages = pages
+        #: The pending `AwaitEnds` request of each worker, and the ended leases that have not been reported to
+        #: it yet.
+        self._waiting: dict[int, tuple[WorkerSession, int]] = {}
+        self._ended: dict[int, deque[int]] = {}
+        for question in get_args(mapped_leases.CoordinatorRequest):
+            sessions.on(question, self._ask)
+        sessions.on(mapped_leases.AwaitEnds, self._wait)
+
+    def _ask(self, session: WorkerSession, number: int, body: mapped_leases.CoordinatorRequest) -> None:
+        """Forward a request to the coordinator."""
+        self._coordinator.ask(session.worker, body, lambda reply: self._answer(session, number, reply))
+
+    def _answer(self, session: WorkerSession, number: int, reply: meta.Reply) -> None:
+        if isinstance(reply, mapped_leases.LeaseOpened):
+            if not self._regions.send_region(session, number, reply.region, reply):
+                message = "the lease ended while it was being opened. Take a new lease"
+                session.fail(number, Status.LEASE_EXPIRED, message)
+        elif isinstance(reply, meta.Finished):
+            session.answer(number, control.Done())
+        elif isinstance(reply, mapped_leases.CoordinatorReply):
+            session.answer(number, reply)
+        else:
+            session.refuse(number, reply)
+
+    # -- ended leases ------------------------------------------------------------------------------------
+
+    def _wait(self, session: WorkerSession, number: int, _body: mapped_leases.AwaitEnds) -> None:
+        before = self._waiting.pop(session.worker, None)
+        if before is not None:
+            before[0].fail(before[1], Status.USAGE, "the worker sent another AwaitEnds")
+        self._waiting[session.worker] = session, number
+        self._report(session.worker)
+
+    def region_ends(self, number: int) -> None:
+        """Tell the workers that have mapped a lease that it has ended, before they lose access to it."""
+        frames = self._pages.frames.get(number)
+        if frames is None or frames.region.options.use != "lease":
+            return
+        for worker in self._sessions.workers:
+            if self._pages.access.is_mapped(number, worker):
+                self._ended.setdefault(worker, deque(maxlen=MAX_PENDING)).append(number)
+                self._report(worker)
+
+    def _report(self, worker: int) -> None:
+        ended = self._ended.get(worker)
+        if ended and worker in self._waiting:
+            session, number = self._waiting.pop(worker)
+            reported = [ended.popleft() for _ in range(min(MAX_REPORTED, len(ended)))]
+            session.answer(number, mapped_leases.LeasesEnded(reported))
+
+    def remove_worker(self, worker: int) -> None:
+        """Forget a worker that has exited, because its number will be reused."""
+        self._waiting.pop(worker, None)
+        self._ended.pop(worker, None)

@@ -1,0 +1,151 @@
+"""Answers requests from workers to create, open, list and destroy regions.
+
+This node forwards each request to the coordinator.  When a worker opens a region, the node then passes the
+descriptors of the region's memory to the worker.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from dsm.base.limits import MAX_CONTROL_BYTES
+from dsm.base.types import RegionInfo
+from dsm.errors import Status
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.storage.resources import shortage
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+
+#: Maximum size in bytes of the list of regions in one answer.  The worker requests the rest separately.
+_LIST_BYTES = MAX_CONTROL_BYTES // 2
+
+
+class RegionRequests:
+    """Answers requests about regions.
+
+    Parameters
+    ----------
+    sessions
+        This node's workers.
+    coordinator
+        Creates and destroys regions.
+    pages
+        Has the frames of all regions.
+    """
+
+    def __init__(self, sessions: Sessions, coordinator: CoordinatorClient, pages: PageDriver) -> None:
+        self._coordinator = coordinator
+        self._pages = pages
+        #: ``on_block(region, then)`` prepares a region that is a block of a heap, then calls ``then()``.
+        self.on_block: Callable[[RegionInfo, Callable[[], None]], None] = lambda region, then: then()
+        sessions.on(control.CreateRegion, self._open)
+        sessions.on(control.OpenRegion, self._open)
+        sessions.on(control.RegionReady, self._change)
+        sessions.on(control.DestroyRegion, self._change)
+        sessions.on(control.CloseRegion, self._close)
+        sessions.on(control.ListRegions, self._list)
+        sessions.on(control.ListInventory, self._list_inventory)
+
+    def _open(
+        self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion
+    ) -> None:
+        def opened(reply: meta.Reply) -> None:
+            if not isinstance(reply, meta.KnownRegion):
+                session.refuse(number, reply)
+                return
+            region, created = reply.region, reply.created
+
+            def send() -> None:
+                if not self.send_region(session, number, region, control.Opened(region, created)):
+                    why = f"region {region.region} was destroyed while it was being opened; try again"
+                    session.fail(number, Status.CLOSED, why)
+
+            if created and region.options.use == "block":
+                self.on_block(region, send)
+            else:
+                send()
+
+        self._coordinator.ask(session.worker, body, opened)
+
+    def send_region(
+        self, session: WorkerSession, number: int, region: RegionInfo, body: control.Reply
+    ) -> bool:
+        """Answer with `body` and the region's descriptors; return False if the region was destroyed."""
+        frames = self._pages.frames.get(region.region)
+        access = self._pages.access
+        if session.closed:
+            return True
+        if frames is None:
+            return False
+        if frames.source and not frames.source.is_open:
+            why = (
+                f"cannot open {region.options.name or region.region!r}: it was loaded from "
+                f"{os.fsdecode(frames.source.file.path)!r}, which this node cannot read "
+                f"({frames.source.problem}). Destroy the array, and load it again after all nodes have joined"
+            )
+            session.fail(number, Status.USAGE, why)
+            return True
+        if access.is_mapped(region.region, session.worker):
+            # The worker already has the descriptors, and the manager keeps reading its applied table.
+            session.answer(number, body)
+            return True
+        try:
+            applied_fd = os.memfd_create(f"dsm-applied-{region.region}-{session.worker}", os.MFD_CLOEXEC)
+            try:
+                os.ftruncate(applied_fd, region.pages)
+                access.map_region(region.region, session.worker, applied_fd)
+                session.answer(number, body, (frames.frames_fd, frames.wanted_fd, applied_fd))
+            finally:
+                os.close(applied_fd)
+        except (OSError, MemoryError) as error:
+            session.fail(number, Status.LIMIT, shortage(error))
+        return True
+
+    def _change(
+        self, session: WorkerSession, number: int, body: control.RegionReady | control.DestroyRegion
+    ) -> None:
+        def changed(reply: meta.Reply) -> None:
+            if isinstance(reply, meta.Finished):
+                session.answer(number, control.Done())
+            else:
+                session.refuse(number, reply)
+
+        self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
+        frames = self._pages.frames.get(body.region) if isinstance(body, control.RegionReady) else None
+        if frames and frames.region.options.replicas and frames.region.options.use != "block":
+            # The initial contents must survive their creator.  A heap's block has none.
+            self._pages.when_saved(lambda: self._coordinator.ask(session.worker, body, changed))
+        else:
+            self._coordinator.ask(session.worker, body, changed)
+
+    def _close(self, session: WorkerSession, number: int, body: control.CloseRegion) -> None:
+        self._pages.access.unmap_region(body.region, session.worker)
+        session.answer(number, control.Done())
+
+    def _list_inventory(self, session: WorkerSession, number: int, body: control.ListInventory) -> None:
+        def listed(reply: meta.Reply) -> None:
+            if isinstance(reply, control.Inventory):
+                session.answer(number, reply)
+            else:
+                session.refuse(number, reply)
+
+        self._coordinator.ask(session.worker, body, listed)
+
+    def _list(self, session: WorkerSession, number: int, body: control.ListRegions) -> None:
+        def listed(reply: meta.Reply) -> None:
+            if not isinstance(reply, meta.FoundRegions):
+                session.refuse(number, reply)
+                return
+            regions, size = [], 0
+            for region in reply.regions:
+                if region.region > body.after:
+                    size += len(control.encode(region))
+                    if size > _LIST_BYTES:
+                        break
+                    regions.append(region)
+            session.answer(number, control.RegionList(regions, more=size > _LIST_BYTES))
+
+        self._coordinator.ask(session.worker, meta.ListNamed(), listed)

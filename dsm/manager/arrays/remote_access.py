@@ -1,0 +1,99 @@
+"""Connects `RemoteAccess` to the workers' boards, the frames and the links."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, ffi, lib
+from dsm.errors import Status
+from dsm.manager.eviction.memory_limit import Allowance
+from dsm.manager.pages.driver import SLOT_BITS, PageDriver
+from dsm.manager.peers.link import Link
+from dsm.manager.peers.membership import Membership
+from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.protocol.coherence.remote_access import Numbers, RemoteAccess, RowCall
+from dsm.protocol.wire.membership import MetaKind
+
+_KINDS = {RemoteRequest: MetaKind.ASK_REMOTE, RemoteAnswer: MetaKind.REMOTE}
+
+
+class _FrameRows(NamedTuple):
+    """The `RowMemory` of the frames at `address`."""
+
+    address: int
+    size: int
+    #: True if the node must account for each new frame (ordering rule 68).
+    is_gated: bool
+
+    def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:
+        flags = np.ones(len(offsets), np.bool_)
+        if self.is_gated:
+            lib.dsm_rows_resident(*self._locate(offsets), ffi.from_buffer("uint8_t[]", flags))
+        return flags
+
+    def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
+        rows = np.empty(len(offsets), f"V{self.size}")
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), False)
+        return rows
+
+    def store(self, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
+        lib.dsm_rows_copy(*self._locate(offsets), ffi.from_buffer("uint8_t[]", rows), True)
+
+    def _locate(self, offsets: Numbers) -> tuple[Any, int, int]:
+        return ffi.from_buffer("uint64_t[]", self.address + offsets), len(offsets), self.size
+
+
+class RemoteDriver:
+    """Serves the remote accesses of this node's workers, and those of other nodes."""
+
+    def __init__(self, board: Board, members: Membership, pages: PageDriver, allowance: Allowance) -> None:
+        self._board = board
+        self._members = members
+        self._pages = pages
+        self._allowance = allowance
+        self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.wake)
+        pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
+        members.on(MetaKind.ASK_REMOTE, self._asked)
+        members.on(MetaKind.REMOTE, self._answered)
+
+    def abandon(self, worker: int) -> float:
+        """Stop using the board of a worker that has ended; return the seconds until its stores expire."""
+        expires = self.access.abandon(lambda waiter: waiter >> SLOT_BITS == worker)
+        return max(0, expires - time.monotonic_ns()) / 1e9
+
+    def _called(self, op: int, region: int, _: int, count: int, size: int, waiter: int, worker: int) -> None:
+        area = self._board.remote_area(worker)
+        fits = area and count <= len(area.offsets) and 0 < count * size <= len(area.rows)
+        if not fits:
+            self._pages.wake(waiter, Status.CANCELLED)
+            return
+        offsets = np.frombuffer(ffi.buffer(area.offsets), np.int64, count).copy()
+        rows = np.frombuffer(ffi.buffer(area.rows), f"V{size}", count)
+        served = np.frombuffer(ffi.buffer(area.served), np.bool_, count)
+        call = RowCall(waiter, region, op == OP_REMOTE_STORE, offsets, rows, served)
+        self.access.begin(call, time.monotonic_ns())
+
+    def _asked(self, link: Link, _number: int, request: RemoteRequest) -> None:
+        self.access.serve(link.node, request, time.monotonic_ns())
+
+    def _answered(self, link: Link, _number: int, answer: RemoteAnswer) -> None:
+        self.access.answered(link.node, answer, time.monotonic_ns())
+
+    def _memory(self, region: int, size: int) -> _FrameRows | None:
+        frames = self._pages.frames[region]
+        if frames.on_disk or frames.sheddings or frames.failed:
+            return None
+        return _FrameRows(frames.address, size, self._pages.gate is not None)
+
+    def _room(self) -> int:
+        """Return the bytes that fit without eviction, which keeps up to a quarter of the target free."""
+        return self._allowance.target * 3 // 4 - self._allowance.used()
+
+    def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
+        if link := self._members.reach(node):
+            self._members.send(link, _KINDS[type(message)], message)
+            link.flush()

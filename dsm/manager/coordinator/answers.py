@@ -1,0 +1,72 @@
+"""Lets a new coordinator answer a repeated question without executing it again.
+
+If a question changes the metadata, its answer is stored with the change.  The asking node later confirms that
+it has received the answer, which is then deleted.  Other questions are simply executed again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dsm.manager.metadata.store import MetadataStore
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.memory import heaps, mapped_leases
+
+Answer = Callable[[meta.Reply], None]
+#: These take effect immediately, but are answered only when all nodes have dropped the regions.
+_DESTRUCTIVE = (control.DestroyRegion, heaps.DestroyHeap, mapped_leases.ReleaseLease)
+
+
+class AnswerBook:
+    """The answers that may not have reached their nodes."""
+
+    def __init__(self, store: MetadataStore) -> None:
+        self._store = store
+        #: Answers by node and number of the question.
+        self._answers = store.records("answers", dict[tuple[int, int], meta.CoordinatorAnswer])
+        #: Answers to delete with the next change, so that a lookup never causes a write.
+        self._received: list[tuple[int, int]] = []
+        #: Repeated answers that wait for `resume`; None afterwards.
+        self._held: list[Callable[[], None]] | None = []
+
+    def execute(
+        self, node: int, ask: meta.WorkerQuestion, handle: Callable[[Answer], None], send: Answer
+    ) -> None:
+        """Call ``handle(answer)`` unless a predecessor has, and `send` the answer once it is durable."""
+        store, key = self._store, (node, ask.number)
+        self._received += [(node, number) for number in ask.received if (node, number) in self._answers]
+        if known := self._answers.get(key):
+            if self._held is None:
+                store.when_durable(lambda: send(known.body))
+            else:
+                self._held.append(lambda: send(known.body))
+            return
+        before = store.version()
+        after: int | None = None
+
+        def answer(reply: meta.Reply) -> None:
+            if before != (store.version() if after is None else after):
+                self._record(key, reply)
+            store.when_durable(lambda: send(reply))
+
+        handle(answer)
+        after = store.version()
+        if before != after and isinstance(ask.body, _DESTRUCTIVE) and key not in self._answers:
+            self._record(key, meta.Finished())
+
+    def resume(self) -> None:
+        """Start repeating answers, now that the predecessor's announcements are complete."""
+        held, self._held = self._held, None
+        for send in held or ():
+            self._store.when_durable(send)
+
+    def remove_node(self, node: int) -> None:
+        """Delete the answers for a dead node."""
+        for key in [key for key in self._answers if key[0] == node]:
+            del self._answers[key]
+
+    def _record(self, key: tuple[int, int], reply: meta.Reply) -> None:
+        self._answers[key] = meta.CoordinatorAnswer(reply)
+        while self._received:
+            self._answers.pop(self._received.pop(), None)

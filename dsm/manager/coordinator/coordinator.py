@@ -1,0 +1,463 @@
+"""The coordinator: creates and destroys regions, heaps and synchronization objects, and assigns ranks.
+
+It runs in the manager that was started without ``--join``, and records its decisions in the metadata store.
+A request to create a region completes once every node has added the region.  A request to destroy one
+completes once no worker can access its pages.
+
+With etcd, another node can succeed it.  The successor finishes the drops that were under way and undoes the
+unfinished creations; the nodes then repeat their unanswered questions.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any, get_args
+
+from msgspec.structs import replace
+
+from dsm.base.limits import MAX_CONTROL_BYTES
+from dsm.base.settings import spill_directory
+from dsm.base.types import RegionInfo, RegionOptions
+from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
+from dsm.manager.coordinator.answers import Answer, AnswerBook
+from dsm.manager.coordinator.host_barrier import RollCall
+from dsm.manager.coordinator.joining import Admission
+from dsm.manager.coordinator.lease_servers import WorkerId
+from dsm.manager.coordinator.leases import MappedLeases, Regions, refuse_region
+from dsm.manager.coordinator.ranks import JobRanks
+from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.peers import validation
+from dsm.manager.peers.acceptor import PeerAcceptor
+from dsm.manager.peers.link import Link
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import Announcer
+from dsm.protocol.coherence.adaptive import can_start_single
+from dsm.protocol.coherence.messages import SwitchStep
+from dsm.protocol.coherence.switch import SwitchSequencer
+from dsm.protocol.memory.lease_token import show_id
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.memory import heaps, mapped_leases
+from dsm.protocol.wire.monitoring import administration
+
+#: ``handler(worker, question, answer)`` calls ``answer(reply)`` once, immediately or later, or raises
+#: `DSMError`.
+QuestionHandler = Callable[[WorkerId, Any, Answer], None]
+
+
+class Coordinator:
+    """Makes the decisions that only one node of the cluster may make.
+
+    Parameters
+    ----------
+    store
+        Records members, regions, heaps, objects and ranks.
+    members
+        Links and live nodes.
+    acceptor
+        Accepts the connections of joining nodes.
+    call_later
+        Schedules a callback on the event loop.
+    ranks
+        Number of ranks in the job; 0 without a launcher.
+    lease_bytes
+        Maximum total size of all mapped leases in bytes; None for no limit.
+    lease_space
+        Maximum size of one lease in bytes, which depends on the address range.
+    replicas
+        Default number of backups.
+    """
+
+    def __init__(
+        self,
+        store: MetadataStore,
+        members: Membership,
+        acceptor: PeerAcceptor,
+        call_later: Callable[[float, Callable[[], None]], None],
+        ranks: int,
+        lease_bytes: int | None,
+        lease_space: int,
+        replicas: int = 0,
+    ) -> None:
+        self._store = store
+        self._members = members
+        self._announcer = Announcer(members, store)
+        self._answers = AnswerBook(store)
+        self.ranks = JobRanks(store, self._announcer, ranks)
+        self._roll_call = RollCall(self.ranks, ranks, store.nodes)
+        #: Regions that at least one node has yet to add.
+        self._announcing = store.records("announcing", dict[int, bool])
+        #: Region that is not filled yet -> the worker that created it and is filling it.
+        self._creators = store.records("creators", dict[int, WorkerId])
+        #: Region that cannot be opened yet -> the callbacks that answer the workers waiting to open it.
+        self._unready: dict[int, list[Answer]] = {number: [] for number in self._creators}
+        #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
+        #: worker exits.
+        self._extent_owners = store.records("extent-owners", dict[int, WorkerId])
+        self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space, members.clock_ns)
+        if members.etcd:
+            self.leases.keep_in(store)
+        admission = Admission(
+            store, members, acceptor, call_later, ranks, lambda: self.ranks.missing, self._node_lost
+        )
+        self.companies = admission.companies
+        self._replicas = replicas
+        self._call_later = call_later
+        self._switches = SwitchSequencer(self._announce_step)
+        admission.on_welcomed = self._send_steps
+        #: A switch would stop running work while etcd is unreachable, and wait for the disks of other nodes.
+        self._can_switch = not (members.etcd or spill_directory(os.environ))
+        #: Handlers by type of question.
+        self._questions: dict[type, QuestionHandler] = {
+            control.CreateRegion: self._create_region,
+            control.OpenRegion: self._open_region,
+            control.RegionReady: self._region_ready,
+            control.DestroyRegion: self._destroy_region,
+            meta.SwitchRegion: self._switch_region,
+            control.OpenSync: self._open_sync,
+            heaps.OpenHeap: self._open_heap,
+            heaps.FindHeap: self._find_heap,
+            heaps.DestroyHeap: self._destroy_heap,
+            meta.TakeRank: self._take_rank,
+            meta.ReleaseRank: self._release_rank,
+            meta.RankDied: self._rank_died,
+            meta.ReserveRank: self._reserve_rank,
+            meta.HostReport: self._roll_call.report,
+            meta.WorkerGone: self._worker_gone,
+            meta.BackupsFilled: self._backups_filled,
+            administration.AddBackup: self._add_backup,
+            administration.RemoveBackup: self._remove_backup,
+            administration.DrainNode: self._drain,
+            administration.CancelDrain: self._cancel_drain,
+            administration.EndLease: self._end_lease,
+            control.ListInventory: self._list_inventory,
+            meta.ListNamed: self._list_named,
+            control.LocateNode: self._locate,
+            control.CountWorkers: self._count_workers,
+            **dict.fromkeys(get_args(mapped_leases.CoordinatorRequest), self.leases.ask),
+        }
+        members.on(MetaKind.ASK, self._asked)
+
+    def _regions(self, call_later: Callable[[float, Callable[[], None]], None]) -> Regions:
+        regions = Regions()
+        regions.create = self._create
+        regions.destroy = self._destroy
+        regions.when_ready = self._when_ready
+        regions.is_unready = lambda number: number in self._creators
+        regions.after = call_later
+        return regions
+
+    def take_over(self) -> None:
+        """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""
+        store = self._store
+        drops, unannounced = self._announcer.unfinished_drops(), sorted(self._announcing)
+        self._members.expel(sorted(set(range(store.next_node())) - set(store.nodes())))
+        done = _after(len(drops) + 1, self._answers.resume)
+        self.ranks.announce(done)
+        for kind, number in drops:
+            self._announcer.drop(kind, number, done)
+        for number in unannounced:
+            self._destroy(number, lambda: None)
+
+    def close(self) -> None:
+        """Close the metadata store."""
+        self._store.close()
+
+    # -- questions ---------------------------------------------------------------------------------------
+
+    def ask(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
+        """Handle a request from a worker of `node`: call ``answer(reply)`` once, immediately or later.
+
+        The reply is `Failed` if the request is refused.
+        """
+        self._answers.execute(node, ask, partial(self._handle, node, ask), answer)
+
+    def _handle(self, node: int, ask: meta.WorkerQuestion, answer: Answer) -> None:
+        try:
+            self._questions[type(ask.body)]((node, ask.worker), ask.body, answer)
+        except DSMError as error:
+            answer(control.Failed(status_of(error), str(error)))
+
+    def _asked(self, link: Any, request: int, ask: meta.WorkerQuestion) -> None:
+        validation.question(ask)
+
+        def answer(reply: meta.Reply) -> None:
+            if not link.closed:
+                self._members.send(link, MetaKind.REPLY, meta.CoordinatorAnswer(reply), request)
+
+        self.ask(link.node, ask, answer)
+
+    def _create_region(self, worker: WorkerId, body: control.CreateRegion, answer: Answer) -> None:
+        if body.options.use == "lease":
+            raise UsageError('cannot create a region with use="lease": it needs keys. Use node.lease().')
+        self._create(worker, body.options, body.ready, answer, body.address)
+
+    def _open_region(self, _worker: WorkerId, body: control.OpenRegion, answer: Answer) -> None:
+        region = self._store.find_region(body.key)
+        refuse_region(region.options)
+        self._when_ready(region, answer)
+
+    def _region_ready(self, _worker: WorkerId, body: control.RegionReady, answer: Answer) -> None:
+        self._creators.pop(body.region, None)
+        self._store.mark_ready(body.region)
+        self._settle(body.region)
+        answer(meta.Finished())
+
+    def _destroy_region(self, worker: WorkerId, body: control.DestroyRegion, answer: Answer) -> None:
+        region = self._store.find_region(body.key)
+        if self._creators.get(region.region) != worker:
+            refuse_region(region.options)
+        if body.unless_protected and region.options.writer is not None:
+            raise NotPermittedError(f"cannot destroy {body.key!r}: only rank {region.options.writer} may")
+        if worker[1] >= 0 and region.options.use == "extent" and region.options.heap is not None:
+            raise UsageError(
+                f"cannot destroy region {region.region}: it belongs to heap {region.options.heap!r} and may "
+                "hold other blocks. Free a single block with heap.free(), or destroy the whole heap with "
+                "heap.destroy()."
+            )
+        self._destroy(region.region, lambda: answer(meta.Finished()))
+
+    def _switch_region(self, _worker: WorkerId, body: meta.SwitchRegion, answer: Answer) -> None:
+        if self._store.find_region(body.region).options.starts_single:
+            self._switches.begin(body.region)
+        answer(meta.Finished())
+
+    def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
+        described = self._store.open_sync(body.kind, body.name, body.value, self._store.nodes(), body.bounded)
+        # Announce the object every time, because the acknowledgement proves that its home has it.
+        leaders = {each.number: each.leader for each in self._store.roster().companies}
+        node = leaders.get(described.home, described.home)
+        self._announcer.announce(
+            MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[node]
+        )
+
+    def _open_heap(self, _worker: WorkerId, body: heaps.OpenHeap, answer: Answer) -> None:
+        answer(heaps.FoundHeap(*self._store.open_heap(body.options, body.given)))
+
+    def _find_heap(self, _worker: WorkerId, body: heaps.FindHeap, answer: Answer) -> None:
+        answer(heaps.FoundHeap(self._store.find_heap(body.key), False))
+
+    def _destroy_heap(self, _worker: WorkerId, body: heaps.DestroyHeap, answer: Answer) -> None:
+        """Destroy a heap and its regions, after every node has stopped adding regions to it."""
+        regions = self._store.destroy_heap(body.heap)
+        done = _after(len(regions) + 1, lambda: answer(meta.Finished()))
+        self._announcer.drop(MetaKind.HEAP_DROP, body.heap, done)
+        for region in regions:
+            self._destroy(region.region, done)
+
+    def _take_rank(self, worker: WorkerId, body: meta.TakeRank, answer: Answer) -> None:
+        self.ranks.take(body.rank, worker, body.forked, answer)
+
+    def _release_rank(self, worker: WorkerId, body: meta.ReleaseRank, answer: Answer) -> None:
+        self.ranks.release(worker, body.finished)
+        answer(meta.Finished())
+
+    def _rank_died(self, _worker: WorkerId, body: meta.RankDied, answer: Answer) -> None:
+        if body.rank not in self.ranks.missing:
+            self.ranks.cancel_reservation(body.rank, body.node, body.finished)
+        answer(meta.Finished())
+
+    def _reserve_rank(self, worker: WorkerId, body: meta.ReserveRank, answer: Answer) -> None:
+        self.ranks.reserve(body.rank, worker)
+        answer(meta.Finished())
+
+    def _worker_gone(self, worker: WorkerId, body: meta.WorkerGone, answer: Answer) -> None:
+        lost = (worker[0], body.worker)
+        self._workers_lost(lambda each: each == lost)
+        self.ranks.remove_workers(lambda each: each == lost, body.finished)
+        self.leases.remove_workers(lambda each: each == lost)
+        answer(meta.Finished())
+
+    def _backups_filled(self, _worker: WorkerId, body: meta.BackupsFilled, answer: Answer) -> None:
+        self.companies.filled(body.company, body.term)
+        answer(meta.Finished())
+
+    def _list_named(self, _worker: WorkerId, _body: meta.ListNamed, answer: Answer) -> None:
+        answer(meta.FoundRegions(self._store.list_regions()))
+
+    def _list_inventory(self, _worker: WorkerId, after: control.ListInventory, answer: Answer) -> None:
+        store, size, more = self._store, 0, False
+
+        def fits(item: object) -> bool:
+            nonlocal size, more
+            is_first = not size
+            size += len(control.encode(item))
+            more = size > MAX_CONTROL_BYTES // 2 and not is_first
+            return not more
+
+        regions = [it for it in store.list_regions(named_only=False) if it.options.name or it.options.heap]
+        regions = [it for it in regions if it.region > after.region and fits(it)]
+        records = [it for it in store.list_heaps() if it.number > after.heap and fits(it)]
+        atomics = [
+            it for it in store.list_sync() if it.kind == "atomic" and it.object > after.atomic and fits(it)
+        ]
+        answer(control.Inventory(regions, records, atomics, more))
+
+    def _locate(self, _worker: WorkerId, body: control.LocateNode, answer: Answer) -> None:
+        live = {each.node: each.address for each in self._store.members() if each.node in self._members.nodes}
+        answer(control.NodeAddress(live.get(body.node, "")))
+
+    def _count_workers(self, _worker: WorkerId, _body: control.CountWorkers, answer: Answer) -> None:
+        answer(control.WorkerCount(len(self.ranks.workers), self.ranks.dead()))
+
+    # -- administration ----------------------------------------------------------------------------------
+
+    def _add_backup(self, _worker: WorkerId, body: administration.AddBackup, answer: Answer) -> None:
+        self.companies.add_backup(body.company, body.node)
+        answer(meta.Finished())
+
+    def _remove_backup(self, _worker: WorkerId, body: administration.RemoveBackup, answer: Answer) -> None:
+        self.companies.remove_backup(body.company, body.node)
+        answer(meta.Finished())
+
+    def _drain(self, _worker: WorkerId, body: administration.DrainNode, answer: Answer) -> None:
+        if body.node == self._members.node and not self._members.etcd:
+            raise UsageError(
+                f"cannot drain node {body.node}: it has the only copy of the metadata. Start the cluster "
+                "with --metadata etcd"
+            )
+        self.companies.drain(body.node, lambda: answer(meta.Finished()))
+
+    def _cancel_drain(self, worker: WorkerId, _body: administration.CancelDrain, answer: Answer) -> None:
+        self.companies.cancel_drain(worker[0])
+        answer(meta.Finished())
+
+    def _end_lease(self, _worker: WorkerId, body: administration.EndLease, answer: Answer) -> None:
+        region = next((row.region for row in self.leases.rows() if show_id(row.id) == body.id), None)
+        if region is None:
+            raise UnknownNameError(f"no mapped lease has the id {body.id!r}. `dsm status` lists them")
+        self._destroy(region, lambda: answer(meta.Finished()))
+
+    # -- regions -----------------------------------------------------------------------------------------
+
+    def _create(
+        self, creator: WorkerId, options: RegionOptions, ready: bool, answer: Answer, address: int = 0
+    ) -> None:
+        """Create a region, or open the existing region with that name.
+
+        If `ready` is false, the creator must fill the region before other workers can open it.
+        """
+        if options.replicas is None:
+            is_array = options.use == "array"
+            options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
+        if options.starts_single and not (self._can_switch and can_start_single(options)):
+            options = replace(options, starts_single=False)
+        region, created = self._store.create_region(options, self._store.nodes(), ready, address)
+        if not created:
+            self._when_ready(region, answer)
+            return
+        number = region.region
+
+        def announced() -> None:
+            if number in self._announcing:
+                del self._announcing[number]
+                answer(meta.KnownRegion(region, True))
+                self._settle(number)
+            else:
+                answer(_destroyed(region))
+
+        def added() -> None:
+            # Once the region is destroyed, more nodes may join than replicas allow.
+            replicas = region.options.replicas if number in self._announcing else 0
+            self.companies.require(replicas or 0, announced)
+
+        def failed(error: DSMError) -> None:
+            if number in self._announcing:
+                self._store.destroy_region(number)
+            for waiting in (answer, *self._forget(number)):
+                waiting(control.Failed(status_of(error), str(error)))
+
+        self._unready[number] = []
+        self._announcing[number] = True
+        if not ready:
+            self._creators[number] = creator
+        if options.use == "extent" and options.heap is None:
+            self._extent_owners[number] = creator
+        self._announcer.announce(MetaKind.REGION_ADD, added, region, failed=failed)
+
+    def _when_ready(self, region: RegionInfo, answer: Answer) -> None:
+        """Answer with a region once every node has added it and its creator has filled it."""
+        waiting = self._unready.get(region.region)
+        if waiting is None:
+            answer(meta.KnownRegion(region, False))
+        else:
+            waiting.append(answer)
+
+    def _settle(self, number: int) -> None:
+        """Answer the workers that are waiting to open a region, if it is ready."""
+        if number in self._announcing or number in self._creators or number not in self._unready:
+            return
+        region = self._store.find_region(number)
+        for answer in self._unready.pop(number):
+            answer(meta.KnownRegion(region, False))
+
+    def _forget(self, number: int) -> list[Answer]:
+        """Forget a destroyed region; return the callbacks of the workers that are waiting to open it."""
+        self._creators.pop(number, None)
+        self._extent_owners.pop(number, None)
+        self._announcing.pop(number, None)
+        return self._unready.pop(number, [])
+
+    def _destroy(self, number: int, done: Callable[[], None]) -> None:
+        region = self._store.destroy_region(number)
+        self.leases.region_gone(region)
+        self._switches.forget(number)
+        for answer in self._forget(number):
+            answer(_destroyed(region))
+        self._announcer.drop(MetaKind.REGION_DROP, number, done)
+
+    def _announce_step(self, region: int, step: SwitchStep, done: Callable[[], None]) -> None:
+        # An announcement stops waiting for a dead node just before the other nodes learn of the death.
+        later = partial(self._call_later, 0, done)
+        self._announcer.announce(MetaKind.SWITCH, later, meta.NextStep(region, step))
+
+    def _send_steps(self, link: Link) -> None:
+        """Tell a new node which regions have switched, or are switching."""
+        for region, step in self._switches.steps.items():
+            self._members.send(link, MetaKind.SWITCH, meta.NextStep(region, step))
+
+    def unready(self) -> list[tuple[RegionInfo, WorkerId | None]]:
+        """Return the regions that cannot be opened yet, each with the worker that is filling it."""
+        return [(self._store.find_region(number), self._creators.get(number)) for number in self._unready]
+
+    # -- losses ------------------------------------------------------------------------------------------
+
+    def _node_lost(self, node: int) -> None:
+        self.leases.remove_workers(lambda each: each[0] == node)
+        self._announcer.node_lost(node)
+        self._workers_lost(lambda each: each[0] == node)
+        self.ranks.remove_node(node)
+        self._answers.remove_node(node)
+        self._roll_call.remove_node(node)
+
+    def _workers_lost(self, lost: Callable[[WorkerId], bool]) -> None:
+        """Destroy the regions that lost workers were filling, and the extents that they owned."""
+        of_each = {**self._creators, **self._extent_owners}
+        for number, worker in of_each.items():
+            if lost(worker):
+                self._destroy(number, lambda: None)
+
+
+def _after(count: int, then: Callable[[], None]) -> Callable[[], None]:
+    """Return a function that calls `then` the `count`-th time it is called."""
+    left = count
+
+    def part() -> None:
+        nonlocal left
+        left -= 1
+        if not left:
+            then()
+
+    return part
+
+
+def _destroyed(region: RegionInfo) -> control.Failed:
+    name = region.region if region.options.name is None else repr(region.options.name)
+    return control.Failed(
+        Status.CLOSED,
+        f"region {name} was destroyed before it was filled: its creator died, or another process destroyed "
+        "it. Create it again.",
+    )

@@ -1,0 +1,123 @@
+"""Makes this node the coordinator, either as the founder of a cluster or after an election."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from typing import TYPE_CHECKING
+
+from dsm.base.limits import ADDRESS_ALIGNMENT
+from dsm.base.settings import (
+    address_range,
+    default_replicas,
+    lease_bytes,
+    metadata,
+)
+from dsm.errors import UsageError
+from dsm.manager.coordinator.coordinator import Coordinator
+from dsm.manager.metadata.embedded import EmbeddedStore
+from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.peers.acceptor import PeerAcceptor
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.protocol.memory.addresses import largest_region
+from dsm.protocol.wire import membership as meta
+from dsm.system.loop import Loop
+from dsm.system.processes import proc
+from dsm.system.tls.settings import check_etcd
+
+if TYPE_CHECKING:
+    from dsm.manager.coordinator.failover import Succession
+
+#: The `lease_bytes`, `lease_space` and `replicas` of a `Coordinator`.
+_Settings = tuple[int | None, int, int]
+
+
+class CoordinatorOffice:
+    """Chooses the metadata store, and creates the `Coordinator` when this node takes office.
+
+    Parameters
+    ----------
+    loop, members, acceptor
+        This node's event loop and connections.
+    client
+        Sends this node's questions to the coordinator.
+    ranks
+        Ranks of the job; 0 without a launcher.  A joining node uses the cluster's number instead.
+    """
+
+    def __init__(
+        self, loop: Loop, members: Membership, acceptor: PeerAcceptor, client: CoordinatorClient, ranks: int
+    ) -> None:
+        self._loop = loop
+        self._members = members
+        self._acceptor = acceptor
+        self._client = client
+        self._ranks = ranks
+        #: None while another node is the coordinator.
+        self.coordinator: Coordinator | None = None
+        self._metadata = metadata(os.environ)
+        self._succession: Succession | None = None
+
+    def found_cluster(self) -> None:
+        """Become the coordinator of a new cluster."""
+        low, high = _addresses()
+        create = self._succession.create_store if self._succession else EmbeddedStore
+        store = create(self._ranks, low, high)
+        store.add_member(self._members.address, proc.host_identity())
+        replicas = default_replicas(os.environ) or 0
+        coordinator = self._take_office(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
+        coordinator.companies.require(replicas, lambda: None)
+
+    def _take_office(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
+        """Become the coordinator.  A successor uses the founder's settings."""
+        saved = store.records("settings", dict[int, _Settings])
+        if settings is not None:
+            saved[0] = settings
+        self.coordinator = Coordinator(
+            store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0]
+        )
+        self._client.local = self.coordinator.ask
+        return self.coordinator
+
+    def prepare(self, welcome: meta.Welcome | None) -> None:
+        """Connect to etcd if the cluster uses it.  A joining node defaults to the coordinator's URL."""
+        if welcome is not None:
+            self._ranks = welcome.ranks
+        url = self._metadata if "://" in self._metadata else welcome.etcd if welcome else ""
+        if welcome and not welcome.etcd and self._metadata != "embedded":
+            raise UsageError(
+                "cannot join with etcd: the cluster keeps its metadata on its first node. Start that node "
+                "with the same --metadata, or this one with --metadata embedded."
+            )
+        if url:
+            if self._members.tls:
+                check_etcd(url)
+            # Importing an HTTP client would slow down the start of every other manager.
+            from dsm.manager.coordinator.failover import Succession
+            from dsm.manager.metadata.keyspace import Keyspace
+
+            keys = Keyspace(self._loop, url, self._members.cluster)
+            self._succession = Succession(
+                self._loop.call_later, keys, self._members, lambda store: self._take_office(store).take_over()
+            )
+
+    def close(self) -> None:
+        """Stop coordinating, and disconnect from etcd."""
+        if self.coordinator is not None:
+            self.coordinator.close()
+        if self._succession is not None:
+            self._succession.close()
+
+
+def _addresses() -> tuple[int, int]:
+    """Return an address range for regions, with a random start address.
+
+    A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
+    use different ones.  A cluster with checkpoints starts at the bottom, below every saved heap.
+    """
+    low, high = address_range(os.environ)
+    if os.environ.get("DSM_CHECKPOINT"):
+        return low, high
+    units = (high - low) // 2 // ADDRESS_ALIGNMENT
+    return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

@@ -1,0 +1,1 @@
+"""Keeps the node within its memory limit; see docs/internals/eviction.md."""

@@ -1,0 +1,184 @@
+"""The sections of one region on this node: which pages they contain, what they hold, and how to free them."""
+
+from __future__ import annotations
+
+import re
+import time
+
+import numpy as np
+
+from dsm._native import SLAB_BYTES
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.storage.huge_pages import can_collapse
+from dsm.protocol.coherence.engine import AnyRegion
+from dsm.protocol.coherence.page_table.states import PENDING, State
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import runs_of
+from dsm.protocol.memory.eviction_policy import EvictionCost, SectionKey
+
+#: The size of a section, unless a page is larger.  With a spill file or huge pages, a section is a slab.
+SECTION_BYTES = 1 << 20
+#: Smaller regions have too few slabs to gain from huge pages.
+_MIN_HUGE_REGION_BYTES = 16 << 20
+
+_INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
+_PENDING = bytes(PENDING)
+_INVALID_RUN = re.compile(rb"\x00+")
+
+
+class RegionSections:
+    """The sections of the region `number`, which `driver` manages."""
+
+    def __init__(self, driver: PageDriver, number: int) -> None:
+        self._driver = driver
+        self.number = number
+        self.frames = frames = driver.frames[number]
+        self.tables = driver.access.tables[number]
+        #: Number of pages in a section.
+        self.pages = max(1, max(SECTION_BYTES, SLAB_BYTES * frames.on_disk) // frames.page_size)
+        options = frames.region.options
+        #: Upper bound for the memory of frames, twins, and backups with their pending changes.
+        self.potential = frames.region.size * (
+            1 + (options.consistency == "release") + 2 * bool(options.replicas)
+        )
+        #: Number of pages at the start that an eager heap keeps in memory.
+        self.locked = 0
+        self._can_shed = frames.source is not None and not frames.on_disk
+
+    @property
+    def region(self) -> AnyRegion:
+        """The engine's region, which a switch to multiple writers replaces."""
+        return self._driver.engine.regions[self.number]
+
+    def allow_huge_pages(self) -> None:
+        """Let scans ask for huge pages if the region is suitable.  It must not have been gated yet."""
+        frames = self.frames
+        is_plain = not (frames.on_disk or frames.source or frames.live)
+        if is_plain and frames.region.size >= _MIN_HUGE_REGION_BYTES and can_collapse():
+            self.pages = SLAB_BYTES // frames.page_size  # only a closed slab can be split
+            frames.allows_huge = True
+            self.tables.allow_huge_pages()
+
+    def keys(self, page: int, count: int) -> list[SectionKey]:
+        """Return the sections that contain these pages."""
+        end = min(page + count, self.region.table.pages)
+        indices = range(page // self.pages, (end - 1) // self.pages + 1) if page < end else ()
+        return [(self.number, index) for index in indices]
+
+    def run(self, index: int, count: int = 1) -> tuple[int, int]:
+        """Return the pages of consecutive sections as (page, count)."""
+        page = index * self.pages
+        return page, min(count * self.pages, self.region.table.pages - page)
+
+    def pins(self) -> list[tuple[int, int]]:
+        """Return the pinned and locked ranges as (page, count)."""
+        runs = [(page, end - page) for page, end, _ in self.region.pins]
+        return [*runs, (0, self.locked)] if self.locked else runs
+
+    def awaited(self) -> list[tuple[int, int]]:
+        """Return the ranges for which a fault, prefetch, pin or rehoming is waiting."""
+        requester = self.region.requester
+        runs = [(page, 1) for page in requester.waiting]
+        for bulk in requester.bulks.active:
+            first = bulk.page if bulk.pin else bulk.cursor
+            runs.append((first, bulk.end - first))
+        if isinstance(self.region, ReleaseRegion):
+            runs += [(each.page, each.count) for each in self.region.requester.rehomings.active]
+        return runs
+
+    def twin_bytes(self, page: int, count: int) -> int:
+        """Estimate how much memory the twins need if these pages become writable."""
+        region, info = self.region, self.frames.region
+        if not isinstance(region, ReleaseRegion):
+            return 0
+        pages = page + np.flatnonzero(region.table.states[page : page + count] != State.EXCLUSIVE)
+        if not info.options.replicas:
+            is_remote = region.placement.directories(pages) != region.node
+            pages = pages[is_remote | (region.table.copysets.words[pages] != 0)]
+        return len(pages) * self.frames.page_size
+
+    def receivers(self, page: int) -> int:
+        """Return one bit for each node that may have to store this node's writes to a page."""
+        if self.frames.region.options.replicas:
+            return -1
+        region = self.region
+        return 1 << region.placement.directory(page) if isinstance(region, ReleaseRegion) else 0
+
+    def measure(self, index: int, was_evicted: bool) -> tuple[int, EvictionCost]:
+        """Return the charge for a section that no worker has mapped, and the cost of evicting it."""
+        frames, size = self.frames, self.frames.page_size
+        page, count = self.run(index)
+        states = bytes(self.region.table.state[page : page + count])
+        valid = (count - states.count(_INVALID)) * size
+        if frames.sheddings:
+            is_shed = frames.is_shed[page : page + count]
+            valid -= int(np.count_nonzero(self.region.table.states[page : page + count][is_shed])) * size
+        twins = self._driver.twins.get(self.number)
+        is_dirty = twins is not None and twins.has_any(page, count)
+        frames.page_out(page, count)
+        if not (is_dirty or frames.on_disk or self._can_shed):  # a scan need not ask the kernel
+            if not was_evicted and states.count(_SHARED) == count:
+                return valid, EvictionCost.CLEAN
+            if was_evicted and not valid and not frames.live:
+                return 0, EvictionCost.CLEAN
+        held = frames.resident(page, count)
+        if not frames.on_disk:
+            held += (count - len(states.translate(None, _PENDING))) * size
+        elif not was_evicted:  # dropping copies saves writing them to the disk
+            held = max(held, states.count(_SHARED) * size)
+        if is_dirty or (frames.allocates_ahead and not frames.on_disk):
+            held = max(held, valid)
+        held = min(held, count * size)
+        if is_dirty:
+            return held, EvictionCost.DIRTY
+        if self._can_shed:
+            return held, EvictionCost.CLEAN
+        return held, EvictionCost.CLEAN if _SHARED in states or held > valid else EvictionCost.SOLE
+
+    def movable(self, index: int) -> list[tuple[int, int]]:
+        """Return the runs to offer to another node.  Sending untouched frames would only allocate them."""
+        runs = self._driver.engine.sole_runs(self.number, *self.run(index), time.monotonic_ns())
+        return runs if self.frames.allocates_ahead else [part for run in runs for part in self._filled(*run)]
+
+    def _filled(self, page: int, count: int) -> list[tuple[int, int]]:
+        """Return the parts of a run of which at least half is in memory."""
+        held, half = self.frames.resident(page, count), count // 2
+        if not held:
+            return []
+        if not half or 2 * held >= count * self.frames.page_size:
+            return [(page, count)]
+        return self._filled(page, half) + self._filled(page + half, count - half)
+
+    def free(self, page: int, count: int) -> None:
+        """Free the obsolete frames of whole sections, and those that a loaded file can provide again."""
+        frames, size = self.frames, self.frames.page_size
+        runs = [run.span() for run in _INVALID_RUN.finditer(self.region.table.unreachable(page, count).data)]
+        if not runs and not self._can_shed:
+            return
+        self._driver.loans.recall(frames, page, count)
+        for link in self._driver.links.values():
+            if link.sending:  # ordering rule 11
+                link.copy_queued(memoryview(frames.view(0, 0).obj)[page * size : (page + count) * size])
+        for low, high in runs:
+            frames.free(page + low, high - low)
+        for _, index in self.keys(page, count):
+            if self._can_shed:
+                self._shed(*self.run(index))
+            elif frames.may_be_huge(index * self.pages):
+                self._split(*self.run(index))
+
+    def _split(self, page: int, count: int) -> None:
+        is_kept = self.region.table.unreachable(page, count) != _INVALID
+        if not is_kept.all():
+            self.frames.split(page, is_kept)
+
+    def _shed(self, page: int, count: int) -> None:
+        twins = self._driver.twins.get(self.number)
+        if twins is not None and twins.has_any(page, count):
+            return
+        states = self.region.table.states[page : page + count]
+        held = ((states == _SHARED) | (states == State.EXCLUSIVE)) & ~self.frames.is_shed[page : page + count]
+        for run in runs_of(page + np.flatnonzero(held)).tolist():
+            self.frames.shed(*run)
+        if self.frames.sheddings:
+            self._driver.short.drop_region(self.number)  # C would send shed frames as zeros

@@ -1,0 +1,1 @@
+"""The pools from which heaps allocate blocks."""

@@ -1,0 +1,1 @@
+"""Connects the coherence protocol to frames, workers and links."""

@@ -1,0 +1,669 @@
+"""Drives the coherence engine of this node: reports events to it, and carries out the effects that it
+returns.
+
+A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the board and reports it
+to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's directory
+node.  When the answer arrives, `message` writes the page into its frame and reports this to the engine.  The
+engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
+
+`perform` carries out the effects strictly in the engine's order.
+
+Simple faults never get here, because the short path serves them in C (`shortpages`).
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Protocol
+
+from dsm._native import (
+    EVENT_WORDS,
+    OP_ANNOUNCE,
+    OP_DONE,
+    OP_FAULT_READ,
+    OP_FAULT_WRITE,
+    OP_NO_REPLY,
+    OP_TOUCHED,
+    Board,
+)
+from dsm.base.settings import direct_copy, spill_directory
+from dsm.base.types import RegionInfo
+from dsm.errors import LimitError, Status, WireError
+from dsm.manager.pages.direct_copy import FrameLoans
+from dsm.manager.pages.fast_path import ShortPages
+from dsm.manager.pages.payloads import Payloads
+from dsm.manager.peers import validation
+from dsm.manager.peers.link import Inbox, Link
+from dsm.manager.storage import resources
+from dsm.manager.storage.access import WorkerAccess
+from dsm.manager.storage.backup_pages import BackupPages
+from dsm.manager.storage.frames import Frames
+from dsm.manager.storage.source_file import SourceReader
+from dsm.manager.storage.spill_maps import SpillDisk
+from dsm.manager.storage.twins import Twins
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import (
+    DIFF_KINDS,
+    TURN_KINDS,
+    Discard,
+    Effect,
+    Fill,
+    Kind,
+    Lower,
+    Message,
+    Raise,
+    Runs,
+    Send,
+    SendPages,
+    SetExpiry,
+    Wake,
+    WhenSafe,
+)
+from dsm.protocol.replication.pages.service import SavepointService
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.wire.header import Family, Fields, pack_coherence, unpack_coherence
+from dsm.system.log import logger
+
+# Plain integers: comparing members of an IntEnum costs up to a microsecond.
+_FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
+_DATA, _CONFIRM = int(Kind.DATA), int(Kind.CONFIRM)
+
+#: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
+SLOT_BITS = 16
+_SLOT_MASK = (1 << SLOT_BITS) - 1
+#: Placeholder waiter for requests that no thread is waiting for.
+_NO_WAITER = 0xFFFF << SLOT_BITS
+#: The first of the waiters that stand for callbacks.
+_OWN_WAITERS = 0x8000 << SLOT_BITS
+#: Pause between freeing two parts of a large region, so that the loop can do other work.
+_FREE_PAUSE_NS = 1_000_000
+#: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
+#: a manager that never sleeps would keep that thread from running.
+_MAPPING_PAUSE_NS = 40_000
+#: The largest page whose trailing zeros are not sent (`DSM_FEW_BYTES`).
+_MAX_TRIMMED_BYTES = 16 << 10
+_ZEROS = bytes(_MAX_TRIMMED_BYTES)
+_ZERO_BLOCK_BYTES = 128
+#: Bounds for the size at which a spilling node starts a savepoint.
+_MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
+
+#: ``handler(op, object, a, b, c, waiter, worker)`` handles a call that a worker's thread posted.
+CallHandler = Callable[[int, int, int, int, int, int, int], None]
+
+
+def _trimmed(page: bytes | memoryview) -> bytes | memoryview:
+    """Omit the blocks of zeros at the end of a small page, like `trimmed_length` in fast_io.c."""
+    if len(page) > _MAX_TRIMMED_BYTES or page[-1]:
+        return page
+    ends = range(_ZERO_BLOCK_BYTES, len(page) + 1, _ZERO_BLOCK_BYTES)
+    return page[: ends[bisect.bisect_left(ends, True, key=lambda end: _ZEROS.startswith(page[end:]))]]
+
+
+def _padded(payload: memoryview, size: int) -> memoryview:
+    """Restore the trailing zeros of a small page."""
+    if len(payload) < size <= _MAX_TRIMMED_BYTES:
+        return memoryview(payload.tobytes().ljust(size, b"\0"))
+    return payload
+
+
+class MemoryGate(Protocol):
+    """Delays the work that needs memory; see `ResidencyDriver`."""
+
+    def fault(self, region: int, page: int, write: bool, waiter: int, ip: int, thread: int) -> None:
+        """Call `PageDriver.fault` once there is room."""
+
+    def when_calm(self, then: Callable[[], None]) -> None:
+        """Call `then` once eviction has caught up."""
+
+    def observe(self, effects: list[Effect]) -> None:
+        """Account for effects."""
+
+
+class PageDriver:
+    """Drives the coherence engine of one node.
+
+    Parameters
+    ----------
+    node
+        This node's number.
+    board
+        The node's board.
+    links
+        Open links by node number.  `Membership` updates them.
+    inbox
+        Delivers the coherence messages of all links.
+    patience
+        See `Engine`.
+    replicator
+        Knows the leaders, and when recorded changes are safe.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        board: Board,
+        links: dict[int, Link],
+        inbox: Inbox,
+        patience: int,
+        replicator: Replicator,
+    ) -> None:
+        self.engine = Engine(node, patience)
+        self.engine.leader = replicator.leader
+        self.engine.is_lost = replicator.is_lost
+        self.engine.turns.detector.fault_ns = self._fault_ns
+        self.replicator = replicator
+        #: Number of worker events and coherence messages that no short path has handled.
+        self.python_events = 0
+        #: The twins of `release` regions, which `ReleaseDriver` maintains.
+        self.twins: dict[int, Twins] = {}
+        self.savepoints = SavepointService(self.engine, replicator, self.run)
+        self._unreported = self.savepoints.recovery.awaited
+        #: Callbacks of `when_saved` that are due.
+        self._saved: list[Callable[[], None]] = []
+        self.access = WorkerAccess(board, self._lowered)
+        self.frames: dict[int, Frames] = {}
+        #: The directory of ``--spill``; None if frames and backups are in memory.
+        self.spill = spill_directory(os.environ)
+        self._disk = SpillDisk(self.spill) if self.spill else None
+        self.backups = BackupPages(self.frames, self._disk)
+        self._savepoint_bytes = _MAX_SAVEPOINT_BYTES
+        if self._disk:
+            self.savepoints.new_contents = self.backups.archive_contents
+        #: Epoch of the cluster, which goes into every header.
+        self.epoch = 0
+        self.links = links
+        #: Returns the link for sending to a node; see `Membership.reach`.
+        self.reach: Callable[[int], Link | None] = links.get
+        self._board = board
+        self._payloads = Payloads(self.engine, self.frames)
+        self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
+        self.short = ShortPages(
+            self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
+        )
+        #: Regions with discarded frames whose memory must be returned to the system.
+        self._reclaim: set[int] = set()
+        #: Frames of destroyed regions whose memory has not been freed yet.
+        self._closing: list[Frames] = []
+        #: What to do once the workers have lost access to a destroyed region or to closed sections, by a
+        #: negative token.
+        self._drops: dict[int, Callable[[], None]] = {}
+        self._numbers = itertools.count(1)
+        #: Set while the regions may exceed the memory limit.
+        self.gate: MemoryGate | None = None
+        #: ``on_region(number, exists)`` follows the creation and precedes the destruction of a region.
+        self.on_region: Callable[[int, bool], None]
+        #: See `Backing`.
+        self.may_lock: Callable[[int, int, int], bool]
+        self._refusals = 0
+        #: Waiter -> what to call with the status and result, instead of waking a thread.
+        self.instead_of_wake: dict[int, Callable[[int, int], None]] = {}
+        self._performing = False
+        #: Handlers of the workers' calls by operation.  Other parts of the manager add their own handlers.
+        self.calls: dict[int, CallHandler] = {}
+        #: What to do when a waiter's call succeeds, just before its thread is woken.
+        self.on_success: dict[int, Callable[[], None]] = {}
+        self._past_invalidations = 0
+        self.pages_in = self.pages_out = self.bytes_in = self.bytes_out = 0
+        #: How to carry out each type of effect.  `ReleaseDriver` adds the effects of release consistency.
+        self.effects: dict[type, Callable[[Any], None]] = {
+            Send: self._send,
+            SendPages: self._send_pages,
+            Lower: self._lower,
+            Fill: self._fill,
+            Raise: self._raise,
+            SetExpiry: self._set_expiry,
+            Wake: self._wake,
+            Discard: self._discard,
+            WhenSafe: self._when_safe,
+        }
+        #: Called with the sender, header and payload of each diff, and the frames of its region.
+        self.on_diff: Callable[[int, Message, memoryview, Frames], None]
+        #: Called with the number of each region that was dropped.
+        self.on_dropped: Callable[[int], None]
+        #: Called with the number and the source of each new region that has one.
+        self.on_loaded: Callable[[int, SourceReader], None]
+        inbox.families[Family.COHERENCE] = self.message
+        inbox.families[Family.SAVEPOINTS] = lambda link, _, data: self.savepoints.receive(link.node, data)
+        inbox.families[Family.LOANS] = self.loans.receive
+        inbox.pages = self.pages
+        inbox.received = self.received
+
+    # -- regions -----------------------------------------------------------------------------------------
+
+    def add_region(self, region: RegionInfo) -> None:
+        """Start managing the pages of a region, unless this node already manages them.
+
+        Raises
+        ------
+        LimitError
+            The system refuses to provide the descriptors or memory that the region needs.
+        """
+        if region.region not in self.frames:
+            try:
+                resources.check_region(region, self.engine.node)
+                frames = Frames(region, self._disk)
+                try:
+                    self.access.add_region(frames)
+                    self.engine.add_region(region)
+                    self.short.add_frames(frames)
+                except BaseException:
+                    self.engine.drop_region(region.region)
+                    self.access.drop_region(region.region)
+                    frames.close()
+                    raise
+            except (OSError, MemoryError) as error:
+                reason = resources.region_shortage(
+                    region, self.engine.node, len(self.frames), error, self.spill
+                )
+                raise LimitError(reason) from None
+            self.frames[region.region] = frames
+            if frames.source:
+                self.on_loaded(region.region, frames.source)
+            self.perform()
+            self.on_region(region.region, True)
+            name = region.options.name
+            logger.info("region %d (%s): %d bytes", region.region, name or "anonymous", region.size)
+
+    def drop_region(self, number: int, done: Callable[[], None]) -> None:
+        """Destroy a region on this node; call `done()` when no worker can access its pages."""
+        frames = self.frames.pop(number, None)
+        if frames is None:
+            done()
+            return
+        self.on_region(number, False)
+        self._payloads.drop_region(number)
+        self.loans.drop_region(frames)
+        self._past_invalidations += self.engine.regions[number].invalidations
+        self.short.drop_region(number)
+        self.engine.drop_region(number)
+        self.perform()
+        self.on_dropped(number)
+        self.backups.drop_region(number)
+
+        def free() -> None:
+            logger.info("region %d was destroyed", number)
+            self.access.drop_region(number)
+            self._closing.append(frames)
+            done()
+
+        token = -next(self._numbers)
+        self._drops[token] = free
+        self.access.lower(number, 0, frames.region.pages, 0, token)
+
+    def unmap(self, region: int, runs: Runs, done: Callable[[], None]) -> None:
+        """Call `done()` when no worker can access these pages, whose sections are closed."""
+        token = -next(self._numbers)
+        self._drops[token] = done
+        self.access.unmap(region, runs, token)
+
+    # -- events from workers -----------------------------------------------------------------------------
+
+    def posted(self, words: list[int]) -> None:
+        """Handle the faults and calls that threads of this node's workers have posted on the board."""
+        self.python_events += len(words) // EVENT_WORDS
+        for at in range(0, len(words), EVENT_WORDS):
+            worker, slot, op, number, a, b, c, ip = words[at : at + EVENT_WORDS]
+            if op in (OP_FAULT_READ, OP_FAULT_WRITE):
+                if self.gate is None:
+                    self.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, worker, ip)
+                else:
+                    self.gate.fault(number, a, op == OP_FAULT_WRITE, worker << SLOT_BITS | slot, ip, b)
+            elif op == OP_DONE:
+                self.access.acknowledged(worker, a)
+            elif op == OP_TOUCHED:
+                if self.gate is None:
+                    self._touched(number, a, worker)
+                else:
+                    self.gate.when_calm(partial(self._touched, number, a, worker))
+            elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
+                self.wake(worker << SLOT_BITS | slot, Status.OK if self.short.is_on else Status.CANCELLED)
+            elif op in self.calls:
+                self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
+            elif not op & OP_NO_REPLY:  # workers can write to the board, so the operation may be any number
+                self.wake(worker << SLOT_BITS | slot, Status.USAGE)
+
+    def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int) -> None:
+        """Fetch a page for a worker's thread that is waiting in a page fault."""
+        frames = self.frames.get(region)
+        if frames is None or page >= frames.region.pages:
+            self.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
+            return
+        self.engine.fault(region, page, write, waiter, worker, ip, time.monotonic_ns())
+        self.perform()
+
+    def _fault_ns(self, worker: int) -> int:
+        """Return the time that a worker has spent in faults; 0 if it has left."""
+        try:
+            return self._board.statistics(worker)[0]["fault_ns"]
+        except OSError:
+            return 0
+
+    def _touched(self, region: int, page: int, worker: int) -> None:
+        """Continue the read-ahead, because a worker has accessed a marked page for the first time."""
+        if region in self.frames and page < self.frames[region].region.pages:
+            self.engine.touched(region, page, worker, time.monotonic_ns())
+            self.perform()
+
+    def claim(self, region: int, page: int, count: int) -> None:
+        """Prefetch pages for writing; no thread waits for the result."""
+        self.engine.prefetch(region, page, count, True, _NO_WAITER, time.monotonic_ns())
+        self.perform()
+
+    def own_waiter(self, then: Callable[[int, int], None]) -> int:
+        """Return a waiter for a request to the engine that ends with ``then(status, result)``."""
+        waiter = _OWN_WAITERS + next(self._numbers) % (1 << 30)
+        self.instead_of_wake[waiter] = then
+        return waiter
+
+    def cancel(self, waiter: int) -> None:
+        """Cancel the request of a thread that was interrupted while waiting."""
+        self.engine.cancel(waiter, time.monotonic_ns())
+        self.perform()
+
+    def remove_worker(self, worker: int) -> None:
+        """Drop the pending requests, page holds and access rights of a worker that has exited."""
+        self.on_success = {w: then for w, then in self.on_success.items() if w >> SLOT_BITS != worker}
+        self.instead_of_wake = {w: f for w, f in self.instead_of_wake.items() if w >> SLOT_BITS != worker}
+        self.engine.worker_gone(lambda waiter: waiter >> SLOT_BITS == worker, worker, time.monotonic_ns())
+        self.access.remove_worker(worker)
+        self.perform()
+
+    # -- messages from other nodes -----------------------------------------------------------------------
+
+    def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
+        """Handle a coherence message that has arrived completely."""
+        self.python_events += 1
+        if self._unreported and self.savepoints.is_stale(link.node, fields[8]):
+            return
+        message = self._checked(link, fields)
+        kind = message.kind
+        if kind == _DATA:
+            self._install(message, payload)
+            return
+        if kind in DIFF_KINDS:
+            frames = self.frames.get(message.region)
+            if frames is not None:
+                self.on_diff(link.node, message, payload, frames)
+            return
+        if kind in (_FETCH, _INVALIDATE):
+            self.poll_applied()
+        self.engine.message(message, time.monotonic_ns())
+        self.perform()
+
+    def _install(self, message: Message, payload: memoryview) -> None:
+        """Write pages into their frames and let the engine grant access."""
+        if message.count == 1 and message.region in self.frames:
+            payload = _padded(payload, self.frames[message.region].page_size)
+        frames = self._frames_of(message, len(payload))
+        if frames is None:
+            return
+        size = frames.page_size
+        write = frames.store if frames.live else frames.write
+        for page, count in self.engine.wanted_runs(message):
+            low = (page - message.page) * size
+            write(page, payload[low : low + count * size])
+        self._installed(message, frames)
+
+    def pages(self, link: Link, fields: Fields) -> None:
+        """Handle the header of a long page message, whose payload is still arriving."""
+        message = self._checked(link, fields)
+        if message.kind == _DATA:
+            self._frames_of(message, fields[7])
+        elif message.kind not in DIFF_KINDS:
+            raise WireError(
+                f"malformed message of kind {message.kind}: only pages and diffs may have a payload"
+            )
+        self._payloads.begin(link, message, fields[7])
+
+    def received(self, link: Link, fields: Fields) -> None:
+        """Handle a long page message whose payload is complete."""
+        self.python_events += 1
+        message, diff = self._payloads.finish(link, fields[7])
+        frames = self.frames.get(message.region)
+        if frames is None:
+            return
+        if diff is None:
+            self._installed(message, frames)
+        else:
+            self.on_diff(link.node, message, diff, frames)
+
+    def _borrow(self, link: Link, fields: Fields) -> None:
+        """Handle a `DATA` message whose pages are still in the frames of a node on this host."""
+        message = self._checked(link, fields)
+        self.loans.copy(link, message, self.engine.wanted_runs(message))
+        self._installed(message, self.frames[message.region])
+
+    def _installed(self, message: Message, frames: Frames) -> None:
+        self.pages_in += message.count
+        self.bytes_in += message.count * frames.page_size
+        self.short.watch(message)
+        self.engine.received(message, time.monotonic_ns())
+        self.perform()
+
+    def _checked(self, link: Link, fields: Fields) -> Message:
+        """Decode the header of a message; raise `WireError` if this peer may not send such a message."""
+        message = unpack_coherence(fields)
+        region = self.engine.regions.get(message.region)
+        if message.kind in TURN_KINDS:
+            wrong = validation.turn_message(message, link.node)
+        elif region is None:
+            return message
+        else:
+            wrong = region.check(message) or validation.page_message(region, message, link.node)
+        if wrong is not None:
+            raise WireError(f"invalid coherence message of kind {message.kind}: {wrong}")
+        return message
+
+    def _frames_of(self, message: Message, length: int) -> Frames | None:
+        """Return the frames of a DATA message's region, or None if the region was destroyed."""
+        frames = self.frames.get(message.region)
+        if frames is not None and length != message.count * frames.page_size:
+            pages = message.count
+            raise WireError(
+                f"malformed DATA message: expected {pages * frames.page_size} bytes for {pages} pages, got "
+                f"{length}"
+            )
+        return frames
+
+    def link_lost(self, link: Link) -> None:
+        """Discard the payload that was arriving over a link that has closed."""
+        self._payloads.link_lost(link)
+        self.loans.link_lost(link)
+
+    def node_lost(self, node: int) -> None:
+        """Recover from the death of another node."""
+        self.engine.node_lost(node, time.monotonic_ns())
+        self.perform()
+
+    # -- time --------------------------------------------------------------------------------------------
+
+    def age(self) -> None:
+        """Advance the engine's timeout counter, and fail the requests that have timed out."""
+        self.engine.age(time.monotonic_ns())
+        self.perform()
+
+    def tick(self, now: int) -> int | None:
+        """Retry the revocations whose delay has passed; return the time of the next retry."""
+        if self._disk and self.savepoints.savepointer.unrequested_bytes > self._savepoint_bytes:
+            self.when_saved(lambda: None)
+        engine = self.engine
+        deadline = engine.deadline
+        if deadline is not None and deadline <= now:
+            self.poll_applied()
+            engine.tick(now)
+            self.perform()
+            deadline = engine.deadline
+            if deadline is not None and engine.unapplied:
+                deadline = max(deadline, time.monotonic_ns() + _MAPPING_PAUSE_NS)
+        if self._reclaim or self._closing or self.backups.deleted:
+            self.backups.free_part()
+            self._free_memory()
+            if self.backups.deleted or any(frames.freeing for frames in self._closing):
+                soon = now + _FREE_PAUSE_NS
+                return soon if deadline is None else min(deadline, soon)
+        return deadline
+
+    def poll_applied(self) -> None:
+        """Tell the engine which woken threads have mapped their page, so that its hold time can start."""
+        unapplied = self.engine.unapplied
+        if unapplied:
+            now = time.monotonic_ns()
+            for waiter in list(unapplied):
+                if not self._board.unapplied(waiter >> SLOT_BITS, waiter & _SLOT_MASK):
+                    self.engine.applied(waiter, now)
+
+    # -- effects -----------------------------------------------------------------------------------------
+
+    def perform(self) -> None:
+        """Carry out the engine's effects until none are left.
+
+        Carrying out an effect may immediately report a result to the engine.  Any new effects go to the end
+        of the queue.
+        """
+        if self._performing:
+            return
+        engine = self.engine
+        perform = self.effects
+        self._performing = True
+        try:
+            while engine.effects:
+                if self.gate is not None:
+                    self.gate.observe(engine.effects)
+                for effect in engine.take():
+                    perform[type(effect)](effect)
+        finally:
+            self._performing = False
+        if self._payloads.arriving:
+            self._payloads.divert()
+        while self._saved:
+            self._saved.pop(0)()
+
+    def _send(self, effect: Send) -> None:
+        link = self.reach(effect.node)
+        if link is not None:
+            message = effect.message
+            send = link.send_later if message.kind == _CONFIRM else link.send
+            send(pack_coherence(message, self.epoch))
+
+    def _send_pages(self, effect: SendPages) -> None:
+        message = effect.message
+        frames = self.frames[message.region]
+        frames.restore(message.page, message.count)
+        twins = self.twins.get(message.region)
+        if twins is not None and twins.has_any(message.page, message.count):  # ordering rule 8
+            self.send_data(effect.node, message, memoryview(twins.settled(message.page, message.count)))
+            return
+        link = self.reach(effect.node)
+        if link is not None and not frames.failed and self.loans.lend(link, message, self.epoch):
+            self.pages_out += message.count
+            self.bytes_out += message.count * frames.page_size
+            return
+        read = frames.copy if effect.live else frames.view
+        self.send_data(effect.node, message, read(message.page, message.count))
+
+    def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
+        """Send a `DATA` message, unless the link to `node` has closed."""
+        link = self.reach(node)
+        frames = self.frames.get(message.region)  # pages that waited for a savepoint can outlive their region
+        if link is None or frames is None or frames.failed:
+            return
+        self.pages_out += message.count
+        self.bytes_out += len(payload)
+        if message.count == 1:
+            payload = _trimmed(payload)
+        link.send(pack_coherence(message, self.epoch, len(payload)), payload)
+        link.flush()
+
+    def _lower(self, effect: Lower) -> None:
+        self.access.lower(effect.region, effect.page, effect.count, effect.level, effect.token)
+
+    def _lowered(self, token: int) -> None:
+        if token < 0:
+            self._drops.pop(token)()
+            return
+        self.engine.lowered(token, time.monotonic_ns())
+        self.perform()
+
+    def _fill(self, effect: Fill) -> None:
+        self.frames[effect.region].fill(effect.page, effect.count)
+
+    def _raise(self, effect: Raise) -> None:
+        if self.frames[effect.region].failed:
+            return
+        tables = self.access.tables[effect.region]
+        if effect.mark < 0:
+            tables.raise_(effect.page, effect.count, effect.level)
+        else:
+            tables.raise_(effect.page, effect.count, effect.level, effect.mark)
+
+    def _set_expiry(self, effect: SetExpiry) -> None:
+        self.access.tables[effect.region].set_expiry(effect.page, effect.count, effect.expiry)
+
+    def _wake(self, effect: Wake) -> None:
+        if effect.waiter in self.instead_of_wake:
+            self.instead_of_wake.pop(effect.waiter)(effect.status, effect.peer + 1)
+            return
+        if self.on_success:
+            then = self.on_success.pop(effect.waiter, None)
+            if then is not None and effect.status == Status.OK:
+                then()
+        self.wake(effect.waiter, effect.status, effect.peer + 1)
+
+    def wake(self, waiter: int, status: int, result: int = 0) -> None:
+        """Wake a thread that is waiting in a page fault or a call."""
+        self._board.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
+
+    def refuse(self, waiter: int, reason: str) -> None:
+        """End a fault or call with a `LimitError` that states `reason`."""
+        self._refusals = self._refusals % (1 << 16) + 1
+        self._board.set_refusal(self._refusals, reason)
+        self.wake(waiter, Status.LIMIT, self._refusals)
+
+    def _discard(self, effect: Discard) -> None:
+        if self.frames[effect.region].discard(effect.count):
+            self._reclaim.add(effect.region)
+
+    def _when_safe(self, effect: WhenSafe) -> None:
+        self.replicator.when_safe(effect.company, lambda: self.run(effect.then))
+
+    def run(self, step: Callable[[], None]) -> None:
+        """Run a step of replication in the engine, and carry out its effects."""
+        self.engine.run(step, time.monotonic_ns())
+        self.perform()
+
+    def limit_savepoints(self, memory_limit: int) -> None:
+        """Fit a spilling node's savepoints to its limit, because they stay in memory until they commit."""
+        self._savepoint_bytes = min(max(memory_limit // 8, _MIN_SAVEPOINT_BYTES), _MAX_SAVEPOINT_BYTES)
+
+    def when_saved(self, then: Callable[[], None]) -> None:
+        """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
+        self.run(lambda: self.savepoints.savepointer.save(lambda: self._saved.append(then)))
+
+    # -- memory ------------------------------------------------------------------------------------------
+
+    @property
+    def invalidations(self) -> int:
+        """How many pages this node has invalidated because another node was writing to them."""
+        past = self._past_invalidations + int(self.short.native.invalidations)
+        return past + sum(r.invalidations for r in self.engine.regions.values())
+
+    @property
+    def backup_bytes(self) -> int:
+        """The memory that shelves and archives occupy."""
+        return self.backups.resident_bytes + (0 if self._disk else self.savepoints.archives.nbytes)
+
+    def _free_memory(self) -> None:
+        """Return memory to the system, unless a socket is still sending from frames (ordering rule 11)."""
+        if any(link.sending for link in self.links.values()):
+            return
+        for number in self._reclaim:
+            if frames := self.frames.get(number):
+                self.loans.recall(frames, 0, frames.region.pages)
+                frames.reclaim(self.engine.regions[number].table.unreachable(), self.gate is not None)
+        self._reclaim.clear()
+        self._closing = [frames for frames in self._closing if not frames.close()]

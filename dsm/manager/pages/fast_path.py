@@ -1,0 +1,126 @@
+"""Runs the short path for pages in a manager: connects `Handover` to the loop, frames and access tables."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from dsm._native import ffi, lib
+from dsm._native.paths import ShortPaths
+from dsm.manager.pages.direct_copy import FrameLoans
+from dsm.manager.pages.handover import Handover
+from dsm.manager.peers.link import Link
+from dsm.manager.storage.access import WorkerAccess
+from dsm.manager.storage.frames import RECLAIM_BYTES, Frames
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import Discard, Flag, Message
+from dsm.system.loop import Loop
+
+
+class ShortPages(Handover):
+    """The short path for the pages of one node.
+
+    Parameters
+    ----------
+    engine, access, links, loans
+        The node's engine, access tables, open links and frame loans.
+    is_gated
+        Returns whether the node's regions may exceed its memory limit.
+    perform
+        Carries out the engine's effects.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        access: WorkerAccess,
+        links: Mapping[int, Link],
+        loans: FrameLoans,
+        is_gated: Callable[[], bool],
+        perform: Callable[[], None],
+    ) -> None:
+        super().__init__(engine)
+        self._access = access
+        self._links = links
+        self._loans = loans
+        self._is_gated = is_gated
+        self._perform = perform
+        self._discards = ffi.new("struct dsm_discards *", {"reclaim_bytes": RECLAIM_BYTES})
+        self._hooks: Any = None
+        #: Called before and after the engine adopts the unfinished work on pages.
+        self.before_take_back: Callable[[], None] = lambda: None
+        self.after_take_back: Callable[[], None] = lambda: None
+        #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
+        self._conditions = False, False, 0
+
+    def start(self, paths: ShortPaths, loop: Loop) -> None:
+        """Let C serve pages while the loop waits, unless short paths are turned off."""
+        if paths.enabled:
+            hooks = lib.dsm_short_io_new(self.plans.native, self._discards)
+            if not hooks:
+                raise MemoryError("cannot allocate the short path for pages")
+            self._hooks = ffi.gc(hooks, lib.dsm_short_io_free)
+            paths.add(self._hooks)
+            paths.board.take_back = self._after_wait
+            paths.board.advise = lambda: self.advise(time.monotonic_ns())
+            loop.before_wait.append(self._before_wait)
+
+    @property
+    def is_on(self) -> bool:
+        """False if short paths are turned off."""
+        return self._hooks is not None
+
+    def add_frames(self, frames: Frames) -> None:
+        """Let C serve a new region if it can."""
+        if added := self.add_region(frames.region):
+            added.native.tables = self._access.tables[frames.region.region].native
+            added.native.frames = frames.address
+            added.native.frames_fd = frames.direct_fd
+            added.native.send_fd = frames.send_fd
+
+    def watch(self, data: Message) -> None:
+        """Let plans learn from pages that the engine is about to receive, such as those of a frame loan."""
+        reservations = self.regions.get(data.region)
+        is_guess = data.count > 1 or data.flags & Flag.SPECULATIVE  # a fault reports itself
+        if is_guess and reservations and not reservations.has_range_calls():
+            pages = {"page": data.page, "count": data.count, "flags": data.flags}
+            lib.dsm_plans_watch(self.plans.native, reservations.native, [pages], data.count)
+
+    def unused(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that was fetched in advance and has not been used since, otherwise 0."""
+        probes = ffi.new("uint8_t[]", count)
+        lib.dsm_read_probes(self.regions[region].native.tables, page, count, probes)
+        return bytes(ffi.buffer(probes))
+
+    def written(self, region: int, page: int, count: int) -> bytes:
+        """Return 1 for each page that this node has probably written since it last got it, otherwise 0."""
+        flags = ffi.new("uint8_t[]", count)
+        lib.dsm_read_written(self.regions[region].native.tables, page, count, flags)
+        return bytes(ffi.buffer(flags))
+
+    def rewritable(self, region: int, page: int, last: int) -> int:
+        """Count the consecutive pages from `page` towards `last` that this node could write to last."""
+        return int(lib.dsm_count_rewritable(self.regions[region].native.tables, page, last))
+
+    def _before_wait(self) -> None:
+        conditions = self._access.is_revoking, self._is_gated(), self._loans.borrowers
+        if conditions != self._conditions:
+            native = self.native
+            native.engine_lowers, native.is_gated, native.borrowers = self._conditions = conditions
+        if self.has_news:
+            self.hand_over(time.monotonic_ns())
+
+    def _after_wait(self) -> None:
+        self.before_take_back()
+        has_payloads = lib.dsm_short_io_stop(self._hooks)
+        discards = self._discards
+        self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]
+        discards.count = 0
+        self.take_back(time.monotonic_ns(), self._adopt_payloads if has_payloads else None)
+        self._perform()
+        self.after_take_back()
+
+    def _adopt_payloads(self) -> None:
+        for link in self._links.values():
+            link.adopt_payload()

@@ -1,0 +1,182 @@
+"""Carries out the effects of release consistency: makes twins, sends and applies diffs, and completes
+releases and acquires.
+
+The C shim computes and applies the diffs, for many pages in each call.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from dsm.errors import WireError
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.storage.frames import Frames
+from dsm.manager.storage.twins import Twins
+from dsm.protocol.coherence.messages import (
+    Acquired,
+    Apply,
+    DropTwins,
+    Kind,
+    LowerRuns,
+    Message,
+    Released,
+    SendDiff,
+    SendPayload,
+    SendTwins,
+    Twin,
+)
+from dsm.protocol.coherence.release.flushes import diff_header
+from dsm.protocol.vector_time import Time
+from dsm.protocol.wire.header import pack_coherence
+
+_DIFF, _UPDATE, _PRIVATIZE = int(Kind.DIFF), int(Kind.UPDATE), int(Kind.PRIVATIZE)
+#: A link with this many payloads in its queue gets no updates.  Each payload may occupy a large buffer.
+_MAX_QUEUED_PAYLOADS = 16
+
+
+class ReleaseDriver:
+    """Performs the memory releases and acquires of one node.
+
+    Parameters
+    ----------
+    pages
+        Drives the coherence engine.  This class registers its effect handlers with it.
+    """
+
+    def __init__(self, pages: PageDriver) -> None:
+        self._pages = pages
+        self._twins = pages.twins
+        self._tickets = 0
+        #: What to call when a release or an acquire is complete, by its ticket.
+        self._releases: dict[int, Callable[[Time], None]] = {}
+        self._acquires: dict[int, Callable[[], None]] = {}
+        pages.effects.update(
+            {
+                LowerRuns: self._lower_runs,
+                Twin: self._twin,
+                DropTwins: self._drop_twins,
+                SendDiff: self._diff,
+                SendTwins: self._send_twins,
+                Apply: self._apply,
+                SendPayload: self._send_payload,
+                Released: self._released,
+                Acquired: self._acquired,
+            }
+        )
+        pages.on_diff = self._arrived
+        pages.on_dropped = self._drop_region
+
+    # -- releases and acquires ---------------------------------------------------------------------------
+
+    def release(self, then: Callable[[Time], None]) -> None:
+        """Send the writes of this node to the homes of their pages, then call ``then(time)``."""
+        self._tickets += 1
+        self._releases[self._tickets] = then
+        self._pages.engine.fence.release(self._tickets, time.monotonic_ns())
+        self._pages.perform()
+
+    def acquire(self, target: Time, then: Callable[[], None]) -> None:
+        """Invalidate the pages of this node that are stale at time `target`, then call ``then()``."""
+        self._tickets += 1
+        self._acquires[self._tickets] = then
+        self._pages.engine.fence.acquire(self._tickets, target, time.monotonic_ns())
+        self._pages.perform()
+
+    # -- diffs from other nodes --------------------------------------------------------------------------
+
+    def _arrived(self, sender: int, message: Message, payload: memoryview, frames: Frames) -> None:
+        """Report a complete diff or PRIVATIZE to the engine.
+
+        Raises
+        ------
+        WireError
+            Its payload is malformed.
+        """
+        engine = self._pages.engine
+        if message.kind == _DIFF:
+            engine.diff_arrived(message, frames.named(payload), payload, time.monotonic_ns())
+        elif message.kind == _PRIVATIZE:
+            twins = self.twins_of(message.region)
+            engine.twins_arrived(message, *twins.match(payload, message.page, message.count))
+        else:
+            runs = frames.named(payload)
+            if runs.item(0) < message.page or runs.item(-2) + runs.item(-1) > message.page + message.count:
+                raise WireError(f"malformed diff: it has pages outside {message.page}+{message.count}")
+            engine.update_arrived(sender, message, (runs, payload), frames.overlap)
+        self._pages.perform()
+
+    # -- regions -----------------------------------------------------------------------------------------
+
+    def _drop_region(self, number: int) -> None:
+        """Free the twins of a region that was destroyed."""
+        twins = self._twins.pop(number, None)
+        if twins is not None:
+            twins.close()
+
+    def twins_of(self, region: int) -> Twins:
+        """Return the twins of a region."""
+        twins = self._twins.get(region)
+        if twins is None:
+            twins = self._twins[region] = Twins(self._pages.frames[region])
+        return twins
+
+    # -- effects -----------------------------------------------------------------------------------------
+
+    def _lower_runs(self, effect: LowerRuns) -> None:
+        self._pages.access.lower_runs(effect.region, effect.runs, effect.level, effect.token)
+
+    def _twin(self, effect: Twin) -> None:
+        for link in self._pages.links.values():
+            if link.sending:  # ordering rule 8
+                link.copy_queued(self._pages.frames[effect.region].view(0, 0).obj)
+        self._pages.loans.recall(self._pages.frames[effect.region], effect.page, effect.count)
+        self.twins_of(effect.region).make(effect.page, effect.count)
+
+    def _drop_twins(self, effect: DropTwins) -> None:
+        self._twins[effect.region].drop(effect.runs)
+
+    def _diff(self, effect: SendDiff) -> None:
+        pages = self._pages
+        frames = pages.frames[effect.region]
+        twins, node = self.twins_of(effect.region), pages.engine.node
+        if effect.node != node or effect.is_carried or frames.region.options.replicas:
+            payloads, changed = twins.diff(effect.runs, effect.keep, effect.is_carried)
+        else:
+            payloads, changed = [], twins.compare(effect.runs, effect.keep)
+        parts = [(changed if len(payloads) == 1 else frames.named(payload), payload) for payload in payloads]
+        for runs, payload in parts if effect.node != node else ():
+            self.send(effect.node, diff_header(effect.region, runs, effect.request, node), payload)
+        pages.engine.diffed(effect.region, effect.request, changed, list(parts), time.monotonic_ns())
+
+    def _send_twins(self, effect: SendTwins) -> None:
+        self.send(effect.node, effect.message, self._twins[effect.message.region].pack(effect.runs))
+
+    def _apply(self, effect: Apply) -> None:
+        assert isinstance(effect.payload, memoryview)
+        self._pages.frames[effect.region].apply(effect.payload, effect.runs)
+        if effect.region in self._twins:
+            self._twins[effect.region].patch(effect.payload, effect.runs)
+
+    def _send_payload(self, effect: SendPayload) -> None:
+        assert isinstance(effect.payload, memoryview)
+        message, payload = effect.message, effect.payload
+        link = self._pages.links.get(effect.node)
+        if message.kind == _UPDATE and link and link.queued_payloads >= _MAX_QUEUED_PAYLOADS:
+            return
+        if effect.runs is not None:
+            payload = memoryview(self._pages.frames[message.region].forwarded(payload, effect.runs))
+        self.send(effect.node, message, payload)
+
+    def send(self, node: int, message: Message, payload: memoryview) -> None:
+        """Send a message with a payload immediately."""
+        link = self._pages.reach(node)
+        if link is not None and not self._pages.frames[message.region].failed:
+            link.send(pack_coherence(message, self._pages.epoch, len(payload)), payload)
+            link.flush()
+
+    def _released(self, effect: Released) -> None:
+        self._releases.pop(effect.ticket)(effect.time)
+
+    def _acquired(self, effect: Acquired) -> None:
+        self._acquires.pop(effect.ticket)()

@@ -1,0 +1,98 @@
+"""Connects the replication of `release` regions to this node's memory, links and replicator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from dsm._native.diffs import Buffer
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.peers.membership import Membership
+from dsm.manager.storage.backup_pages import Shelf
+from dsm.protocol.coherence.messages import Message, Replicate, Runs, TitleReport
+from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.release.runs import count_of
+from dsm.protocol.wire.companies import Topic
+from dsm.protocol.wire.membership import MetaKind
+
+
+def connect_census(
+    members: Membership,
+    pages: PageDriver,
+    release: ReleaseDriver,
+    call_later: Callable[[float, Callable[[], None]], None],
+) -> Census:
+    """Return a census that is registered with the replicator and exchanges reports over the links."""
+
+    def send(node: int, report: TitleReport) -> None:
+        if node in members.links:
+            members.send(members.links[node], MetaKind.TITLES, report)
+
+    def soon(step: Callable[[], None]) -> None:
+        call_later(0, partial(pages.run, step))
+
+    memory = partial(ReplicaMemory, pages, release, soon)
+    census = Census(pages.engine, memory, send, soon)
+    members.on(MetaKind.TITLES, lambda link, _, report: pages.run(partial(census.receive, link.node, report)))
+    pages.effects[Replicate] = lambda effect: effect.action(memory(effect.region))
+    pages.replicator.register(Topic.RELEASE_PAGES, census)
+    return census
+
+
+class ReplicaMemory:
+    """The frames, twins and shelves of one region, as a `PageMemory`."""
+
+    def __init__(
+        self,
+        pages: PageDriver,
+        release: ReleaseDriver,
+        soon: Callable[[Callable[[], None]], None],
+        region: int,
+    ) -> None:
+        self.soon = soon
+        self._pages = pages
+        self._release = release
+        self._region = region
+        self._frames = pages.frames[region]
+        self.page_size = self._frames.page_size
+
+    def shelf(self, company: int) -> Shelf:
+        """Return a company's shelf."""
+        return self._pages.backups.shelf(company, self._region)
+
+    def forget(self, company: int) -> None:
+        """Delete a company's shelf."""
+        self._pages.backups.forget(company, self._region)
+
+    def record(self, company: int, *parts: Buffer) -> None:
+        """Send a change immediately, so that the backup stores it while this node continues."""
+        replicator = self._pages.replicator
+        if replicator.has_backups(company):
+            replicator.record(company, Topic.RELEASE_PAGES, b"".join(parts))
+            for link in self._pages.links.values():
+                link.flush()
+
+    def settled(self, page: int, count: int) -> bytearray:
+        """Return a copy of pages without their unflushed writes."""
+        return self._release.twins_of(self._region).settled(page, count)
+
+    def send(self, node: int, message: Message) -> None:
+        """Send a `DATA` message with the `settled` pages."""
+        self._release.send(node, message, memoryview(self.settled(message.page, message.count)))
+        self._pages.pages_out += message.count
+        self._pages.bytes_out += message.count * self.page_size
+
+    def merge(self, page: int, data: bytes) -> None:
+        """Make `data` the `settled` pages."""
+        self._release.twins_of(self._region).merge(page, data)
+
+    def encode(self, payload: object, runs: Runs) -> Buffer:
+        """Return the part of a diff that changes the pages in `runs`."""
+        assert isinstance(payload, memoryview)
+        is_whole = count_of(self.named(payload)) == count_of(runs)
+        return payload if is_whole else self._frames.forwarded(payload, runs)
+
+    def named(self, diff: Buffer) -> Runs:
+        """Return the pages that a diff changes."""
+        return self._frames.named(diff)

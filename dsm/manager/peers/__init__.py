@@ -1,0 +1,1 @@
+"""The connections to other nodes, and the list of living ones."""

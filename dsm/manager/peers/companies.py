@@ -1,0 +1,56 @@
+"""Connects this node's replicator to the links."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+
+from dsm.base.limits import CHAIN_WINDOW_BYTES
+from dsm.manager.peers.link import Inbox, Link
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.companies import ChainMessage
+from dsm.protocol.wire.header import Family, Fields, pack
+
+_CHAIN = int(Family.CHAIN)
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+
+
+def connect_replicator(
+    members: Membership,
+    inbox: Inbox,
+    client: CoordinatorClient,
+    call_later: Callable[[float, Callable[[], None]], None],
+) -> Replicator:
+    """Return a replicator that exchanges messages over this node's links."""
+
+    def send(node: int, message: ChainMessage) -> None:
+        link = members.links.get(node)
+        if link is not None:
+            kind, company, term, position, topic, payload = message
+            header = pack(
+                _CHAIN, kind, 0, members.node, members.epoch, len(payload), company, topic, term, position, 0
+            )
+            link.send(header, payload or None)
+
+    def receive(link: Link, fields: Fields, payload: memoryview) -> None:
+        _, _, _, kind, _, _, _, _, company, topic, term, position, _ = fields
+        replicator.receive(link.node, ChainMessage(kind, company, term, position, topic, bytes(payload)))
+
+    def report_filled(company: int, term: int) -> None:
+        call_later(0, lambda: client.ask(-1, meta.BackupsFilled(company, term), lambda reply: None))
+
+    replicator = Replicator(members.node, send, report_filled)
+    inbox.families[_CHAIN] = receive
+    replicator.on_enabled.append(_reuse_large_buffers)
+    return replicator
+
+
+def _reuse_large_buffers() -> None:
+    """Let glibc keep the memory of freed changes.  Otherwise, each large change faults in new pages."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_MMAP_THRESHOLD, 2 * CHAIN_WINDOW_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, 16 * CHAIN_WINDOW_BYTES)

@@ -1,0 +1,124 @@
+"""Opens the links of a large cluster on first use.
+
+A link exists as soon as it is needed, and queues messages until it has a connection.  That connection is
+always the one that the node with the higher number has dialed.  The lower node only *knocks*: it connects,
+authenticates and hangs up, and the higher node then dials back.  So two nodes that dial at the same time
+still agree on one connection.
+
+Links, connections and timers arrive as arguments, so the simulator runs this code unchanged.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from functools import partial
+
+from dsm.base.limits import JOIN_WAIT_S
+from dsm.errors import DSMError, LimitError
+from dsm.manager.peers.dialing import Dialed
+from dsm.manager.peers.link import Link
+from dsm.manager.peers.membership import Membership
+
+
+class Peering:
+    """Finds a connection for each link that `Membership.reach` opens.
+
+    Parameters
+    ----------
+    members
+        Links, live nodes and their addresses.
+    new_link
+        Returns a link without a connection.
+    dial
+        See `Dialer.start`.
+    call_later
+        Schedules a callback on the event loop.
+    """
+
+    def __init__(
+        self,
+        members: Membership,
+        new_link: Callable[[], Link],
+        dial: Callable[[str, int, Callable[[Dialed | DSMError], None]], Callable[[], None]],
+        call_later: Callable[[float, Callable[[], None]], None],
+    ) -> None:
+        self._members = members
+        self._new_link = new_link
+        self._dial = dial
+        self._call_later = call_later
+        #: Node -> the function that cancels the unfinished dial or knock.
+        self._dials: dict[int, Callable[[], None]] = {}
+        #: New nodes that a peer has mentioned before the coordinator announced them.
+        self._unannounced: set[int] = set()
+        #: Called when a link is connected.
+        self.on_connected: Callable[[], None] = lambda: None
+        #: Called with an explanation for the user when a dial has failed.
+        self.on_failure: Callable[[str], None] = lambda text: None
+        members.open_link = self._open
+        members.on_adopted.append(self._review)
+
+    def _open(self, node: int) -> Link:
+        members, link = self._members, self._new_link()
+        members.adopt(node, link)
+        members.unconnected.add(node)
+        if node < members.decided:
+            self._start(node)
+        else:
+            self._unannounced.add(node)
+            self._call_later(JOIN_WAIT_S, partial(self._expire, link))
+        return link
+
+    def _expire(self, link: Link) -> None:
+        if link.node in self._unannounced & self._members.unconnected:
+            link.lose(f"the coordinator did not announce it within {JOIN_WAIT_S:g} s")
+
+    def _review(self) -> None:
+        """Dial the nodes that have just been announced, and stop dialing dead ones."""
+        members = self._members
+        for node in sorted(self._unannounced):
+            if node < members.decided:
+                self._unannounced.remove(node)
+                self._start(node)
+        for node in self._dials.keys() - members.links.keys():
+            self._dials.pop(node)()
+
+    def _start(self, node: int) -> None:
+        members = self._members
+        # With replicas, every node opens all its links, so there is no need to knock.
+        if node in members.unconnected and (node < members.node or not members.roster.replicas):
+            self._dials[node] = self._dial(members.addresses.get(node, ""), node, partial(self._dialed, node))
+
+    def _dialed(self, node: int, result: Dialed | DSMError) -> None:
+        members = self._members
+        del self._dials[node]
+        if isinstance(result, Dialed):
+            if node < members.node and node in members.unconnected:
+                self._attach(node, result.sock, result.leftover)
+            else:
+                result.sock.close()
+        elif node in members.unconnected:
+            self.on_failure(f"node {members.node} cannot reach node {node}: {result}")
+            if isinstance(result, LimitError):  # reporting the peer would expel a healthy node
+                members.shut_down(str(result))
+            else:
+                members.links[node].lose(str(result))
+
+    def accepted(self, node: int, sock: socket.socket, leftover: bytes) -> None:
+        """Take a connection or a knock that has passed `Membership.objection`."""
+        members = self._members
+        if node < members.node:
+            sock.close()
+            members.reach(node)
+            return
+        if node not in members.links:
+            members.adopt(node, self._new_link())
+        self._attach(node, sock, leftover)
+
+    def _attach(self, node: int, sock: socket.socket, leftover: bytes) -> None:
+        link = self._members.links[node]
+        self._members.unconnected.discard(node)
+        link.attach(sock, leftover)
+        link.name = link.peer
+        self.on_connected()
+        link.read()

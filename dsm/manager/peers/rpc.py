@@ -1,0 +1,379 @@
+"""Sends requests from this node to other nodes, and collects the replies.
+
+* `CoordinatorClient` asks the coordinator.
+* `Fanout` asks several nodes and collects their answers.
+* `Announcer` sends a change from the coordinator to every node, and waits until all nodes have carried it
+  out.
+
+None of them waits for a node that is lost.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from dsm.errors import DSMError, Status, WireError
+from dsm.manager.metadata.store import MetadataStore
+from dsm.manager.peers.link import Link
+from dsm.manager.peers.membership import Membership, Sender
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.address import show_address
+from dsm.protocol.wire.control import Failed
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.monitoring.status import SilentNode
+
+T = TypeVar("T")
+
+# -- the coordinator -------------------------------------------------------------------------------------
+
+
+class CoordinatorClient:
+    """Sends questions to the coordinator, whether it runs on this node or on another one.
+
+    With etcd, it repeats the unanswered questions to a new coordinator, which executes each of them once.
+
+    Parameters
+    ----------
+    members
+        Has the link to the coordinator.
+    """
+
+    def __init__(self, members: Membership) -> None:
+        self._members = members
+        self._numbers = itertools.count(1)
+        #: Unanswered questions by number, oldest first.
+        self._waiting: dict[int, tuple[meta.WorkerQuestion, Callable[[meta.Reply], None]]] = {}
+        #: The node that has the unanswered questions.
+        self._asked = members.coordinator
+        #: With etcd: questions that were answered since the latest one was sent.
+        self._received: list[int] = []
+        #: Unanswered questions whose workers the coordinator has removed.  Repeating one would revive them.
+        self._abandoned: set[int] = set()
+        #: `Coordinator.ask` if the coordinator runs on this node.
+        self.local: Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None] | None = None
+        members.on(
+            MetaKind.REPLY, lambda _, number, told: self._replied(number, told.body), Sender.COORDINATOR
+        )
+        members.on_adopted.append(self._repeat)
+
+    def ask(self, worker: int, question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
+        """Ask the coordinator on behalf of a worker, or of the node itself if `worker` is -1.
+
+        Calls ``then(reply)`` once, possibly before this returns.
+        """
+        number = next(self._numbers)
+        ask = meta.WorkerQuestion(worker, question)
+        if self._members.etcd:
+            ask = meta.WorkerQuestion(worker, question, number, tuple(self._received))
+            self._received.clear()
+        self._waiting[number] = ask, then
+        self._send(number)
+
+    def _send(self, number: int) -> None:
+        members = self._members
+        ask, _ = self._waiting[number]
+        if self.local is not None and self._asked == members.node:
+            self.local(members.node, ask, partial(self._replied, number))
+        elif link := members.links.get(self._asked):
+            members.send(link, MetaKind.ASK, ask, number)
+        elif not members.etcd:  # lost in this round of the loop
+            self._replied(
+                number, Failed(Status.NODE_LOST, "the coordinator is lost, so this node shuts down")
+            )
+
+    def _repeat(self) -> None:
+        if self._asked != self._members.coordinator:
+            for number in sorted(self._abandoned):
+                self._replied(number, Failed(Status.CLOSED, "the worker has exited"))
+            self._asked = self._members.coordinator
+            for number in list(self._waiting):
+                self._send(number)
+
+    def _replied(self, number: int, reply: meta.Reply) -> None:
+        if number not in self._waiting:
+            raise WireError(
+                f"the coordinator replied to request {number}, which was never sent or was already answered"
+            )
+        ask, then = self._waiting.pop(number)
+        if self._members.etcd:
+            self._received.append(number)
+            self._abandoned.discard(number)
+            if isinstance(ask.body, meta.WorkerGone):
+                self._abandoned.update(
+                    each.number
+                    for each, _ in self._waiting.values()
+                    if each.number < number and each.worker == ask.body.worker
+                )
+        then(reply)
+
+
+# -- several nodes ---------------------------------------------------------------------------------------
+
+#: How long `Fanout.ask` waits for answers.
+TIMEOUT_S = 1.5
+
+#: Called with the answers by node, and with what is known about the nodes that did not answer.
+Gathered = Callable[[dict[int, T], tuple[SilentNode, ...]], None]
+
+
+class _Question(Generic[T]):
+    """A question that is waiting for answers."""
+
+    def __init__(
+        self, asked: set[int], missing: set[int], then: Gathered[T], check: Callable[[T], None]
+    ) -> None:
+        self.asked = asked
+        self.missing = missing
+        self.answers: dict[int, T] = {}
+        self.then = then
+        self.check = check
+
+
+class Fanout(Generic[T]):
+    """Sends questions of one kind to several nodes.
+
+    Parameters
+    ----------
+    members
+        Live nodes and the links to them.
+    call_later
+        Schedules a callback on the event loop.
+    question, reply
+        The message kinds of a question and its answer.
+    answer
+        Handles the questions that this node receives: ``answer(body, reply)`` calls ``reply(answer)`` once,
+        immediately or later.
+    """
+
+    def __init__(
+        self,
+        members: Membership,
+        call_later: Callable[[float, Callable[[], None]], None],
+        question: MetaKind,
+        reply: MetaKind,
+        answer: Callable[[Any, Callable[[T], None]], None],
+    ) -> None:
+        self._members = members
+        self._call_later = call_later
+        self._kind = question
+        self._reply_kind = reply
+        self._answer = answer
+        self._numbers = itertools.count(1)
+        self._last_number = 0
+        self._waiting: dict[int, _Question[T]] = {}
+        members.on(question, self._asked)
+        members.on(reply, self._replied)
+
+    def ask(
+        self,
+        nodes: Iterable[int],
+        body: object,
+        then: Gathered[T],
+        check: Callable[[T], None] = lambda answer: None,
+    ) -> None:
+        """Ask several nodes, which may include this one, and wait for up to `TIMEOUT_S`.
+
+        Parameters
+        ----------
+        nodes
+            Numbers of the nodes to ask.  Nodes that are not alive count as silent.
+        body
+            The question; None for a kind without payload.
+        then
+            Called once as ``then(answers, silent)``, possibly before this returns.  The silent nodes are in
+            ascending order.
+        check
+            Raises `WireError` if its argument does not answer this question.
+        """
+        number = self._begin(set(nodes), body, then, check)
+        if number in self._waiting:
+            self._call_later(TIMEOUT_S, lambda: self._finish(number))
+
+    def ask_one(self, node: int, body: object, then: Callable[[T | None], None]) -> None:
+        """Ask one other node, and wait without a timeout.  Calls ``then(None)`` if the node is lost."""
+        asked = {node} - {self._members.node}
+        self._begin(asked, body, lambda answers, _: then(answers.get(node)), lambda answer: None)
+
+    def _begin(self, asked: set[int], body: object, then: Gathered[T], check: Callable[[T], None]) -> int:
+        members = self._members
+        number = self._last_number = next(self._numbers) & 0xFFFFFFFF
+        question = _Question(asked, asked.intersection(members.nodes), then, check)
+        self._waiting[number] = question
+        for node in question.missing - {members.node}:
+            link = members.reach(node)
+            if link is None:
+                question.missing.discard(node)
+            else:
+                members.send(link, self._kind, body, number)
+        if members.node in question.missing:
+            self._answer(body, lambda answer: self._answered(number, members.node, answer))
+        elif not question.missing:
+            self._finish(number)
+        return number
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for a node that is dead."""
+        for number, question in list(self._waiting.items()):
+            if node in question.missing:
+                self._settle(number, question, node)
+
+    def _asked(self, link: Link, request: int, body: object) -> None:
+        """Answer another node."""
+
+        def reply(answer: T) -> None:
+            if not link.closed:
+                self._members.send(link, self._reply_kind, answer, request)
+
+        self._answer(body, reply)
+
+    def _replied(self, link: Link, request: int, answer: T) -> None:
+        """Record another node's answer, unless it has arrived too late."""
+        node = link.node
+        question = self._waiting.get(request)
+        if question is None:
+            if not 0 < request <= self._last_number:
+                raise WireError(f"node {node} replied to request {request}, which was never sent")
+            return
+        if node not in question.asked:
+            raise WireError(f"node {node} replied to request {request}, which was not sent to it")
+        if node in question.missing:
+            question.check(answer)
+            self._answered(request, node, answer)
+
+    def _answered(self, number: int, node: int, answer: T) -> None:
+        question = self._waiting.get(number)
+        if question is not None:
+            question.answers[node] = answer
+            self._settle(number, question, node)
+
+    def _settle(self, number: int, question: _Question[T], node: int) -> None:
+        question.missing.discard(node)
+        if not question.missing:
+            self._finish(number)
+
+    def _finish(self, number: int) -> None:
+        question = self._waiting.pop(number, None)
+        if question is not None:
+            silent = sorted(question.asked - question.answers.keys())
+            links = self._members.links
+            question.then(question.answers, tuple(_silent(node, links.get(node)) for node in silent))
+
+
+def _silent(node: int, link: Link | None) -> SilentNode:
+    """Return what is known about a node that did not answer."""
+    if link is None or link.closed or not link.is_attached:
+        return SilentNode(node)
+    try:
+        here, there = link.sock.getsockname(), link.sock.getpeername()
+    except OSError:
+        return SilentNode(node)
+    return SilentNode(node, show_address(*there[:2]), show_address(*here[:2]))
+
+
+# -- announcements from the coordinator ------------------------------------------------------------------
+
+#: A placeholder that stays in the set of missing nodes until all messages of an announcement have been sent.
+_SENDING = -1
+
+
+class Announcer:
+    """Announces the coordinator's changes to the nodes of the cluster.
+
+    Parameters
+    ----------
+    members
+        Links and live nodes.  This node is the coordinator.
+    store
+        An announcement waits until the store's changes are durable.
+    """
+
+    def __init__(self, members: Membership, store: MetadataStore) -> None:
+        self._members = members
+        self._store = store
+        #: The kind and number of each unfinished `drop`.
+        self._drops = store.records("drops", dict[tuple[MetaKind, int], bool])
+        self._requests = 0
+        #: Request -> the nodes that have yet to acknowledge it, and what to call once all have done so.
+        self._waiting: dict[int, tuple[set[int], Callable[[], None]]] = {}
+        members.on(MetaKind.ACKNOWLEDGE, lambda link, request, _: self._acknowledged(link.node, request))
+
+    def announce(
+        self,
+        kind: MetaKind,
+        done: Callable[[], None],
+        body: object = None,
+        number: int = 0,
+        nodes: Iterable[int] | None = None,
+        failed: Callable[[DSMError], None] | None = None,
+    ) -> None:
+        """Carry out a change on this node first, then tell the other nodes to carry it out.
+
+        Parameters
+        ----------
+        kind, body, number
+            The message; see `Membership.send`.
+        done
+            Called when every node has acknowledged the change or is lost, possibly before this returns.  A
+            node that is still joining gets the message, but `done` does not wait for it: it may hang, and it
+            has no workers yet.
+        nodes
+            Numbers of the nodes (default: all).
+        failed
+            Called instead of `done` if this node cannot carry out the change.  No other node gets the message
+            then.
+        """
+        members = self._members
+
+        def send() -> None:
+            targets = {*members.nodes, *members.links} if nodes is None else set(nodes)
+            self._requests += 1
+            request = self._requests
+            links = [link for node, link in members.links.items() if node in targets]
+            self._waiting[request] = {_SENDING, *targets.intersection(members.nodes)}, done
+            if members.node in targets:
+                try:
+                    content = number if body is None else body
+                    members.carry_out(kind, content, lambda: self._acknowledged(members.node, request))
+                except DSMError as error:
+                    del self._waiting[request]
+                    if failed is None:
+                        raise
+                    failed(error)
+                    return
+            for link in links:
+                members.send(link, kind, body, request, number)
+            self._acknowledged(_SENDING, request)
+
+        self._store.when_durable(send)
+
+    def drop(self, kind: MetaKind, number: int, done: Callable[[], None]) -> None:
+        """Announce the end of a region or heap.  If this coordinator dies, its successor finishes that."""
+
+        def dropped() -> None:
+            del self._drops[kind, number]
+            done()
+
+        self._drops[kind, number] = True
+        self.announce(kind, dropped, number=number)
+
+    def unfinished_drops(self) -> list[tuple[MetaKind, int]]:
+        """Return the drops that a node has yet to acknowledge, heaps before regions."""
+        return sorted(self._drops, reverse=True)
+
+    def _acknowledged(self, node: int, request: int) -> None:
+        if request > self._requests:  # messages that need no acknowledgement have request number 0
+            raise WireError(f"node {node} acknowledged request {request}, which was never made")
+        if request in self._waiting:
+            missing, done = self._waiting[request]
+            missing.discard(node)
+            if not missing:
+                del self._waiting[request]
+                done()
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for a node that is dead."""
+        for request in list(self._waiting):
+            self._acknowledged(node, request)

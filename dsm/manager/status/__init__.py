@@ -1,0 +1,1 @@
+"""Reports on the node: status, statistics, hints and the dashboard's requests."""

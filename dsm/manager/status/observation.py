@@ -1,0 +1,151 @@
+"""Answers the dashboard's questions from counters and tables that the node keeps anyway.
+
+The manager only copies numbers.  The dashboard's own process combines them, computes rates and serves HTTP.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import time
+from collections.abc import Callable
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm._native import Board, stack_lines
+from dsm.manager.heaps.requests import HeapRequests
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import Fanout
+from dsm.manager.status.snapshot import StatusRequests
+from dsm.manager.status.statistics import StatisticsRequests
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.coherence.page_table.states import READABLE, State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.monitoring import observation as wire
+from dsm.protocol.wire.monitoring.status import SilentNode
+
+#: How long workers keep sampling their faults after a question.
+SAMPLING_NS = 30_000_000_000
+_PRESENT = np.array([state in READABLE for state in State], np.uint8)
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+_LIBRARY = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3|^<frozen")
+_NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
+
+
+class ObservationRequests:
+    """Answers `Observe` requests, and the questions that other nodes send for them.
+
+    Parameters
+    ----------
+    sessions, board
+        This node's workers, and their samples of faults.
+    members, call_later
+        For questions to the other nodes.
+    pages, heaps, status, statistics
+        The state of this node.
+    """
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        board: Board,
+        members: Membership,
+        call_later: Callable[[float, Callable[[], None]], None],
+        pages: PageDriver,
+        heaps: HeapRequests,
+        status: StatusRequests,
+        statistics: StatisticsRequests,
+    ) -> None:
+        self._sessions = sessions
+        self._board = board
+        self._members = members
+        self._pages = pages
+        self._heaps = heaps
+        self._status = status
+        self._statistics = statistics
+        self._fanout: Fanout[wire.ObservationPart] = Fanout(
+            members, call_later, MetaKind.ASK_OBSERVATION, MetaKind.OBSERVATION, self._answer
+        )
+        sessions.on(wire.Observe, self._ask)
+
+    def _ask(self, session: WorkerSession, number: int, body: wire.Observe) -> None:
+        def gathered(parts: dict[int, wire.ObservationPart], silent: tuple[SilentNode, ...]) -> None:
+            is_map = isinstance(body.question, wire.MapQuestion)
+            regions = [] if is_map else [frames.region for frames in self._pages.frames.values()]
+            data = meta.encode(wire.Observation(self._members.cluster.hex(), parts, silent, regions))
+            session.answer_in_file(number, control.StatusReply(len(data)), (data,))
+
+        self._fanout.ask(self._members.nodes, body.question, gathered)
+
+    def _answer(
+        self, question: wire.ObservationQuestion, reply: Callable[[wire.ObservationPart], None]
+    ) -> None:
+        reply(self._map(question) if isinstance(question, wire.MapQuestion) else self._activity(question))
+
+    def _activity(self, question: wire.ActivityQuestion) -> wire.NodeActivity:
+        began = time.thread_time()
+        until = time.monotonic_ns() + SAMPLING_NS
+        return wire.NodeActivity(
+            self._status.node_status(count_pages=False),
+            self._members.coordinator,
+            *self._statistics.counters(),
+            resident={n: it.resident_bytes for n, it in self._pages.frames.items()},
+            heaps=self._heaps.pool_counts(),
+            samples=[
+                wire.FaultSample(region, page, write, *program_line(stack))
+                for worker in self._sessions.workers
+                for region, page, write, stack in self._board.take_samples(worker, until)
+            ],
+            faults=[self._faults(*each) for each in question.tracked],
+            cost_s=time.thread_time() - began,
+        )
+
+    def _faults(self, number: int, page: int) -> int:
+        region = self._pages.engine.regions.get(number)
+        if region is None or page >= region.table.pages:
+            return 0
+        return region.table.faults_read.of(page) + region.table.faults_write.of(page)
+
+    def _map(self, question: wire.MapQuestion) -> wire.MapPart:
+        engine = self._pages.engine
+        region = engine.regions.get(question.region)
+        if region is None:
+            return wire.MapPart()
+        pages = _representatives(question, region.table.pages)
+        states = region.table.states[pages]
+        if isinstance(region, ReleaseRegion):
+            touched = states != 0
+            for holding in region.replica.led() if region.replica else ():
+                touched |= holding.shelved[pages]  # taken over, but not used since
+            owners = (region.placement.mine(pages) & touched) * np.uint16(engine.node + 1)
+        else:
+            owners = region.table.owners[pages]
+        lost = set(engine.dead)
+        if self._pages.frames[question.region].region.options.replicas:
+            lost -= {company.number for company in self._members.roster.companies if company.chain}
+        if lost:
+            owners[np.isin(region.placement.directories(pages), list(lost))] = LOST
+        return wire.MapPart(owners.astype("<u2").tobytes(), _PRESENT[states].tobytes())
+
+
+@functools.lru_cache(16)
+def _representatives(question: wire.MapQuestion, pages: int) -> npt.NDArray[np.int64]:
+    """Return one page of each cell.  A fixed place in the cell could show a cyclic array in one colour."""
+    cells = np.arange(question.cells, dtype=np.int64)
+    within = (cells * 0.6180339887498949 % 1 * question.step).astype(np.int64)
+    chosen: npt.NDArray[np.int64] = np.minimum(question.page + cells * question.step + within, pages - 1)
+    return chosen
+
+
+@functools.lru_cache(256)
+def program_line(stack: bytes) -> tuple[str, int]:
+    """Return the innermost line outside libraries or, for an installed program, outside numpy and dsm."""
+    lines = stack_lines(stack) or [("", 0)]
+    return min(lines, key=lambda it: (bool(_NUMPY_OR_DSM.search(it[0])), bool(_LIBRARY.search(it[0]))))

@@ -1,0 +1,446 @@
+"""Answers `dsm status` with the status of this node and of all other nodes.
+
+The status comes from state that the manager already keeps, so it adds no work to page faults.  For example,
+each waiting thread's slot shows what the thread is waiting for, and when the wait began.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+import numpy as np
+
+from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, SlotWait
+from dsm.manager.arrays.pins import RangeCalls
+from dsm.manager.coordinator.coordinator import Coordinator
+from dsm.manager.pages.driver import SLOT_BITS, PageDriver
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.rpc import Fanout
+from dsm.manager.sync.router import Sync
+from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.coherence.engine import AnyRegion
+from dsm.protocol.coherence.messages import Flag, Kind
+from dsm.protocol.coherence.page_table.copysets import nodes_in
+from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE
+from dsm.protocol.coherence.page_table.table import LOST, PageTable
+from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.protocol.coherence.sequential.transactions import CopySearch
+from dsm.protocol.memory.lease_token import show_id
+from dsm.protocol.store.objects import ObjectService
+from dsm.protocol.sync.queue import Party
+from dsm.protocol.sync.state import Description
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.calls import CONDITION_BITS, WAITING, Op
+from dsm.protocol.wire.membership import MetaKind
+from dsm.protocol.wire.monitoring.status import (
+    MAX_ENTRIES,
+    ClusterStatus,
+    Fencing,
+    LeaseStatus,
+    MemoryStatus,
+    NodeStatus,
+    ObjectStatus,
+    PartyStatus,
+    PinStatus,
+    RegionStatus,
+    RevocationStatus,
+    SilentNode,
+    TransactionStatus,
+    Unready,
+    WaitStatus,
+    WorkerStatus,
+    with_lent,
+)
+from dsm.system.processes.proc import process_state
+
+T = TypeVar("T")
+
+#: Maximum number of pages whose states are counted.  Counting this many takes 10 ms, during which the node
+#: serves no page faults.
+COUNTED_PAGES = 1 << 22
+_CHUNK = 1 << 20
+
+_PAGE_OPS = {
+    OP_FAULT_READ: "read",
+    OP_FAULT_WRITE: "write",
+    OP_REMOTE_LOAD: "read",
+    OP_REMOTE_STORE: "write",
+    int(Op.PREFETCH): "prefetch",
+    int(Op.PIN): "pin",
+}
+_OBJECT_OPS = {
+    int(op): kind
+    for kind, ops in {
+        "lock": (Op.LOCK_ACQUIRE,),
+        "rwlock": (Op.RW_READ, Op.RW_WRITE),
+        "unlock": (Op.LOCK_RELEASE, Op.RW_RELEASE),
+        "semaphore": (Op.SEMAPHORE_ACQUIRE,),
+        "semaphore's release": (Op.SEMAPHORE_RELEASE,),
+        "event": (Op.EVENT_WAIT,),
+        "event's state": (Op.EVENT_SET, Op.EVENT_CLEAR, Op.EVENT_IS_SET),
+        "condition": (Op.CONDITION_WAIT,),
+        "notification": (Op.CONDITION_NOTIFY,),
+        "barrier": (Op.BARRIER_WAIT,),
+        "reset": (Op.BARRIER_RESET, Op.BARRIER_ABORT),
+        "atomic": (
+            Op.ATOMIC_LOAD,
+            Op.ATOMIC_STORE,
+            Op.ATOMIC_ADD,
+            Op.ATOMIC_EXCHANGE,
+            Op.ATOMIC_COMPARE_EXCHANGE,
+        ),
+    }.items()
+    for op in ops
+}
+_WITH_TOKEN = frozenset(map(int, {*WAITING, Op.LOCK_RELEASE, Op.RW_RELEASE, Op.SEMAPHORE_RELEASE}))
+_OF_CONDITION = (Op.CONDITION_WAIT, Op.CONDITION_NOTIFY)
+
+
+class StatusRequests:
+    """Answers `GetStatus` requests from workers and tools, and status queries from other nodes.
+
+    Parameters
+    ----------
+    sessions, board
+        This node's workers, and the slots of their threads.
+    members, call_later
+        For questions to the other nodes.
+    pages, pins, remote, sync
+        The state of this node.
+    coordinator
+        Returns the coordinator if it runs on this node.
+    objects
+        The depot's objects; None if the depot cannot run on this node.
+    ranks
+        Number of ranks in the job; 0 without a launcher.
+    memory
+        Returns this node's memory use and limit.
+    """
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        board: Board,
+        members: Membership,
+        call_later: Callable[[float, Callable[[], None]], None],
+        pages: PageDriver,
+        pins: RangeCalls,
+        remote: RemoteAccess,
+        sync: Sync,
+        coordinator: Callable[[], Coordinator | None],
+        objects: ObjectService | None,
+        ranks: int,
+        memory: Callable[[], MemoryStatus],
+    ) -> None:
+        self._sessions = sessions
+        self._board = board
+        self._members = members
+        self._pages = pages
+        self._pins = pins
+        self._remote = remote
+        self._sync = sync
+        self._coordinator = coordinator
+        self._objects = objects
+        self._ranks = ranks
+        self._memory = memory
+        self._started = time.monotonic()
+        self._fanout: Fanout[NodeStatus] = Fanout(
+            members,
+            call_later,
+            MetaKind.ASK_STATUS,
+            MetaKind.STATUS,
+            lambda _, reply: reply(self.node_status()),
+        )
+        sessions.on(control.GetStatus, self._ask)
+
+    def _ask(self, session: WorkerSession, number: int, body: control.GetStatus) -> None:
+        """Answer once every node has answered, or after a timeout."""
+        members = self._members
+
+        def gathered(answers: dict[int, NodeStatus], silent: tuple[SilentNode, ...]) -> None:
+            parts = tuple(answers[node] for node in sorted(answers) if answers[node].node == node)
+            status = ClusterStatus(members.cluster.hex(), members.epoch, with_lent(parts), silent)
+            data = meta.encode(status)
+            session.answer_in_file(number, control.StatusReply(len(data)), (data,))
+
+        self._fanout.ask([members.node] if body.is_local else members.nodes, None, gathered)
+
+    def node_status(self, count_pages: bool = True) -> NodeStatus:
+        """Return the status of this node.  Counting its pages is the expensive part."""
+        members = self._members
+        state, cpu_s, _ = process_state(os.getpid())
+        part = _Part(
+            self._sessions,
+            self._board,
+            self._pages,
+            self._pins,
+            self._remote,
+            self._sync,
+            self._coordinator(),
+        )
+        return NodeStatus(
+            node=members.node,
+            cluster=members.cluster.hex(),
+            epoch=members.epoch,
+            address=members.address,
+            socket=self._sessions.name,
+            pid=os.getpid(),
+            state=state,
+            uptime_s=time.monotonic() - self._started,
+            cpu_s=cpu_s,
+            ranks=self._ranks,
+            members=tuple(members.nodes),
+            roster=members.roster,
+            etcd=members.etcd,
+            tls=members.tls,
+            etcd_trouble=members.etcd_trouble(),
+            backup_bytes=self._pages.backup_bytes,
+            workers=part.limited(part.workers()),
+            regions=part.limited(part.regions(COUNTED_PAGES if count_pages else 0)),
+            pins=part.limited(part.pins()),
+            transactions=part.limited(part.transactions()),
+            demands=part.limited(part.demands()),
+            objects=part.limited(part.objects()),
+            lent=part.limited(part.lent()),
+            unready=part.limited(part.unready()),
+            leases=part.limited(part.leases()),
+            fencing=part.fencing(),
+            left_out=part.left_out,
+            memory=self._memory(),
+            depot=self._objects.status() if self._objects else None,
+        )
+
+
+class _Part:
+    """Builds the lists in one node's status."""
+
+    def __init__(
+        self,
+        sessions: Sessions,
+        board: Board,
+        pages: PageDriver,
+        pins: RangeCalls,
+        remote: RemoteAccess,
+        sync: Sync,
+        coordinator: Coordinator | None,
+    ) -> None:
+        self._sessions = sessions
+        self._board = board
+        self._pages = pages
+        self._pins = pins
+        self._remote = remote
+        self._sync = sync
+        self._coordinator = coordinator
+        self._engine = pages.engine
+        self._now = time.monotonic_ns()
+        self._revoking = pages.access.revoking()
+        self._fenced = set() if self._engine.fence.is_idle else sync.calls.waiting_for_memory()
+        self._fenced |= sync.barriers.waiting_for_memory()
+        self.left_out = 0
+
+    def limited(self, entries: Iterable[T]) -> tuple[T, ...]:
+        """Return the first `MAX_ENTRIES` entries, and count the rest in `left_out`."""
+        entries = list(entries)
+        self.left_out += max(0, len(entries) - MAX_ENTRIES)
+        return tuple(entries[:MAX_ENTRIES])
+
+    def _age_s(self, since_ns: int) -> float:
+        """Return the number of seconds since a timestamp, or 0 if the timestamp is unknown."""
+        return max(0, self._now - since_ns) / 1e9 if since_ns else 0.0
+
+    # -- workers -----------------------------------------------------------------------------------------
+
+    def workers(self) -> Iterable[WorkerStatus]:
+        """Yield every worker, with what its threads are waiting for."""
+        for worker, session in sorted(self._sessions.workers.items()):
+            state, cpu_s, _ = process_state(session.pid)
+            slots = self._board.waits(worker)
+            waits = [*(self._wait(worker, slot) for slot in slots), *self._questions(session)]
+            known = tuple(wait for wait in waits if wait is not None)
+            yield WorkerStatus(worker, session.rank, session.pid, state, cpu_s, known)
+
+    def _questions(self, session: WorkerSession) -> Iterable[WaitStatus]:
+        """Yield a worker's pending requests to create, open or destroy a region."""
+        for body, since in session.requests.values():
+            if isinstance(body, (control.CreateRegion, control.OpenRegion)):
+                kind = "open"
+                key = body.options.name if isinstance(body, control.CreateRegion) else body.key
+            elif isinstance(body, control.DestroyRegion):
+                kind, key = "destroy", body.key
+            else:
+                continue
+            number, name = (key, None) if isinstance(key, int) else (0, key)
+            # The requesting thread is unknown; most often it is the main thread.
+            yield WaitStatus(kind, number, name, self._age_s(since), session.pid, asked=(0,))
+
+    def unready(self) -> Iterable[Unready]:
+        """Yield the regions that cannot be opened yet, if this node is the coordinator."""
+        coordinator = self._coordinator
+        for region, creator in coordinator.unready() if coordinator else ():
+            yield Unready(region.region, region.options.name, *(creator or (-1, -1)))
+
+    def leases(self) -> Iterable[LeaseStatus]:
+        """Yield the mapped leases of the cluster, if this node is the coordinator."""
+        coordinator = self._coordinator
+        for row in sorted(coordinator.leases.rows(), key=lambda row: row.remaining_ns) if coordinator else ():
+            yield LeaseStatus(
+                show_id(row.id), row.region, row.nbytes, row.remaining_ns / 1e9, row.node, row.heap
+            )
+
+    def _wait(self, worker: int, slot: SlotWait) -> WaitStatus | None:
+        """Describe what a slot's thread is waiting for; None for calls that are always short."""
+        since_s = self._age_s(slot.since)
+        kind = _PAGE_OPS.get(slot.op)
+        if kind is not None:
+            count = slot.b if slot.op in (Op.PREFETCH, Op.PIN) else 1
+            name: str | None = None
+            asked: tuple[int, ...] = ()
+            region = self._engine.regions.get(slot.object)
+            if region is not None:
+                name = self._pages.frames[slot.object].region.options.name
+                asked = self._remote.awaited(worker << SLOT_BITS | slot.slot)
+                asked = asked or _directories(region, slot.a, slot.a + count)
+            return WaitStatus(
+                kind, slot.object, name, since_s, slot.thread, page=slot.a, count=count, asked=asked
+            )
+        kind = _OBJECT_OPS.get(slot.op)
+        if kind is None:
+            return None
+        number = slot.b % (1 << CONDITION_BITS) if slot.op in _OF_CONDITION else slot.object
+        known = self._sync.objects.get(number)
+        return WaitStatus(
+            kind,
+            number,
+            known.name if known else None,
+            since_s,
+            slot.thread,
+            token=slot.a if slot.op in _WITH_TOKEN else 0,
+            asked=(known.home,) if known else (),
+            fenced=(worker << SLOT_BITS | slot.slot) in self._fenced,
+        )
+
+    def pins(self) -> Iterable[PinStatus]:
+        """Yield the granted pins, and the pages that pending pins have obtained so far."""
+        for worker, pins in sorted(self._pins.held.items()):
+            for (region, page, count, write), since in pins:
+                yield PinStatus(worker, region, page, count, write, self._age_s(since))
+        for number, kept in self._engine.regions.items():
+            for bulk in kept.requester.bulks.active:
+                if bulk.pin and bulk.cursor > bulk.page:
+                    worker = bulk.waiter >> SLOT_BITS
+                    held = bulk.cursor - bulk.page
+                    since_s = self._age_s(bulk.since)
+                    yield PinStatus(worker, number, bulk.page, held, bulk.write, since_s, granted=False)
+
+    # -- pages -------------------------------------------------------------------------------------------
+
+    def regions(self, left: int) -> Iterable[RegionStatus]:
+        """Yield every region, with the number of pages on this node.  Count at most `left` pages."""
+        for number, kept in sorted(self._engine.regions.items()):
+            region = self._pages.frames[number].region
+            left -= region.pages
+            here, exclusive, lost = _count(kept.table) if left >= 0 else (-1, -1, -1)
+            yield RegionStatus(
+                number,
+                region.options.name,
+                region.options.nbytes,
+                region.pages,
+                region.options.page_size,
+                here,
+                exclusive,
+                lost,
+                region.options.consistency,
+                region.options.replicas or 0,
+                region.options.writer,
+            )
+
+    def transactions(self) -> Iterable[TransactionStatus]:
+        """Yield the transactions and searches that this node is running as a directory node."""
+        for number, region in self._engine.sequential.items():
+            for each in dict.fromkeys(region.directory.busy.values()):
+                queue = tuple(message.node for message, _, _ in each.queue or ())
+                if isinstance(each, CopySearch):
+                    missing = tuple(each.unanswered)
+                    yield TransactionStatus(number, each.page, each.count, False, each.dead, missing, queue)
+                    continue
+                asked = each.message
+                missing = tuple(nodes_in(each.awaiting))
+                if not missing:
+                    missing = (asked.node,) if each.source < 0 else (each.source, asked.node)
+                write = bool(asked.flags & Flag.WRITE)
+                yield TransactionStatus(number, each.page, each.count, write, asked.node, missing, queue)
+
+    def demands(self) -> Iterable[RevocationStatus]:
+        """Yield the pages that this node has yet to send or invalidate for other nodes."""
+        for number, region in self._engine.sequential.items():
+            workers = {
+                id(demand): self._revoking.get(token, ()) for token, demand in region.holder.lowering.items()
+            }
+            for demand in region.holder.pending:
+                asked = demand.message
+                write = asked.kind == Kind.INVALIDATE or bool(asked.flags & Flag.WRITE)
+                hands = workers.get(id(demand), ())
+                yield RevocationStatus(number, demand.page, demand.count, write, asked.node, hands)
+
+    def fencing(self) -> Fencing | None:
+        """Describe what this node's current memory release or acquire is waiting for, if there is one."""
+        fence = self._engine.fence
+        if fence.is_idle:
+            return None
+        regions = fence.regions.values()
+        homes = {flush.home for region in regions for flush in region.writer.flushes.values()}
+        tokens = [t for r in regions for role in (r.writer, r.acquirer) for t in role.lowering]
+        return Fencing(
+            nodes=tuple(sorted(homes - {self._engine.node})),
+            workers=tuple(sorted({worker for token in tokens for worker in self._revoking.get(token, ())})),
+            pinned=any(region.acquirer.waits_for_pins for region in regions),
+            released=self._sync.unsent_releases(),
+        )
+
+    # -- synchronization objects -------------------------------------------------------------------------
+
+    def objects(self) -> Iterable[ObjectStatus]:
+        """Yield the synchronization objects whose home is this node."""
+        node = self._engine.node
+        for it in self._sync.describe():
+            yield self._object(it, node)
+
+    def lent(self) -> Iterable[ObjectStatus]:
+        """Yield the locks and barriers that are lent to this node."""
+        sync = self._sync
+        for it in sync.describe_lent():
+            yield self._object(it, sync.objects[it.object].home)
+
+    def _object(self, it: Description, home: int) -> ObjectStatus:
+        holder = self._party(it.holder) if it.holder else None
+        waiting, holders = tuple(map(self._party, it.waiting)), tuple(map(self._party, it.holders))
+        return ObjectStatus(
+            it.object, it.kind, it.name, home, holder, waiting, it.value, it.damaged, holders, it.readers,
+            it.lent,
+        )  # fmt: skip
+
+    def _party(self, party: Party) -> PartyStatus:
+        return PartyStatus(party.node, party.worker, party.token, self._age_s(party.since_ns))
+
+
+def _directories(region: AnyRegion, low: int, high: int) -> tuple[int, ...]:
+    """Return the directory nodes that have yet to answer requests for pages in [low, high)."""
+    under_way = region.requester.requests.values()
+    asked = (r.page for r in under_way if r.page < high and low < r.page + r.count)
+    return tuple(sorted({region.placement.directory(page) for page in asked}))
+
+
+def _count(table: PageTable) -> tuple[int, int, int]:
+    """Return how many pages are present, exclusive to this node, and lost according to its directory."""
+    here = exclusive = lost = 0
+    for at in range(0, table.pages, _CHUNK):
+        states = table.states[at : at + _CHUNK]
+        counts = {state: int(np.count_nonzero(states == state)) for state in READABLE}
+        here += sum(counts.values())
+        exclusive += sum(counts[state] for state in WRITABLE)
+        lost += int(np.count_nonzero(table.owners[at : at + _CHUNK] >= LOST))
+    return here, exclusive, lost

@@ -1,0 +1,1 @@
+"""The memory and files that hold the node's pages."""

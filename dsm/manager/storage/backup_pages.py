@@ -1,0 +1,266 @@
+"""Stores the pages that this node keeps as a backup.
+
+All of them are in one sparse memory file.  Each pair of a company and a region gets a *shelf*: a range of the
+file that is as large as the region.  Workers never map the file.  After a takeover, a page stays on its shelf
+until it is first used.
+
+With ``--spill``, the file is on a disk, and also holds the archives of `sequential` and `bounded` regions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import os
+from collections import deque
+from collections.abc import Callable, Iterator, MutableMapping
+from functools import partial
+
+import numpy as np
+
+from dsm._native import SLAB_BYTES, diffs
+from dsm._native.diffs import Buffer
+from dsm.base.types import RegionInfo
+from dsm.errors import LimitError
+from dsm.manager.storage.frames import FREE_BYTES, Frames
+from dsm.manager.storage.source_file import SourceReader
+from dsm.manager.storage.spill_maps import DiskMap, SpillDisk
+from dsm.system.files.spill import create_file, punch, write_all
+from dsm.system.libc import libc
+
+
+class Shelf:
+    """One company's pages of one region.  A page that has not been written reads as zeros."""
+
+    def __init__(self, fd: int, start: int, region: RegionInfo) -> None:
+        self._fd = fd
+        self._region = region
+        self._page_size = region.options.page_size
+        self.start, self.end = start, start + region.size
+        #: Set if the region was loaded from a file.
+        self.source: SourceReader | None = None
+        #: The shelf is mapped when it gets its first diff.
+        self._address = 0
+        self._target: diffs.PatchTarget | None = None
+
+    def read(self, page: int, count: int) -> bytes:
+        """Return a copy of pages."""
+        return os.pread(self._fd, count * self._page_size, self.start + page * self._page_size)
+
+    def write(self, page: int, data: Buffer) -> None:
+        """Store whole pages."""
+        write_all(self._fd, memoryview(data), self.start + page * self._page_size)
+
+    def fill(self, page: int, count: int) -> None:
+        """Write the region's initial contents into pages that have not been written."""
+        fill, size = self._region.options.fill, self._page_size
+        if self.source:
+            self.source.fill(page, count, size, self.write)
+        elif fill:
+            pattern = memoryview(fill * (size // len(fill) + 2))
+            for each in range(page, page + count):
+                phase = each * size % len(fill)
+                self.write(each, pattern[phase : phase + size])
+
+    def patch(self, payload: Buffer) -> None:
+        """Apply a diff; raise `WireError` if it is malformed."""
+        (self._target or self._map()).patch(payload)
+
+    def free(self, page: int, count: int) -> None:
+        """Return the memory of pages to the system."""
+        low = self.start + page * self._page_size
+        punch(self._fd, low, low + count * self._page_size)
+
+    def free_part(self) -> bool:
+        """Free the next part of a deleted shelf; return False if nothing was left."""
+        try:
+            low = os.lseek(self._fd, self.start, os.SEEK_DATA)
+        except OSError:  # no data follows
+            return False
+        if low < self.end:
+            punch(self._fd, low, min(low + FREE_BYTES, self.end))
+        return low < self.end
+
+    def unmap(self) -> None:
+        """Remove the mapping, if there is one."""
+        if self._target is not None:
+            self._target = None
+            libc.munmap(self._address, self._region.size)
+
+    def _map(self) -> diffs.PatchTarget:
+        region = self._region
+        access = mmap.PROT_READ | mmap.PROT_WRITE
+        # `mmap.mmap` would use one file descriptor per shelf.
+        self._address = libc.mmap(None, region.size, access, mmap.MAP_SHARED, self._fd, self.start)
+        if self._address == -1:
+            raise LimitError(
+                f"cannot map {region.size} bytes for the backup of region {region.region}: "
+                f"{os.strerror(ctypes.get_errno())}. Check vm.max_map_count and `ulimit -v`."
+            )
+        libc.madvise(self._address, region.size, mmap.MADV_DONTDUMP)
+        self._target = diffs.PatchTarget(self._address, -1, region.pages, self._page_size)
+        return self._target
+
+
+class DiskShelf(Shelf):
+    """A shelf in a spill file."""
+
+    def __init__(self, fd: int, start: int, region: RegionInfo, disk: SpillDisk) -> None:
+        super().__init__(fd, start, region)
+        self._map()
+        self.disk_map = DiskMap(disk, fd, start, self._address, region.size)
+
+    def read(self, page: int, count: int) -> bytes:
+        """Return a copy of pages."""
+        if not self.disk_map.overflow_bytes:
+            return super().read(page, count)
+        self.disk_map.prepare(*self._bytes(page, count))
+        return bytes(self.disk_map.view(*self._bytes(page, count)))
+
+    def write(self, page: int, data: Buffer) -> None:
+        """Store whole pages."""
+        self.disk_map.write(page * self._page_size, memoryview(data))
+
+    def patch(self, payload: Buffer) -> None:
+        """Apply a diff; raise `WireError` if it is malformed."""
+        for run in diffs.pages_of(self._region.pages, self._page_size, payload).tolist():
+            self.disk_map.prepare(*self._bytes(*run))
+        super().patch(payload)
+
+    def free(self, page: int, count: int) -> None:
+        """Delete pages."""
+        self.disk_map.clear(*self._bytes(page, count))
+
+    def free_part(self) -> bool:
+        """Free the next slab of a deleted shelf; return False if none was left."""
+        if not self.disk_map.reserved:
+            return False
+        low = self.start + self.disk_map.reserved.pop()
+        with contextlib.suppress(OSError):  # see `DiskMap.free`
+            punch(self._fd, low, low + SLAB_BYTES)
+        return True
+
+    def unmap(self) -> None:
+        """Remove the mapping."""
+        self.disk_map.close()
+        super().unmap()
+
+    def _bytes(self, page: int, count: int) -> tuple[int, int]:
+        return page * self._page_size, (page + count) * self._page_size
+
+
+class ShelvedContents(MutableMapping[int, bytes]):
+    """The contents of an archive by page, on a shelf.  `clear` calls `delete`, and must come last."""
+
+    def __init__(self, shelf: Shelf, region: RegionInfo, delete: Callable[[], None]) -> None:
+        self._shelf = shelf
+        self._delete = delete
+        self._present = np.zeros(region.pages, np.bool_)
+        self._count = 0
+        self._slab_pages = SLAB_BYTES // region.options.page_size
+
+    def __contains__(self, page: object) -> bool:
+        return isinstance(page, int) and bool(self._present[page])
+
+    def __getitem__(self, page: int) -> bytes:
+        if not self._present[page]:
+            raise KeyError(page)
+        return self._shelf.read(page, 1)
+
+    def __setitem__(self, page: int, contents: bytes) -> None:
+        self._shelf.write(page, contents)
+        self._count += not self._present[page]
+        self._present[page] = True
+
+    def __delitem__(self, page: int) -> None:
+        if not self._present[page]:
+            raise KeyError(page)
+        self._present[page] = False
+        self._count -= 1
+        first = page - page % self._slab_pages
+        slab = self._present[first : first + self._slab_pages]
+        if not slab.any():
+            self._shelf.free(first, len(slab))
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(np.flatnonzero(self._present).tolist())
+
+    def __len__(self) -> int:
+        return self._count
+
+    def clear(self) -> None:
+        """Delete all pages, and the shelf."""
+        self._present = np.zeros(len(self._present), np.bool_)
+        self._count = 0
+        self._delete()
+
+
+class BackupPages:
+    """All shelves of this node.
+
+    Parameters
+    ----------
+    frames
+        Frames of all regions by number.
+    disk
+        The disk for the file; None to keep it in memory.
+    """
+
+    def __init__(self, frames: dict[int, Frames], disk: SpillDisk | None = None) -> None:
+        self._disk = disk
+        self._frames = frames
+        #: The file and its length.  A memory file is created with the first shelf, but the disk may be full
+        #: by then.
+        self._fd = create_file("dsm-backups", disk.directory) if disk else -1
+        self._end = 0
+        #: Region -> company -> shelf.
+        self._shelves: dict[int, dict[int, Shelf]] = {}
+        #: Deleted shelves that still use memory.
+        self.deleted: deque[Shelf] = deque()
+
+    @property
+    def resident_bytes(self) -> int:
+        """The memory in use, without the kernel's cache of a spill file."""
+        if self._disk is None:
+            return self.nbytes
+        if not self._disk.overflow_bytes:
+            return 0
+        return self._disk.overflow_bytes - sum(frames.overflow_bytes for frames in self._frames.values())
+
+    @property
+    def nbytes(self) -> int:
+        """The space that the file occupies."""
+        return 0 if self._fd < 0 else os.fstat(self._fd).st_blocks * 512
+
+    def shelf(self, company: int, region: int) -> Shelf:
+        """Return a company's shelf for an existing region, creating it if necessary."""
+        shelves = self._shelves.setdefault(region, {})
+        if company not in shelves:
+            if self._fd < 0:
+                self._fd = os.memfd_create("dsm-backups", os.MFD_CLOEXEC)
+            place = self._fd, self._end, self._frames[region].region
+            shelf = shelves[company] = DiskShelf(*place, self._disk) if self._disk else Shelf(*place)
+            shelf.source = self._frames[region].source
+            self._end = shelf.end + -shelf.end % SLAB_BYTES
+            os.ftruncate(self._fd, self._end)
+        return shelves[company]
+
+    def archive_contents(self, region: int, company: int) -> ShelvedContents:
+        """Return the storage for a new archive."""
+        delete = partial(self.forget, company, region)
+        return ShelvedContents(self.shelf(company, region), self._frames[region].region, delete)
+
+    def forget(self, company: int, region: int) -> None:
+        """Delete a shelf, if it exists."""
+        if company in self._shelves.get(region, ()):
+            self.deleted.append(self._shelves[region].pop(company))
+
+    def drop_region(self, region: int) -> None:
+        """Delete the shelves of a destroyed region."""
+        self.deleted += self._shelves.pop(region, {}).values()
+
+    def free_part(self) -> None:
+        """Free the next part of the deleted shelves.  Parts are small, so that faults are not delayed."""
+        while self.deleted and not self.deleted[0].free_part():
+            self.deleted.popleft().unmap()

@@ -1,0 +1,1 @@
+"""Runs the store of versioned pages and data objects."""

@@ -1,0 +1,1 @@
+"""Locks, barriers and other synchronization objects; see docs/internals/synchronization.md."""

@@ -1,0 +1,219 @@
+"""Delegates locks, semaphores and atomics to C code in the workers or the manager, and reclaims them.
+
+* A lent lock goes into a *cell* of the node board, where workers acquire and release it (``cell.h``).
+* Any other object goes into a *record* of the short path (``fast_sync.c``).  At the object's home, the record
+  has its state (`dsm.manager.sync.records`).  On other nodes, it has the calls that are waiting for a reply.
+
+While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
+changes that state (ordering rule 55).  Before the manager waits again, it delegates the reclaimed objects
+that are in a simple state.  Deaths, cancellations, timeouts, errors, conditions, loans and memory ordering
+thus stay in Python.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Mapping
+from typing import Any
+
+from dsm._native import check, ffi, lib
+from dsm.base.types import SyncObject
+from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.sync import records
+from dsm.manager.sync.calls import PendingCalls, SlotCall, Stage
+from dsm.manager.sync.ordering import Ordering
+from dsm.protocol.sync.cached_lock import LentLocks
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.wire.calls import WAITING
+
+#: Objects whose numbers are equal modulo this compete for one table entry.
+PLACES: int = lib.dsm_records_capacity()
+_MAX_CELL_TOKEN = 0xFFFF_FFFF
+
+
+class Delegation:
+    """The delegated objects of one node.  It delegates nothing until `start` is called.
+
+    Parameters
+    ----------
+    node
+        Number of this node.
+    objects
+        The objects that workers of this node have opened.
+    home, lent, calls
+        The Python state: objects with their home here, locks that are lent to this node, and pending calls.
+    ordering
+        Memory ordering of this node.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        objects: Mapping[int, SyncObject],
+        home: SyncHome,
+        lent: LentLocks,
+        calls: PendingCalls,
+        ordering: Ordering,
+    ) -> None:
+        self._node = node
+        self._objects = objects
+        self._home = home
+        self._lent = lent
+        self._calls = calls
+        self._ordering = ordering
+        self.is_running = False
+        self._path: Any = None
+        self._owner = ffi.new("struct dsm_caller *")
+        #: Objects that may be delegated.  Locks with conditions are not among them.
+        self._eligible: dict[int, SyncObject] = {}
+        self._with_conditions: set[int] = set()
+        #: Eligible objects that Python has used since the last `delegate`.
+        self._used: set[int] = set()
+        #: The object that was last delegated to each table entry.
+        self._places: dict[int, int] = {}
+        #: Locks that have a cell: True if it is open, False if it is busy.
+        self._cells: dict[int, bool] = {}
+        self._records: dict[int, Any] = {}
+
+    def start(self, node_fd: int) -> Any:
+        """Map the node board and begin to delegate; return the short path's C state."""
+        path = lib.dsm_records_new(node_fd, self._node)
+        if not path:
+            check(-ffi.errno or -errno.EINVAL, "map the node board")
+        self._path = ffi.gc(path, lib.dsm_records_free)
+        self.is_running = True
+        return self._path
+
+    def stop(self) -> None:
+        """Reclaim all objects permanently."""
+        self.reclaim_all()
+        self.is_running = False
+        self._eligible.clear()
+        self._used.clear()
+
+    def add_object(self, info: SyncObject) -> None:
+        """Register an object that was created or opened on this node."""
+        if info.kind == "condition":
+            self._evict(info.value)
+            self._with_conditions.add(info.value)
+            self._eligible.pop(info.value, None)
+            self._used.discard(info.value)
+        elif info.kind in records.KINDS and self.is_running and info.object not in self._with_conditions:
+            self._eligible[info.object] = info
+
+    # -- reclaiming ----------------------------------------------------------------------------------------
+
+    def reclaim(self, number: int) -> None:
+        """Bring an object's Python state up to date; it stays valid until the next `delegate`."""
+        if number not in self._eligible:
+            return
+        self._used.add(number)
+        if number in self._records:
+            self._read_record(number)
+        elif self._cells.get(number):
+            self._close_cell(number, lib.DSM_CELL_BUSY)
+            self._cells[number] = False
+
+    def reclaim_all(self) -> None:
+        """Reclaim every object.  Each is delegated again after its next use."""
+        for number in [*self._cells, *self._records]:
+            self._evict(number)
+
+    def reclaim_timed_calls(self) -> None:
+        """Reclaim the objects with calls that can expire.  Call this before `PendingCalls.age` advances."""
+        for number, record in list(self._records.items()):
+            if record.home != self._node and any(
+                it.op not in WAITING for it in records.items(record.waiting)
+            ):
+                self.reclaim(number)
+
+    def _evict(self, number: int) -> None:
+        if number in self._records:
+            self._read_record(number)
+        elif number in self._cells:
+            self._close_cell(number, lib.DSM_CELL_CLOSED)
+
+    def _close_cell(self, number: int, state: int) -> None:
+        owner = self._owner
+        is_held = lib.dsm_records_swap_cell(self._path, number, state, owner) == lib.DSM_CELL_HELD
+        if self._cells.pop(number):
+            self._lent.resume(number, (owner.worker, owner.a) if is_held else None, owner.since)
+
+    def _read_record(self, number: int) -> None:
+        lib.dsm_records_set(self._path, number, ffi.NULL)
+        record = self._records.pop(number)
+        for it in records.items(record.waiting):
+            if it.node == self._node:
+                slot, age = it.worker << SLOT_BITS | it.slot, self._calls.age
+                self._calls.waiting[it.ticket] = SlotCall(
+                    slot, number, it.worker, it.op, it.a, it.b, age, bool(it.is_relaxed), Stage.SENT
+                )
+        if state := self._home.state(number):
+            records.read(record, state)
+
+    # -- delegating ----------------------------------------------------------------------------------------
+
+    def delegate(self) -> None:
+        """Delegate the objects that Python has just used.  Call this before every wait."""
+        if self._records and not self._ordering.is_unused:  # ordering rule 57
+            for number in list(self._records):
+                self._read_record(number)
+        while self._used:
+            number = self._used.pop()
+            if number in self._lent:
+                self._open_cell(number)
+                continue
+            self._evict(number)
+            if self._ordering.is_unused:
+                self._write_record(number)
+
+    def _take_place(self, number: int) -> None:
+        former = self._places.get(number % PLACES, number)
+        self._places[number % PLACES] = number
+        if former != number:
+            self._evict(former)
+
+    def _open_cell(self, number: int) -> None:
+        owner, since, waiting, _ = self._lent.state(number)
+        if waiting:  # new threads wait at the cell, so that the queue drains
+            state = lib.DSM_CELL_BUSY
+        elif (
+            not self._lent.is_plain(number)
+            or self._calls.for_object(number)
+            or (owner is not None and owner[1] > _MAX_CELL_TOKEN)
+        ):
+            self._evict(number)
+            return
+        elif owner is None:
+            state = lib.DSM_CELL_FREE
+        else:
+            state = lib.DSM_CELL_HELD
+        self._take_place(number)
+        self._owner[0] = (self._node, 0, owner[0], owner[1], 0, since) if owner else ()
+        lib.dsm_records_swap_cell(self._path, number, state, self._owner)
+        self._cells[number] = not waiting
+
+    def _write_record(self, number: int) -> None:
+        info, calls = self._eligible[number], self._calls.for_object(number)
+        if len(calls) > lib.DSM_CALLERS or not all(map(self._may_hand_over, calls.values())):
+            return
+        record = ffi.new("struct dsm_record *", (number, info.home, records.KINDS[info.kind]))
+        record.is_open = number in self._objects
+        if info.home == self._node:
+            state = self._home.state(number)  # None until the coordinator has announced the object
+            if state is None or self._ordering.times.of(number) or not records.write(record, state):
+                return
+        else:
+            records.fill(record.waiting, [(self._node, ticket) for ticket in calls])
+        for it in records.items(record.waiting):
+            if it.node == self._node and (call := self._calls.waiting.pop(it.ticket, None)):
+                it.worker, it.slot = call.worker, call.waiter % (1 << SLOT_BITS)
+                it.op, it.a, it.b, it.is_relaxed = call.op, call.a, call.b, call.relaxed
+        self._take_place(number)
+        self._records[number] = record
+        lib.dsm_records_set(self._path, number, record)
+
+    def _may_hand_over(self, call: SlotCall) -> bool:
+        """Whether C can finish a call.  Records keep no ages, so a call stays once its timeout is running."""
+        is_aging = call.op not in WAITING and call.began != self._calls.age
+        return call.stage is Stage.SENT and not call.cancelled and not is_aging

@@ -1,0 +1,137 @@
+"""The manager's side of lent barriers in C: meetings (``local_barrier.h``) and trees (``tree_barrier.c``)."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+from typing import NamedTuple
+
+from dsm._native import SLOTS, check, ffi, lib
+from dsm.base.limits import MAX_WORKERS_PER_NODE
+from dsm.base.types import SyncObject
+from dsm.protocol.sync.barrier_tree import BarrierPlan
+from dsm.protocol.vector_time import Time
+
+#: What a thread posts when it has filled a meeting, and the number of meetings on a node board (shared.h).
+OP_GATHERED, MEETINGS = 4, 256
+#: Bytes for each party in ARRIVE and PROCEED.
+PARTY_BYTES = 8
+
+
+class SeatedThread(NamedTuple):
+    """A thread that is waiting in a meeting."""
+
+    worker: int
+    slot: int
+    token: int
+    since: int
+
+
+class Meetings:
+    """The meetings on the node board in the file `node_fd`."""
+
+    def __init__(self, node_fd: int) -> None:
+        path = lib.dsm_barriers_new(node_fd)
+        if not path:
+            check(-ffi.errno, "map the node board")
+        #: The state of the short path.
+        self.path = ffi.gc(path, lib.dsm_barriers_free)
+        self.shared = lib.dsm_barriers_meetings(path)
+
+
+class Meeting:
+    """An open meeting, with this node's part of the tree.  Call `close` before dropping it."""
+
+    def __init__(self, meetings: Meetings, node: int, info: SyncObject, loan: int, plan: BarrierPlan) -> None:
+        self.info, self.loan, self.plan = info, loan, plan
+        #: The joined vector times of the nodes in the subtree that have arrived.
+        self.time: Time = ()
+        #: The time that the last round has brought to all nodes.  Messages omit the times that it covers.
+        self.common_time: Time = ()
+        self._meetings = meetings
+        self._first = list(accumulate((plan.quota, *plan.children.values())))
+        tree = self._tree = ffi.new("struct dsm_tree *")
+        tree.meetings, tree.object, tree.parties, tree.loan = meetings.shared, info.object, info.value, loan
+        tree.node, tree.parent, tree.first = node, plan.parent, self._first
+        tree.children, tree.child = len(plan.children), list(plan.children)
+        tree.seated = self._seated = ffi.new("struct dsm_seated[]", plan.quota)
+        tree.times = self._times = ffi.new("uint64_t[]", plan.total)
+        tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
+        tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
+        kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
+        lib.dsm_meeting_open(meetings.shared, info.object, plan.quota, kinds, plan.is_local)
+        tree.is_fenced = plan.is_fenced
+        self.serve(not plan.is_fenced)
+
+    def serve(self, is_in_c: bool) -> None:
+        """Let the short path run the rounds, or leave them to Python."""
+        lib.dsm_barriers_serve(self._meetings.path, self.info.object, self._tree if is_in_c else ffi.NULL)
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that the tree is known to have completed."""
+        return int(self._tree.round)
+
+    @property
+    def released_round(self) -> int | None:
+        """The round of the seated threads; None until all have arrived and their writes are released."""
+        stage = self._tree.stage
+        return None if stage < lib.DSM_RELEASED else self.rounds - int(stage == lib.DSM_ACQUIRING)
+
+    @property
+    def waits_for_memory(self) -> bool:
+        """Whether the seated threads are waiting for a memory release or acquire."""
+        return self._tree.stage in (lib.DSM_RELEASING, lib.DSM_ACQUIRING)
+
+    def gather(self) -> bool:
+        """Return True if this node's threads have all arrived, once in each round."""
+        return bool(lib.dsm_tree_gather(self._tree))
+
+    def set_released(self) -> None:
+        """Record that the memory release after `gather` is complete."""
+        self._tree.stage = lib.DSM_RELEASED
+
+    def arrive(self, child: int, round: int, ages: bytes, now: int) -> bool:
+        """Record an ARRIVE; return False if it is invalid."""
+        return not lib.dsm_tree_arrive(self._tree, child, round, len(ages) // PARTY_BYTES, ages, now)
+
+    def combine(self, now: int) -> bool:
+        """Return True if the subtree has arrived, once in each round.  At the root, this completes it."""
+        return bool(lib.dsm_tree_combine(self._tree, now))
+
+    def ages(self) -> bytes:
+        """Return the contents of ARRIVE, after `combine`."""
+        return bytes(ffi.buffer(self._times))
+
+    def proceed(self, parent: int, round: int, indices: bytes) -> bool:
+        """Record a PROCEED; return False if it is invalid."""
+        return not lib.dsm_tree_proceed(self._tree, parent, round, len(indices) // PARTY_BYTES, indices)
+
+    def indices(self) -> list[int]:
+        """Return the arrival indices of the subtree's parties in the last completed round."""
+        return list(self._indices)
+
+    def indices_for(self, position: int) -> bytes:
+        """Return the contents of PROCEED for the child at this position."""
+        return bytes(ffi.buffer(self._indices[self._first[position] : self._first[position + 1]]))
+
+    def restart(self) -> list[tuple[int, int, int]]:
+        """Start the next round; return the worker, slot and arrival index of each thread to wake."""
+        lib.dsm_tree_restart(self._tree)
+        return [(*divmod(seat.waiter, SLOTS), self._indices[i]) for i, seat in enumerate(self._seated)]
+
+    def seated(self) -> list[SeatedThread]:
+        """Return the waiting threads in order of arrival."""
+        shared, number = self._meetings.shared, self.info.object
+        return self._threads(lib.dsm_meeting_list(shared, number, self._seated, self.plan.quota))
+
+    def close(self) -> list[SeatedThread]:
+        """Admit no more threads; return the seated ones, which now wait for answers in their slots."""
+        shared, number = self._meetings.shared, self.info.object
+        self.serve(False)
+        return self._threads(lib.dsm_meeting_close(shared, number, self._seated, self.plan.quota))
+
+    def _threads(self, count: int) -> list[SeatedThread]:
+        return [
+            SeatedThread(it.waiter // SLOTS, it.waiter % SLOTS, it.token, it.since)
+            for it in self._seated[0:count]
+        ]

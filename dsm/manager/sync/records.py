@@ -1,0 +1,116 @@
+"""Copies the state of a lock, a semaphore or an atomic into a ``struct dsm_record``, and back.
+
+`dsm.manager.sync.delegation` decides when the home of an object does so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from dsm._native import lib
+from dsm.manager.sync.calls import NO_TICKET
+from dsm.protocol.sync import lock as locks
+from dsm.protocol.sync.atomic import AtomicState
+from dsm.protocol.sync.lock import LockState, PlainLock
+from dsm.protocol.sync.queue import Waiter
+from dsm.protocol.sync.semaphore import PlainSemaphore, SemaphoreState, Share, UnitsWaiter
+from dsm.protocol.sync.state import SyncState
+
+#: The kinds of objects that can have a record.
+KINDS: dict[str, int] = {
+    "lock": lib.DSM_RECORD_LOCK,
+    "semaphore": lib.DSM_RECORD_SEMAPHORE,
+    "atomic": lib.DSM_RECORD_ATOMIC,
+}
+
+
+def write(record: Any, state: SyncState) -> bool:
+    """Copy an object's state into a new record; return False if the short path cannot continue from it."""
+    return _WRITERS[state.info.kind](record, state)
+
+
+def read(record: Any, state: SyncState) -> None:
+    """Bring an object's state up to date with its record."""
+    _READERS[state.info.kind](record, state)
+
+
+def items(callers: Any) -> list[Any]:
+    """Return the entries of a ``struct dsm_callers``."""
+    return list(callers.items[0 : callers.count])
+
+
+def fill(callers: Any, entries: Sequence[tuple[int, ...]]) -> None:
+    """Set the entries of a new ``struct dsm_callers`` from their first fields."""
+    callers.count = len(entries)
+    callers.items[0 : len(entries)] = entries
+
+
+def _write_lock(record: Any, lock: LockState) -> bool:
+    plain = lock.plain()
+    if plain is None or not _fits(plain.waiting):
+        return False
+    if plain.owner is not None:
+        record.is_held, record.owner = True, _caller(plain.owner)
+    record.last_node, record.handovers = plain.last_node, plain.handovers
+    record.streak, record.loan_streak = plain.streak, locks.LOAN_STREAK
+    fill(record.waiting, [_caller(it) for it in plain.waiting])
+    return True
+
+
+def _read_lock(record: Any, lock: LockState) -> None:
+    owner = Waiter(*_waiter(record.owner)) if record.is_held else None
+    waiting = [Waiter(*_waiter(it)) for it in items(record.waiting)]
+    lock.resume(PlainLock(owner, record.last_node, record.streak, record.handovers, waiting))
+
+
+def _write_semaphore(record: Any, semaphore: SemaphoreState) -> bool:
+    free, shares, waiting = semaphore.plain()
+    if not _fits(waiting, len(shares)):
+        return False
+    record.value, record.max_units, record.is_bounded = free, semaphore.max_units, semaphore.info.bounded
+    fill(record.waiting, [_caller(it, it.units) for it in waiting])
+    fill(record.shares, [(node, 0, worker, 0, it.units, it.since) for (node, worker), it in shares.items()])
+    return True
+
+
+def _read_semaphore(record: Any, semaphore: SemaphoreState) -> None:
+    shares = {(it.node, it.worker): Share(it.b, it.since) for it in items(record.shares)}
+    waiting = [UnitsWaiter(*_waiter(it), it.b) for it in items(record.waiting)]
+    semaphore.resume(PlainSemaphore(record.value, shares, waiting))
+
+
+def _write_atomic(record: Any, atomic: AtomicState) -> bool:
+    record.value = atomic.word
+    return True
+
+
+def _read_atomic(record: Any, atomic: AtomicState) -> None:
+    atomic.word = record.value
+
+
+def _fits(waiting: Sequence[Waiter], shares: int = 0) -> bool:
+    """Whether a record can take a queue.  C would also reply to a call that has no ticket."""
+    return len(waiting) + shares <= lib.DSM_CALLERS and all(it.ticket != NO_TICKET for it in waiting)
+
+
+def _caller(waiter: Waiter, b: int = 0) -> tuple[int, ...]:
+    """Return the first fields of a ``struct dsm_caller``."""
+    return waiter.node, waiter.ticket, *waiter.owner, b, waiter.since
+
+
+def _waiter(caller: Any) -> tuple[int, int, tuple[int, int], int]:
+    """Return the fields of a `Waiter`."""
+    return caller.node, caller.ticket, (caller.worker, caller.a), caller.since
+
+
+_WRITERS: dict[str, Callable[[Any, Any], bool]] = {
+    "lock": _write_lock,
+    "semaphore": _write_semaphore,
+    "atomic": _write_atomic,
+}
+_READERS: dict[str, Callable[[Any, Any], None]] = {
+    "lock": _read_lock,
+    "semaphore": _read_semaphore,
+    "atomic": _read_atomic,
+}

@@ -1,0 +1,552 @@
+"""Routes calls for synchronization objects to the objects' homes.  The calls come from this node's threads
+and from other nodes.
+
+The home of an object serves its calls (`dsm.protocol.sync.home`): directly if the home is this node,
+otherwise with one message and one reply.  Other modules do the rest:
+
+* `dsm.manager.sync.calls` tracks the calls that are waiting for a reply;
+* `dsm.manager.sync.ordering` performs the memory release before a call, and the memory acquire after its
+  reply;
+* `dsm.manager.sync.cached_locks` serves calls for locks that are lent to this node;
+* `dsm.manager.sync.delegation` lets workers and C code handle the simple calls for locks, semaphores and
+  atomics;
+* `dsm.manager.sync.tree_barriers` lends barriers, and completes their rounds;
+* `dsm.manager.sync.replicas` carries all calls and replies once the cluster has replicas.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from dsm._native import OP_NO_REPLY
+from dsm.base.limits import MAX_WORKERS_PER_NODE
+from dsm.base.types import SyncObject
+from dsm.errors import InternalError, Status, WireError
+from dsm.manager.peers.link import Link
+from dsm.manager.sync.cached_locks import Lending
+from dsm.manager.sync.calls import NO_TICKET, PendingCalls, SlotCall, Stage
+from dsm.manager.sync.delegation import Delegation
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
+from dsm.manager.sync.tree_barriers import LentBarriers
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.sync.home import SyncHome
+from dsm.protocol.sync.machine import HomeCall
+from dsm.protocol.sync.state import Description, Reply
+from dsm.protocol.vector_time import Time
+from dsm.protocol.wire.calls import (
+    ACQUIRING,
+    NO_RANK,
+    RELEASING,
+    UNLOCKING,
+    Cause,
+    Op,
+    SyncKind,
+    cause_word,
+    undo_steps,
+)
+from dsm.protocol.wire.header import Family, Fields, pack
+
+#: Seconds for which a cancelled call waits for its home's reply.  After that, the thread continues without a
+#: reply.
+WITHDRAW_S = 0.5
+
+_SYNC = int(Family.SYNC)
+_OPS = frozenset(int(op) for op in Op if op >= Op.LOCK_ACQUIRE)
+_CANCEL, _REPLY, _REMOVE_WORKER = int(Op.CANCEL), int(SyncKind.REPLY), int(SyncKind.REMOVE_WORKER)
+_PROCEED = int(SyncKind.PROCEED)
+_RECALL, _RETURN = int(SyncKind.RECALL), int(SyncKind.RETURN)
+#: Operand `a` of a REPLY that lends the lock.
+_LENT = 1
+_BARRIER_OPS = (Op.BARRIER_WAIT, Op.BARRIER_RESET, Op.BARRIER_ABORT)
+
+
+class Sync:
+    """Synchronization on one node.
+
+    Parameters
+    ----------
+    node
+        Number of this node.
+    links
+        Live links by node number; the cluster's membership updates them.
+    wake
+        Wakes the thread that is waiting at a slot: ``wake(waiter, status, result)``.
+    call_later
+        Timer: ``call_later(seconds, callback)``.
+    ordering
+        Memory ordering of this node.
+    patience
+        Number of `expire_calls` invocations after which a call that is not waiting for other threads fails; 0
+        for never.
+    replicator
+        This node's part in the companies; by default, it never gets replicas.
+    grace_s
+        With replicas, how long barriers wait for a departed worker's node to die too.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        links: dict[int, Link],
+        wake: Callable[[int, int, int], None],
+        call_later: Callable[[float, Callable[[], None]], None],
+        ordering: Ordering,
+        patience: int = 0,
+        replicator: Replicator | None = None,
+        grace_s: float = 0,
+    ) -> None:
+        self.node = node
+        self.patience = patience
+        self.epoch = 0
+        #: Number of messages that no short path has handled.
+        self.python_events = 0
+        self.ordering = ordering
+        self.calls = PendingCalls()
+        self.lending = Lending(node, self.calls, ordering, self._request, self._finish)
+        self.home = SyncHome(self._may_lend, lambda: self.delegation.is_running and ordering.is_unused)
+        #: Returns the link for sending to a node; see `Membership.reach`.
+        self.reach: Callable[[int], Link | None] = links.get
+        self._wake = wake
+        self._call_later = call_later
+        #: Objects that workers of this node have opened, including those whose home has died.
+        self.objects: dict[int, SyncObject] = {}
+        self.delegation = Delegation(node, self.objects, self.home, self.lending.locks, self.calls, ordering)
+        #: Number of one-way calls that are still waiting for a memory release, by the object that they
+        #: release.
+        self._unsent_releases: Counter[int] = Counter()
+        replicator = replicator or Replicator(node, lambda *_: None, lambda *_: None)
+        replicator.on_enabled.append(self._start_replication)
+        self._is_replicated = False
+        self.replicas = SyncReplicas(
+            replicator,
+            ordering,
+            self._send,
+            lambda reply, object_time: self._reply(reply.ticket, reply.status, reply.result, object_time),
+            partial(call_later, grace_s),
+        )
+        self.barriers = LentBarriers(
+            node,
+            links,
+            self.home.barriers,
+            self.objects,
+            ordering,
+            self._send,
+            wake,
+            call_later,
+            self._resubmit,
+        )
+        self._handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
+            **dict.fromkeys((*_OPS, _RETURN), self._receive_call),
+            **self.barriers.handlers,
+            _REPLY: self._receive_reply,
+            _REMOVE_WORKER: self._receive_remove_worker,
+            _RECALL: self._receive_recall,
+        }
+
+    def _may_lend(self, node: int) -> bool:
+        """A home lends a lock to itself only to open a cell, or to avoid memory releases."""
+        return node != self.node or self.delegation.is_running or self.ordering.is_needed
+
+    def _start_replication(self) -> None:
+        self.delegation.stop()
+        self.barriers.stop()
+        self._is_replicated = True
+        calls = (*_OPS, _RETURN, _REMOVE_WORKER, SyncKind.CREATE)
+        self._handlers |= dict.fromkeys(calls, self._receive_replicated_call)
+        self._handlers |= dict.fromkeys((SyncKind.FLUSH, SyncKind.FLUSHED), self.replicas.receive_flush)
+        self.replicas.start(self.home)
+        self.lending.return_all()
+
+    # -- objects -------------------------------------------------------------------------------------------
+
+    def create(self, info: SyncObject) -> None:
+        """Become the home of an object; do nothing if this node is already its home."""
+        self.home.create(info)
+        self.delegation.add_object(info)
+
+    def create_announced(self, info: SyncObject) -> None:
+        """Become the home of an object that the coordinator announced; raise `WireError` if it is invalid."""
+        if self._is_replicated:
+            return  # `add_object` creates it, even if this node dies first
+        check_object(info, self.node)
+        try:
+            self.create(info)
+        except InternalError as error:
+            raise WireError(f"the coordinator announced an invalid object: {error}") from None
+
+    def add_object(self, info: SyncObject) -> None:
+        """Remember an object that a worker of this node has opened."""
+        if self._is_replicated and info.object not in self.objects:
+            create = HomeCall(self.node, SyncKind.CREATE, info.object, 0, NO_TICKET, 0, 0, created=info)
+            self.replicas.send(info.home, create)
+        self.objects[info.object] = info
+        self.delegation.add_object(info)
+
+    def describe(self) -> list[Description]:
+        """Describe the objects that this node serves."""
+        self.delegation.reclaim_all()
+        return list(self.replicas.homes.describe()) if self._is_replicated else self.home.describe()
+
+    def describe_lent(self) -> list[Description]:
+        """Describe the locks and barriers that are lent to this node."""
+        self.delegation.reclaim_all()
+        return [*self.lending.describe(self.objects), *self.barriers.describe()]
+
+    # -- calls of this node's threads ----------------------------------------------------------------------
+
+    def call(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
+        """Start a call from a worker's thread.  `wake` is called when the call ends."""
+        if number not in self.objects:
+            self._wake(waiter, Status.UNKNOWN_NAME, 0)
+            return
+        self.delegation.reclaim(number)
+        call = SlotCall(waiter, number, worker, op, a, b, self.calls.age, c == 1)
+        ticket = self.calls.add(call)
+        if not self.calls.must_wait(call):
+            self._begin(ticket, call)
+
+    def _begin(self, ticket: int, call: SlotCall) -> None:
+        """Send a call to the home.  If the operation needs a memory release, perform that first."""
+
+        def send() -> None:
+            # The call may have ended in the meantime.  A thread cannot repeat an unlock that has timed out.
+            if self.calls.waiting.get(ticket) is call or call.op in UNLOCKING:
+                call.stage = Stage.SENT
+                self._request(call.op, call.number, ticket, call.worker, call.a, call.b, call.relaxed)
+
+        if call.op in RELEASING and not call.relaxed:
+            is_deferred = partial(self.lending.defers_release, call.op, call.number)
+            self.ordering.release(call.worker, send, is_deferred)
+        else:
+            self.ordering.in_order(call.worker, send)
+
+    def _resubmit(self, call: SlotCall, is_released: bool) -> None:
+        """Send the call of a thread that was waiting at a lent barrier, even if it stops waiting first."""
+        call.resubmitted = True
+        ticket = self.calls.add(call)
+
+        def send() -> None:
+            call.stage = Stage.SENT
+            self._request(call.op, call.number, ticket, call.worker, call.a, call.b)
+            if call.cancelled:
+                self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
+
+        if is_released:
+            send()
+        else:
+            self.ordering.release(call.worker, send)
+
+    def post(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
+        """Perform an operation for a worker's thread that does not wait for a reply."""
+        op &= ~OP_NO_REPLY
+        if number not in self.objects:
+            return
+        send = partial(self._request, op, number, NO_TICKET, worker, a, b)
+        if op in RELEASING:
+            self._unsent_releases[number] += 1
+            is_deferred = partial(self.lending.defers_release, op, number)
+            self.ordering.release(worker, partial(self._send_release, number, send), is_deferred)
+        else:
+            self.ordering.in_order(worker, send)
+
+    def _send_release(self, number: int, send: Callable[[], None]) -> None:
+        self._unsent_releases[number] -= 1
+        if not self._unsent_releases[number]:
+            del self._unsent_releases[number]
+        send()
+
+    def unsent_releases(self) -> tuple[int, ...]:
+        """Return the objects that were released here but whose homes have not been told yet."""
+        return tuple(sorted(self._unsent_releases))
+
+    def cancel(self, waiter: int, number: int = 0) -> bool:
+        """Cancel the call that a slot is waiting for; return False if the slot has no call.
+
+        The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
+        arrives in time, the call is withdrawn: the thread continues without a reply.  `number` is the call's
+        object, which is needed to find a call for a delegated object or a lent barrier.
+        """
+        self.delegation.reclaim(number)
+        self.barriers.close(number)
+        calls = self.calls
+        ticket = calls.find(waiter)
+        if ticket == NO_TICKET:
+            return False
+        call = calls.waiting[ticket]
+        if call.stage is Stage.UNSENT and not call.resubmitted:
+            del calls.waiting[ticket]
+            self._wake(waiter, Status.CANCELLED, 0)
+            return True
+        if self.lending.cancel(call.number, ticket):
+            self._finish(ticket, Status.CANCELLED, 0)
+            return True
+        call.cancelled = True
+        if call.stage is not Stage.UNSENT:
+            self._request(_CANCEL, call.number, ticket, call.worker, ticket, 0)
+        if ticket in calls.waiting:
+            self._call_later(WITHDRAW_S, lambda: self._withdraw(ticket))
+        return True
+
+    def _withdraw(self, ticket: int) -> None:
+        call = self.calls.withdraw(ticket)
+        if call is not None:
+            self._wake(call.waiter, Status.CANCELLED, 0)
+
+    def expire_calls(self) -> None:
+        """End calls that have waited too long for a reply.  The manager invokes this at regular intervals."""
+        self.delegation.reclaim_timed_calls()
+        for call, result in self.calls.expire(self.patience):
+            self._wake(call.waiter, Status.PAGE_TIMEOUT, result)
+
+    # -- requests and replies ------------------------------------------------------------------------------
+
+    def _request(
+        self, op: int, number: int, ticket: int, worker: int, a: int, b: int, relaxed: bool = False
+    ) -> None:
+        """Perform an operation at the object's home, or locally if the object is a lock lent to this node."""
+        self.delegation.reclaim(number)
+        if number in self.lending and self.lending.serve(op, number, ticket, worker, a, b):
+            return
+        home = self.objects[number].home
+        if self._is_replicated:
+            call = HomeCall(
+                self.node, op, number, worker, ticket, a, b, () if relaxed else self.ordering.time
+            )
+            if not self.replicas.send(home, call):
+                self._finish_lost(ticket, home)
+        elif home == self.node:
+            self._serve(op, number, home, ticket, worker, a, b, () if relaxed else self.ordering.time)
+        elif self.reach(home) is not None:
+            payload = b"" if relaxed else self.ordering.call_payload(home)
+            self._send(home, op, number, worker, ticket, a, b, payload)
+        else:
+            self._finish_lost(ticket, home)
+
+    def _serve(
+        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int, time_there: Time
+    ) -> None:
+        """Perform an operation as the object's home; `time_there` is the caller's vector time."""
+        self.delegation.reclaim(number)
+        if time_there and (op in RELEASING or op == _RETURN):
+            self.ordering.times.join(number, time_there)
+        if op in _BARRIER_OPS:
+            self.barriers.admit(
+                op, number, b, partial(self._serve_barrier, op, number, node, ticket, worker, a, b)
+            )
+        elif op == _CANCEL:
+            self.barriers.admit_cancel(number, partial(self._execute, op, number, node, ticket, worker, a, b))
+        else:
+            self._execute(op, number, node, ticket, worker, a, b)
+
+    def _execute(self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int) -> None:
+        self._deliver(self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns()))
+
+    def _serve_barrier(
+        self, op: int, number: int, node: int, ticket: int, worker: int, a: int, b: int
+    ) -> None:
+        replies = self.home.request(op, number, node, ticket, (worker, a), a, b, time.monotonic_ns())
+        self.barriers.offer(number)
+        self._deliver(replies)
+
+    def _deliver(self, replies: list[Reply]) -> None:
+        """Send this home's replies to other nodes, and deliver local replies directly."""
+        for reply in replies:
+            here = reply.node == self.node
+            if reply.recall:
+                if here:
+                    self.lending.recall(reply.object)
+                else:
+                    self._send(reply.node, _RECALL, reply.object, 0, 0, 0, 0, b"")
+            elif here and reply.ticket != NO_TICKET:
+                object_time = self.ordering.times.of(reply.object)
+                if reply.lent:
+                    self.lending.receive(reply.object, reply.ticket)
+                self._reply(reply.ticket, reply.status, reply.result, object_time)
+            elif reply.ticket != NO_TICKET:
+                payload = self.ordering.reply_payload(reply.node, self.ordering.times.of(reply.object))
+                lent, number = _LENT if reply.lent else 0, reply.object
+                self._send(
+                    reply.node, _REPLY, number, reply.status, reply.ticket, lent, reply.result, payload
+                )
+
+    def _reply(self, ticket: int, status: int, result: int, object_time: Time) -> None:
+        """Handle the home's reply: perform a memory acquire if one is needed, then finish the call."""
+        call = self.calls.waiting.get(ticket)
+        known = call or self.calls.withdrawn.get(ticket)
+        if known is not None and known.stage is Stage.ACQUIRING:
+            return  # the reply to a CANCEL sent while the result was in flight; the call is about to finish
+        if object_time and call is not None and call.op in ACQUIRING and not call.relaxed:
+            call.stage = Stage.ACQUIRING
+            self.ordering.acquire(object_time, lambda: self._finish(ticket, status, result))
+        else:
+            self._finish(ticket, status, result)
+
+    def _finish(self, ticket: int, status: int, result: int) -> None:
+        """End a call: wake its thread, or undo the call if its thread has stopped waiting."""
+        call = self.calls.finish(ticket)
+        if call is not None:
+            self.delegation.reclaim(call.number)  # this call may have kept the cell closed
+            self._wake(call.waiter, status, result)
+            return
+        withdrawn = self.calls.withdrawn.pop(ticket, None)
+        if withdrawn is None:
+            return
+        if status in (Status.OK, Status.OWNER_DIED):
+            steps = undo_steps(withdrawn.op, withdrawn.a, withdrawn.b, status == Status.OWNER_DIED)
+            for op, a, b in steps:
+                self._request(op, withdrawn.number, NO_TICKET, withdrawn.worker, a, b)
+        for later, follower in self.calls.followers(withdrawn):
+            self._begin(later, follower)
+
+    def _finish_lost(self, ticket: int, home: int) -> None:
+        """End a call whose object was lost along with its home."""
+        self.calls.withdrawn.pop(ticket, None)
+        call = self.calls.finish(ticket)
+        if call is not None:
+            status = Status.BROKEN if call.op in _BARRIER_OPS else Status.PAGE_LOST
+            self._wake(call.waiter, status, cause_word(Cause.HOME_DIED, home))
+
+    # -- departed workers and nodes ---------------------------------------------------------------------
+
+    def remove_worker(self, worker: int, rank: int, died: bool) -> None:
+        """Tell all homes that a local worker has exited; `rank` is -1 for a worker without a rank."""
+        self.delegation.reclaim_all()
+        self.barriers.close_all()
+        self.calls.remove_worker(worker)
+        self.lending.remove_waiters(worker)
+        # The next owners of its locks must see its writes, which are still in this node's frames.
+        self.ordering.release(worker, lambda: self._announce_removal(worker, rank & NO_RANK, died))
+
+    def _announce_removal(self, worker: int, rank: int, died: bool) -> None:
+        self.delegation.reclaim_all()
+        self.lending.remove_worker(worker, cause_word(Cause.DIED if died else Cause.LEFT, self.node, rank))
+        homes = {info.home for info in self.objects.values()}
+        if self._is_replicated:
+            for home in homes:
+                call = HomeCall(self.node, _REMOVE_WORKER, 0, worker, 0, rank, int(died), self.ordering.time)
+                self.replicas.send(home, call)
+            return
+        self.barriers.close_all()
+        self.ordering.times.join_all(self.ordering.time)
+        now = time.monotonic_ns()
+        self._deliver(self.home.remove_worker(self.node, worker, now, died=died, rank=rank))
+        for home in homes - {self.node}:
+            self._send(home, _REMOVE_WORKER, 0, worker, 0, rank, died, self.ordering.call_payload(home))
+        self.lending.return_free()
+
+    def remove_node(self, node: int) -> None:
+        """Remove a dead node's threads, and end all calls on objects that were lost with it."""
+        self.delegation.reclaim_all()
+        self.barriers.close_all()
+        self.ordering.remove_node(node)
+        lost = {node}
+        if self._is_replicated:
+            homes = {info.home for info in self.objects.values()}
+            lost = {home for home in homes if not self.replicas.survives(home)}
+        for number, info in self.objects.items():
+            if info.home in lost:
+                self.lending.drop(number)
+        if self._is_replicated:
+            self.replicas.remove_node(node)
+        else:
+            self._deliver(self.home.remove_node(node, time.monotonic_ns()))
+        for ticket, call in [*self.calls.waiting.items(), *self.calls.withdrawn.items()]:
+            if (home := self.objects[call.number].home) in lost:
+                self._finish_lost(ticket, home)
+
+    def set_missing_ranks(self, missing: Mapping[int, int]) -> None:
+        """Record which ranks of the job have no process, and the node on which each one ran."""
+        self.barriers.close_all()
+        self.replicas.set_missing_ranks(missing)
+        if not self._is_replicated:
+            self._deliver(self.home.set_missing_ranks(missing))
+
+    # -- messages between nodes ----------------------------------------------------------------------------
+
+    def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
+        """Handle a synchronization message; raise `WireError` if it is invalid."""
+        self.python_events += 1
+        handler = self._handlers.get(fields[3])
+        if handler is None:
+            raise WireError(f"unknown kind of synchronization message: {fields[3]}")
+        handler(link.node, fields, payload)
+
+    def _receive_call(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _, _, _, kind, _, _, _, _, number, worker, ticket, a, b = fields
+        _check_worker(worker)
+        time_there = self.ordering.read_call(node, payload)
+        self._serve(kind, number, node, ticket, worker, a, b, time_there)
+
+    def _receive_replicated_call(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _check_worker(fields[9])
+        self.replicas.receive_call(node, fields, payload)
+
+    def _receive_reply(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _, _, _, _, flags, _, _, _, number, status, ticket, lent, result = fields
+        if flags & NUMBERED:
+            self.replicas.receive_reply(node, fields, payload)
+            return
+        self.delegation.reclaim(number)
+        call = self.calls.waiting.get(ticket)
+        if call is not None and self.objects[call.number].home != node:
+            raise WireError(f"node {node} replied to a call that was sent to another node")
+        object_time = self.ordering.read_reply(node, payload)
+        if lent == _LENT:
+            if not self._is_home(node, number) or number in self.lending:
+                raise WireError(
+                    f"node {node} cannot lend lock {number}: it is not the lock's home, or has already lent "
+                    "it"
+                )
+            self.lending.receive(number, ticket)
+        self._reply(ticket, status, result, object_time)
+        if self._is_replicated:  # the home may have lent a lock just before replication started
+            self.lending.return_all()
+
+    def _receive_remove_worker(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _, _, _, _, _, _, _, _, _, worker, _, rank, died = fields
+        _check_worker(worker)
+        self.delegation.reclaim_all()
+        self.ordering.times.join_all(self.ordering.read_call(node, payload))
+        self.barriers.close_all()
+        now = time.monotonic_ns()
+        self._deliver(self.home.remove_worker(node, worker, now, died=died != 0, rank=rank & NO_RANK))
+
+    def _receive_recall(self, node: int, fields: Fields, payload: memoryview) -> None:
+        number = fields[8]
+        if not self._is_home(node, number):
+            raise WireError(f"node {node} cannot recall lock {number}: it is not the lock's home")
+        self.delegation.reclaim(number)
+        self.lending.recall(number)
+
+    def _is_home(self, node: int, number: int) -> bool:
+        info = self.objects.get(number)
+        return info is not None and info.home == node
+
+    def _send(
+        self,
+        node: int,
+        kind: int,
+        number: int,
+        count: int,
+        ticket: int,
+        a: int,
+        b: int,
+        payload: bytes,
+        flags: int = 0,
+    ) -> None:
+        link = self.reach(node)
+        if link is not None:
+            about = node if kind == _REPLY else self.node
+            header = pack(_SYNC, kind, flags, about, self.epoch, len(payload), number, count, ticket, a, b)
+            link.send(header, payload or None)
+            if kind == _PROCEED and self.ordering.is_needed:
+                link.flush()  # so that the child acquires while this node does
+
+
+def _check_worker(worker: int) -> None:
+    if worker >= MAX_WORKERS_PER_NODE:
+        raise WireError(f"invalid worker {worker}: the highest number is {MAX_WORKERS_PER_NODE - 1}")

@@ -1,0 +1,379 @@
+"""Lent barriers: threads combine in their node's shared memory, and nodes combine in a tree.
+
+When the same workers keep meeting at a barrier, its home lends it by sending each of their nodes a plan
+(`dsm.protocol.sync.barrier_tree`).  A lent barrier can only complete rounds.  For anything else, a node
+closes its meeting and
+*resubmits* the waiting threads as ordinary calls.  Any call makes the home recall the loan, so
+`dsm.protocol.sync.barrier` alone decides when a barrier breaks or recovers.
+
+The home is the root of the tree, so it knows which round was the last to complete.  A recall therefore takes
+effect without waiting for other nodes, which may be stopped.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
+from itertools import islice
+
+import msgspec
+
+from dsm.base.limits import BARRIER_FANOUT, MAX_WORKERS_PER_NODE
+from dsm.base.types import SyncObject
+from dsm.errors import WireError
+from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.sync.calls import SlotCall
+from dsm.manager.sync.local_barriers import MEETINGS, PARTY_BYTES, Meeting, Meetings
+from dsm.manager.sync.ordering import Ordering
+from dsm.protocol.sync.barrier import BarrierState
+from dsm.protocol.sync.barrier_tree import BarrierPlan, make_plans
+from dsm.protocol.sync.queue import NO_NODE, Party
+from dsm.protocol.sync.state import Description
+from dsm.protocol.vector_time import Time, covers, join
+from dsm.protocol.wire.calls import Op, SyncKind, arrival_of, arrival_word
+from dsm.protocol.wire.header import Fields
+
+#: Seconds for which a reset waits for nodes to resubmit their threads.
+_RESET_DELAY_S = 1.0
+#: The same for a cancellation.  It must be answered before its node withdraws the call.
+_CANCEL_DELAY_S = 0.1
+
+_ARRIVE, _PROCEED = int(SyncKind.ARRIVE), int(SyncKind.PROCEED)
+_decode_plan = msgspec.msgpack.Decoder(BarrierPlan).decode
+
+
+class _TreeMessage(msgspec.Struct, gc=False):
+    """An ARRIVE or a PROCEED."""
+
+    sender: int
+    kind: int
+    loan: int
+    round: int
+    parties: bytes
+    time: Time
+
+
+class LentBarriers:
+    """The barriers that one node has lent or borrowed.
+
+    Parameters
+    ----------
+    node, peers
+        Number of this node, and of the nodes to which it has links.  In a large cluster, these are not all
+        members, but they include the coordinator and every reachable node that it has sent a message to.
+    states, objects
+        The barriers whose home is this node, and the objects that its workers have opened.
+    ordering
+        Performs memory releases and acquires.
+    send
+        Sends a message: ``send(node, kind, number, count, ticket, a, b, payload)``.
+    wake
+        Wakes the thread that is waiting at a slot: ``wake(waiter, status, result)``.
+    call_later
+        Timer: ``call_later(seconds, callback)``.
+    resubmit
+        Sends a call to its home: ``resubmit(call, is_released)``.
+    """
+
+    def __init__(
+        self,
+        node: int,
+        peers: Collection[int],
+        states: Mapping[int, BarrierState],
+        objects: Mapping[int, SyncObject],
+        ordering: Ordering,
+        send: Callable[[int, int, int, int, int, int, int, bytes], None],
+        wake: Callable[[int, int, int], None],
+        call_later: Callable[[float, Callable[[], None]], None],
+        resubmit: Callable[[SlotCall, bool], None],
+    ) -> None:
+        self._node = node
+        self._peers = peers
+        self._states = states
+        self._objects = objects
+        self._ordering = ordering
+        self._send = send
+        self._wake = wake
+        self._call_later = call_later
+        self._resubmit = resubmit
+        #: While this is None, the node neither lends nor borrows barriers.
+        self.meetings: Meetings | None = None
+        self._open: dict[int, Meeting] = {}
+        #: The number of each barrier's latest known loan, and the messages that overtook the next plan.
+        self._loans: dict[int, int] = {}
+        self._early: dict[int, list[_TreeMessage]] = {}
+        #: At the home: the plans of each lent barrier, and the nodes that have yet to confirm a recall.
+        self._lent: dict[int, dict[int, BarrierPlan]] = {}
+        self._unconfirmed: dict[int, set[int]] = {}
+        #: Resets and cancellations that are waiting for these confirmations.
+        self._resets: dict[int, list[Callable[[], None]]] = {}
+        self._cancels: dict[int, list[Callable[[], None]]] = {}
+        self.handlers: dict[int, Callable[[int, Fields, memoryview], None]] = {
+            SyncKind.PLAN: self._receive_plan,
+            SyncKind.ARRIVE: self._receive_round,
+            SyncKind.PROCEED: self._receive_round,
+            SyncKind.PLAN_ENDED: self._receive_confirmation,
+        }
+
+    @property
+    def rounds(self) -> int:
+        """The completed rounds of all open meetings.  Nodes that use the same barriers agree on it."""
+        return sum(meeting.rounds for meeting in self._open.values())
+
+    @property
+    def _needs_fence(self) -> bool:
+        return self._ordering.is_needed and bool(self._peers)
+
+    # -- the home ------------------------------------------------------------------------------------------
+
+    def admit(self, op: int, number: int, b: int, execute: Callable[[], None]) -> None:
+        """Recall a barrier if it is lent, then execute a call.  A reset must find all waiting threads."""
+        _, waited, _, _ = arrival_of(b)
+        if not waited:  # a new call may come from a thread whose cancellation is still waiting
+            self._run_cancels(number)
+        self.recall(number)
+        if op == Op.BARRIER_RESET and self._is_recalling(number):
+            resets = self._resets.setdefault(number, [])
+            resets.append(execute)
+            self._call_later(_RESET_DELAY_S, lambda: self._run_delayed(number) if execute in resets else None)
+        else:
+            execute()
+
+    def admit_cancel(self, number: int, execute: Callable[[], None]) -> None:
+        """Cancel a call after a recall has brought in the waiting threads, which may complete its round."""
+        if not self._is_recalling(number):
+            execute()
+            return
+        cancels = self._cancels.setdefault(number, [])
+        cancels.append(execute)
+        self._call_later(_CANCEL_DELAY_S, lambda: self._run_cancels(number) if execute in cancels else None)
+
+    def _run_cancels(self, number: int) -> None:
+        while cancels := self._cancels.get(number):
+            cancels.pop(0)()
+
+    def _run_delayed(self, number: int) -> None:
+        self._run_cancels(number)
+        while resets := self._resets.get(number):
+            self.recall(number)
+            resets.pop(0)()
+
+    def offer(self, number: int) -> None:
+        """Lend a barrier if its regular parties have just completed a round.  Call this before replying."""
+        state = self._states.get(number)
+        if state is None or self.meetings is None or not (parties := state.regular_parties()):
+            return
+        if self._is_recalling(number) or self._is_taken(number):
+            return
+        loan = self._loans[number] = self._loans.get(number, 0) + 1
+        plans = self._lent[number] = make_plans(self._node, parties, self._needs_fence)
+        for node, plan in plans.items():
+            if node == self._node:
+                self._open[number] = Meeting(self.meetings, node, state.info, loan, plan)
+            else:
+                self._send(node, SyncKind.PLAN, number, 0, 0, loan, 0, msgspec.msgpack.encode(plan))
+
+    def _is_recalling(self, number: int) -> bool:
+        return any(node in self._peers or node == self._node for node in self._unconfirmed.get(number, ()))
+
+    def recall(self, number: int) -> None:
+        """End the loan of a barrier whose home is this node, if there is one (ordering rule 59)."""
+        plans = self._lent.pop(number, None)
+        if plans is None:
+            return
+        root = self._open.get(number)
+        indices = iter(root.indices() if root else ())
+        last = {node: tuple(islice(indices, plan.quota)) for node, plan in plans.items()}
+        is_outdated = any(plan.is_fenced != self._needs_fence for plan in plans.values())
+        self._states[number].end_loan(root.rounds if root else 0, last, keeps_streak=is_outdated)
+        self._unconfirmed[number] = set(plans)
+        for node in plans.keys() - {self._node}:
+            self._send(node, SyncKind.PLAN, number, 0, 0, self._loans[number], 0, b"")
+        self.close(number)
+        if root:
+            self._after_resubmissions(partial(self._confirm, number, self._node))
+
+    def _after_resubmissions(self, then: Callable[[], None]) -> None:
+        self._ordering.after_calls(range(MAX_WORKERS_PER_NODE), then)
+
+    def _receive_confirmation(self, node: int, fields: Fields, payload: memoryview) -> None:
+        number = fields[8]
+        if node not in self._unconfirmed.get(number, ()):
+            raise WireError(f"node {node} confirmed a recall of barrier {number} that was never sent")
+        self._confirm(number, node)
+
+    def _confirm(self, number: int, node: int) -> None:
+        self._unconfirmed[number].remove(node)
+        if not self._is_recalling(number):
+            self._run_delayed(number)
+
+    # -- opening and closing meetings ----------------------------------------------------------------------
+
+    def _receive_plan(self, node: int, fields: Fields, payload: memoryview) -> None:
+        number, loan = fields[8], fields[11]
+        info = self._objects.get(number)
+        if info is None or info.kind != "barrier" or info.home != node:
+            raise WireError(f"node {node} cannot lend barrier {number}: it is not the barrier's home")
+        self.close(number)
+        if not len(payload):
+            self._after_resubmissions(
+                partial(self._send, node, SyncKind.PLAN_ENDED, number, 0, 0, loan, 0, b"")
+            )
+            return
+        try:
+            plan = _decode_plan(payload)
+        except msgspec.DecodeError as error:
+            raise WireError(f"malformed plan for barrier {number}: {error}") from None
+        if not 0 < plan.quota <= plan.total <= info.value or NO_NODE in plan.children:
+            raise WireError(f"malformed plan for barrier {number} of {info.value} parties: {plan}")
+        self._loans[number] = loan
+        # If this node declines the plan, its next call ends the loan.
+        if self.meetings and plan.is_fenced == self._needs_fence and not self._is_taken(number):
+            self._open[number] = Meeting(self.meetings, self._node, info, loan, plan)
+        for message in self._early.pop(number, ()):
+            if not self._take(number, message):  # an error here would blame the home
+                self.close(number)
+
+    def _is_taken(self, number: int) -> bool:
+        """Return whether another barrier has this barrier's meeting; if so, free it for the next attempt."""
+        rivals = [other for other in self._open if (other - number) % MEETINGS == 0]
+        for other in rivals:
+            self.close(other)
+        return bool(rivals)
+
+    def close(self, number: int) -> None:
+        """Close a barrier's meeting, if it has one, and resubmit the waiting threads."""
+        self.recall(number)
+        meeting = self._open.pop(number, None)
+        if meeting is None:
+            return
+        threads, round = meeting.close(), meeting.released_round
+        for position, (worker, slot, token, since) in enumerate(threads):
+            kind = meeting.plan.workers.get(worker, 0)
+            b = arrival_word(kind, time.monotonic_ns() - since, round, position)
+            call = SlotCall(worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0)
+            self._resubmit(call, round is not None)
+
+    def close_all(self) -> None:
+        """End all loans in which this node takes part.  Call this before handling a departure."""
+        for number in [*self._cancels, *self._resets]:
+            self._run_delayed(number)
+        for number in [*self._lent, *self._open]:
+            self.close(number)
+
+    def stop(self) -> None:
+        """End all loans permanently, because backups must see every round."""
+        self.meetings = None
+        self.close_all()
+
+    def review(self) -> None:
+        """Close the meetings whose plans no longer fit, after a change of regions or nodes."""
+        for number, meeting in list(self._open.items()):
+            if meeting.plan.is_fenced != self._needs_fence:
+                self.close(number)
+
+    def serve_steady(self, is_steady: Callable[[], bool]) -> bool:
+        """If releases are steady, let C run the fenced rounds that have no new time to pass on.
+
+        Returns whether there are any (ordering rule 89).
+        """
+        fenced = [meeting for meeting in self._open.values() if meeting.plan.is_fenced]
+        quiet = [it for it in fenced if covers(it.common_time, join(it.time, self._ordering.time))]
+        is_served = bool(quiet) and not self._ordering.has_waiting_calls and is_steady()
+        for meeting in fenced:
+            meeting.serve(is_served and meeting in quiet)
+        return is_served
+
+    # -- rounds that the short path has left to Python (ordering rule 58) ----------------------------------
+
+    def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
+        """Handle a thread's report that it has filled a meeting."""
+        meeting = self._open.get(number)
+        if meeting is not None and meeting.gather():
+            self.release(number)
+
+    def release(self, number: int) -> None:
+        """Perform the memory release for a full meeting, and continue its round."""
+        meeting = self._open[number]
+        release = partial(self._ordering.release_now, partial(self._released, meeting))
+        self._ordering.after_calls(meeting.plan.workers, release)
+
+    def _released(self, meeting: Meeting) -> None:
+        if self._open.get(meeting.info.object) is meeting:
+            meeting.set_released()
+            self._advance(meeting, self._ordering.time)
+
+    def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
+        _, _, _, kind, _, _, _, _, number, count, _, loan, round = fields
+        end = count * PARTY_BYTES
+        if end > len(payload) or not (number in self._objects or number in self._states):
+            raise WireError(f"malformed message for barrier {number}: {count} parties, {len(payload)} bytes")
+        # Even the notices in a stale message count, because the sender will not repeat them.
+        time_there = self._ordering.read_reply(node, payload[end:])
+        if not self._take(number, _TreeMessage(node, kind, loan, round, bytes(payload[:end]), time_there)):
+            raise WireError(f"unexpected {SyncKind(kind).name} for round {round} of barrier {number}")
+
+    def _take(self, number: int, message: _TreeMessage) -> bool:
+        """Apply a message, keep it until its plan arrives, or drop it if it is stale; False if invalid."""
+        if message.loan > self._loans.get(number, 0):
+            early = self._early.setdefault(number, [])
+            early.append(message)
+            return len(early) <= BARRIER_FANOUT
+        meeting = self._open.get(number)
+        if meeting is None or meeting.loan != message.loan:
+            return True
+        if message.kind == _ARRIVE:
+            if not meeting.arrive(message.sender, message.round, message.parties, time.monotonic_ns()):
+                return False
+            self._advance(meeting, message.time)
+        else:
+            if not meeting.proceed(message.sender, message.round, message.parties):
+                return False
+            self._proceed(meeting, message.time)
+        return True
+
+    def _advance(self, meeting: Meeting, arrived: Time) -> None:
+        meeting.time = join(meeting.time, arrived)
+        if not meeting.combine(time.monotonic_ns()):
+            return
+        if meeting.plan.parent == NO_NODE:
+            self._ordering.times.join(meeting.info.object, meeting.time)
+            self._proceed(meeting, self._ordering.times.of(meeting.info.object))
+        else:
+            self._pass_on(meeting, meeting.plan.parent, _ARRIVE, meeting.ages(), meeting.time)
+
+    def _proceed(self, meeting: Meeting, target: Time) -> None:
+        for position, child in enumerate(meeting.plan.children):
+            self._pass_on(meeting, child, _PROCEED, meeting.indices_for(position), target)
+        meeting.common_time = join(meeting.common_time, target)
+        if target and meeting.plan.is_fenced and meeting.plan.quota:
+            self._ordering.acquire(target, partial(self._acquired, meeting))
+        else:
+            self._acquired(meeting)
+
+    def _acquired(self, meeting: Meeting) -> None:
+        if self._open.get(meeting.info.object) is meeting:
+            for worker, slot, index in meeting.restart():
+                self._wake(worker << SLOT_BITS | slot, 0, index)
+
+    def _pass_on(self, meeting: Meeting, node: int, kind: int, parties: bytes, upto: Time) -> None:
+        has_news = meeting.plan.is_fenced and not covers(meeting.common_time, upto)
+        notices = self._ordering.payload(node, upto, len(parties)) if has_news else b""
+        count, round = len(parties) // PARTY_BYTES, meeting.rounds - (kind == _PROCEED)
+        self._send(node, kind, meeting.info.object, count, 0, meeting.loan, round, parties + notices)
+
+    # -- status --------------------------------------------------------------------------------------------
+
+    def describe(self) -> Iterator[Description]:
+        """Describe the meetings with their waiting threads, which the homes do not know about."""
+        for number, meeting in self._open.items():
+            if meeting.plan.quota:
+                seated = meeting.seated() if meeting.released_round in (None, meeting.rounds) else []
+                waiting = tuple(Party(self._node, it.worker, it.token, it.since) for it in seated)
+                yield Description(number, "barrier", meeting.info.name, None, waiting, meeting.info.value)
+
+    def waiting_for_memory(self) -> set[int]:
+        """Return the slots whose threads are waiting for this node's memory release or acquire."""
+        fenced = (meeting for meeting in self._open.values() if meeting.waits_for_memory)
+        return {it.worker << SLOT_BITS | it.slot for meeting in fenced for it in meeting.seated()}

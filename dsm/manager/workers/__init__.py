@@ -1,0 +1,1 @@
+"""The node's workers: their sessions, and the job that they belong to."""

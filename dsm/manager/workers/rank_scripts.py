@@ -1,0 +1,90 @@
+"""Under mpirun, mpiexec or srun, keeps a rank reserved from one program to the next.
+
+The process that the launcher starts for a rank may be a script that runs several programs in turn, or that
+runs a helper before it attaches.  If such a program or helper exits normally, the rank does not count as
+missing until the script has exited too.
+
+A rank may also exit without ever attaching, even before its node starts.  Each node therefore reports once
+which ranks it has, and the coordinator counts all others as missing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from functools import partial
+
+from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.workers.session import WorkerSession
+from dsm.protocol.wire import membership as meta
+from dsm.system.loop import Loop
+from dsm.system.processes import proc
+
+#: Seconds after which the launcher has surely started all ranks of this host.
+_LAUNCH_S = 5.0
+
+
+class RankScripts:
+    """Watches the scripts that a launcher started.  A script is watched once its descendant attaches."""
+
+    def __init__(
+        self, loop: Loop, client: CoordinatorClient, node: int, daemon: int, variable: str, local_size: int
+    ) -> None:
+        self._loop = loop
+        self._client = client
+        self._node = node
+        self._daemon = daemon
+        #: The variable in which the launcher passes each process its rank.
+        self._variable = variable
+        #: Rank -> pidfd of its running script.
+        self._running: dict[int, int] = {}
+        #: The ranks that have attached to this node at some time.
+        self._seen: set[int] = set()
+        loop.call_later(_LAUNCH_S, lambda: self._report_ranks(local_size))
+
+    def add_worker(self, session: WorkerSession) -> None:
+        """Watch the script that started a worker, if there is one."""
+        rank = session.rank
+        self._seen.add(rank)
+        with contextlib.suppress(OSError):  # the rank then ends with its worker
+            for ancestor in proc.lineage(session.pid)[1:]:
+                if ancestor.parent == self._daemon and rank not in self._running:
+                    self._running[rank] = proc.open_pidfd(ancestor.pid)
+                    self._loop.watch(self._running[rank], partial(self._exited, rank, self._running[rank]))
+
+    def remove_worker(self, session: WorkerSession) -> None:
+        """Reserve the rank of a worker that has left normally, if its script is still running."""
+        if session.left and session.rank in self._running:
+            self._client.ask(session.worker, meta.ReserveRank(session.rank), lambda _: None)
+
+    def _report_ranks(self, local_size: int) -> None:
+        ranks = set(self._seen)
+        with contextlib.suppress(OSError):  # without this report, barriers keep waiting
+            tasks = self._tasks() if len(ranks) < local_size else {}
+            if tasks is None:
+                return
+            for rank in tasks.keys() - ranks:
+                with contextlib.suppress(ProcessLookupError):
+                    pidfd = proc.open_pidfd(tasks[rank])
+                    self._loop.watch(pidfd, partial(self._exited, rank, pidfd))
+                    ranks.add(rank)
+            self._client.ask(-1, meta.HostReport("launched", local_size, tuple(ranks)), lambda _: None)
+
+    def _tasks(self) -> dict[int, int] | None:
+        """Return the process of each running rank; None if a process hides its rank."""
+        tasks = {}
+        for child in proc.children(self._daemon):
+            variables = proc.environment(child.pid)
+            if (child.is_fork or "PATH" not in variables) and proc.is_alive(child.pid):
+                return None
+            is_of_job = variables.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
+            if is_of_job and child.pid != os.getpid() and variables.get(self._variable, "").isdecimal():
+                tasks[int(variables[self._variable])] = child.pid
+        return tasks
+
+    def _exited(self, rank: int, pidfd: int, _: int) -> None:
+        if self._running.get(rank) == pidfd:
+            del self._running[rank]
+        self._loop.unwatch(pidfd)
+        os.close(pidfd)
+        self._client.ask(-1, meta.RankDied(rank, self._node, finished=True), lambda _: None)

@@ -1,0 +1,396 @@
+"""Serves the node's local socket, through which workers attach and send requests.
+
+Parts of the manager register a handler for each type of request.  The manager considers a worker gone when
+its connection closes or its process exits, whichever comes first.
+
+The manager stops reading from a process that has `MAX_UNANSWERED` open requests or is not reading its
+answers.  This limits the manager's memory use per process without dropping any answers.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import errno
+import os
+import socket
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from dsm._native import Board, worker_board_bytes
+from dsm.base.limits import (
+    FAIR_SHARE,
+    MAX_CONTROL_BYTES,
+    MAX_UNANSWERED,
+    MAX_UNATTACHED,
+    MAX_WORKERS_PER_NODE,
+)
+from dsm.errors import DSMError, InternalError, LimitError, Status, status_of
+from dsm.manager.storage.resources import shortage
+from dsm.protocol.wire import control
+from dsm.protocol.wire.monitoring.administration import Administer
+from dsm.protocol.wire.monitoring.observation import Observe
+from dsm.system.log import LimitedLog, logger
+from dsm.system.loop import HANGUP, IN, OUT, Loop
+from dsm.system.processes.manager_process import listen_at, peer_of
+
+#: Requests that need no attached worker.  The command-line tools use them.
+_BEFORE_ATTACH = (
+    control.Attach,
+    control.GetStatus,
+    control.GetPages,
+    Observe,
+    Administer,
+    control.FindAncestor,
+)
+
+
+#: ``handler(session, number, body)`` answers request `number` once, immediately or later, or raises
+#: `DSMError`.
+RequestHandler = Callable[["WorkerSession", int, Any], None]
+
+
+class WorkerSession:
+    """One connection on the local socket; `worker` is -1 until it has attached."""
+
+    def __init__(self, sock: socket.socket, pid: int) -> None:
+        self.sock = sock
+        self.pid = pid
+        self.pidfd = -1
+        self.worker = -1
+        self.rank = -1
+        #: True if the worker announced its exit, which distinguishes a normal exit from a crash.
+        self.left = False
+        self.board_fd = -1
+        #: Wakes the worker's service thread.
+        self.nudge_fd = -1
+        #: Open requests by number, with the time in nanoseconds at which each arrived, for `dsm status`.
+        self.requests: dict[int, tuple[control.Request, int]] = {}
+        self.closed = False
+        #: Number of open requests.
+        self.unanswered = 0
+        #: Answers that did not fit into the socket, with their descriptors.
+        self.unsent: deque[tuple[bytes, list[int]]] = deque()
+        #: Events for which the loop is watching the socket.
+        self.events = IN
+        #: Called when `is_behind` or `unsent` may have changed.
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the process must read answers before the manager reads further requests."""
+        return bool(self.unsent) or self.unanswered >= MAX_UNANSWERED
+
+    def answer(self, number: int, body: control.Reply, fds: tuple[int, ...] = ()) -> None:
+        """Send the answer to request `number`, unless the connection is closed."""
+        if self.closed:
+            return
+        self.requests.pop(number, None)
+        self.unanswered -= 1
+        data = control.encode(control.Answer(number, body))
+        if self.unsent or not self._send(data, fds):
+            # The caller closes its descriptors, so a queued answer needs duplicates of them.
+            try:
+                self.unsent.append((data, _duplicates(fds)))
+            except OSError as error:
+                refusal = control.Answer(number, control.Failed(Status.LIMIT, shortage(error)))
+                self.unsent.append((control.encode(refusal), []))
+        self.on_change()
+
+    def warn(self, text: str) -> bool:
+        """Have the worker print a warning; return False if its socket is full."""
+        return self._send(control.encode(control.Answer(0, control.NodeWarning(text))), ())
+
+    def _send(self, data: bytes, fds: Sequence[int]) -> bool:
+        """Send one datagram; return False if the socket is full."""
+        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
+        try:
+            self.sock.sendmsg([data], ancillary)
+        except BlockingIOError:
+            return False
+        except OSError:
+            pass
+        return True
+
+    def drain(self) -> None:
+        """Send as many queued answers as the socket accepts."""
+        while self.unsent and self._send(*self.unsent[0]):
+            _close_all(self.unsent.popleft()[1])
+        self.on_change()
+
+    def drop_answers(self) -> None:
+        """Discard the queued answers."""
+        while self.unsent:
+            _close_all(self.unsent.popleft()[1])
+
+    def answer_in_file(self, number: int, body: control.Reply, parts: Iterable[bytes]) -> None:
+        """Write `parts` to a file and answer with its descriptor, since they may not fit into a datagram."""
+        try:
+            fd = os.memfd_create("dsm-answer", os.MFD_CLOEXEC)
+            try:
+                with open(fd, "wb", closefd=False) as file:
+                    file.writelines(parts)
+                self.answer(number, body, (fd,))
+            finally:
+                os.close(fd)
+        except OSError as error:
+            self.fail(number, Status.LIMIT, shortage(error))
+
+    def fail(self, number: int, status: int, message: str) -> None:
+        """Refuse request `number`."""
+        self.answer(number, control.Failed(status, message))
+
+    def refuse(self, number: int, reply: object) -> None:
+        """Refuse request `number` because the coordinator refused it."""
+        if isinstance(reply, control.Failed):
+            self.answer(number, reply)
+        else:
+            self.fail(number, Status.INTERNAL, f"the coordinator answered {type(reply).__name__}")
+
+
+def _duplicates(descriptors: Sequence[int]) -> list[int]:
+    made: list[int] = []
+    try:
+        for descriptor in descriptors:
+            made.append(os.dup(descriptor))
+    except OSError:
+        _close_all(made)
+        raise
+    return made
+
+
+def _close_all(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)
+
+
+class Sessions:
+    """Tracks the connections of local processes, and which of these processes are workers.
+
+    Parameters
+    ----------
+    loop, board
+        The manager's loop, and the node's board.
+    name
+        Name of the local socket, ``@dsm-…``.
+    log
+        For warnings about refused processes.
+    listener
+        The local socket, if it is already bound.
+    """
+
+    def __init__(
+        self,
+        loop: Loop,
+        board: Board,
+        name: str,
+        log: LimitedLog,
+        listener: socket.socket | None = None,
+    ) -> None:
+        self._loop = loop
+        self._board = board
+        self._handlers: dict[type, RequestHandler] = {}
+        #: Called once with the session of each worker that has ended.
+        self.on_ended: Callable[[WorkerSession], None] = lambda session: None
+        #: Called first, with the worker's number.  Returns the seconds by which to delay `on_ended`.
+        self.on_ending: Callable[[int], float] = lambda worker: 0
+        self._log = log
+        self.workers: dict[int, WorkerSession] = {}
+        self._open: set[WorkerSession] = set()
+        #: Connections of processes that have not attached, oldest first.
+        self._unattached: dict[WorkerSession, None] = {}
+        self.name = name
+        self._listeners = [listener or listen_at(name)]
+
+    def on(self, request: type, handler: RequestHandler) -> None:
+        """Register the handler for a type of request."""
+        self._handlers[request] = handler
+
+    def accept_workers(self, alias: str) -> None:
+        """Start accepting connections.  Also listen at `alias`, unless another manager is using it."""
+        try:
+            self._listeners.append(listen_at(alias))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        for listener in self._listeners:
+            listener.setblocking(False)
+            listener.listen()  # SO_PEERCRED reports the last process that called listen()
+            self._loop.accept(listener, self._begin, self._exhausted)
+
+    def _exhausted(self, error: OSError, sock: socket.socket | None) -> None:
+        """Handle a connection for which the manager has no descriptors left.
+
+        The manager accepts the connection anyway, so that the process learns the reason when its request
+        fails.
+        """
+        if sock is not None:
+            self._begin(sock)
+            return
+        self._log.warn(
+            "workers that could not be accepted",
+            f"cannot accept a worker: {error.strerror}. Trying again in a second.",
+        )
+
+    def _begin(self, sock: socket.socket) -> None:
+        pid, uid = peer_of(sock)
+        if uid != os.geteuid():
+            # `dsm status` has to connect to learn who owns a socket.  A worker reports the error itself.
+            logger.debug("refused process %d: it runs as another user (%d)", pid, uid)
+            sock.close()
+            return
+        if len(self._unattached) >= MAX_UNATTACHED:
+            oldest = next(iter(self._unattached))
+            self._log.warn(
+                "refused processes",
+                f"refused process {oldest.pid}: more than {MAX_UNATTACHED} connections have not attached",
+            )
+            self.close_session(oldest)
+        session = WorkerSession(sock, pid)
+        session.on_change = lambda: self._watch(session)
+        self._open.add(session)
+        self._unattached[session] = None
+        self._loop.watch(sock.fileno(), lambda events: self._ready(session, events))
+
+    def _watch(self, session: WorkerSession) -> None:
+        """Tell the loop what to wait for: room to send answers, new requests, or only a hangup."""
+        events = OUT if session.unsent else 0 if session.is_behind else IN
+        if events != session.events and not session.closed:
+            session.events = events
+            self._loop.modify(session.sock.fileno(), events)
+
+    def _ready(self, session: WorkerSession, events: int) -> None:
+        if events & OUT:
+            session.drain()
+        if events & HANGUP and session.is_behind:
+            session.drop_answers()  # the process has hung up, but its last requests must be handled
+            session.unanswered = 0
+        if events & (IN | HANGUP) and not session.is_behind:
+            self._receive(session)
+
+    def _receive(self, session: WorkerSession) -> None:
+        for _ in range(FAIR_SHARE):
+            if session.closed or session.is_behind:
+                return
+            try:
+                data = session.sock.recv(MAX_CONTROL_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                data = b""
+            if not data:
+                self.close_session(session)
+                return
+            try:
+                call = control.decode_call(data)
+            except msgspec.MsgspecError as error:
+                self._log.warn(
+                    "malformed requests", f"process {session.pid} sent a malformed request: {error}"
+                )
+                session.unanswered += 1
+                number = control.number_of(data)
+                if number is None:
+                    session.unanswered -= 1
+                    if session.worker >= 0:
+                        # Keep the worker anyway: its threads may be waiting in page faults.
+                        continue
+                    self.close_session(session)
+                    return
+                session.fail(number, Status.USAGE, f"malformed request: {error}")
+                continue
+            if isinstance(call.body, control.Leave):
+                session.left = True
+                continue
+            session.requests[call.number] = (call.body, time.monotonic_ns())
+            session.unanswered += 1
+            try:
+                if session.worker < 0 and not isinstance(call.body, _BEFORE_ATTACH):
+                    session.fail(call.number, Status.USAGE, "the first request of a worker must be Attach")
+                else:
+                    self._handlers[type(call.body)](session, call.number, call.body)
+            except DSMError as error:
+                if isinstance(error, InternalError):
+                    logger.error(
+                        "request %s from process %d failed",
+                        type(call.body).__name__,
+                        session.pid,
+                        exc_info=True,
+                    )
+                session.fail(call.number, status_of(error), str(error))
+            except (OSError, MemoryError) as error:  # no descriptors or no memory
+                session.fail(call.number, Status.LIMIT, shortage(error))
+
+    def admit(self, session: WorkerSession) -> None:
+        """Make a process a worker by giving it a number and a board.
+
+        Raises
+        ------
+        LimitError
+            The node already has `MAX_WORKERS_PER_NODE` workers.
+        """
+        if session.worker >= 0:
+            return
+        free = next((n for n in range(MAX_WORKERS_PER_NODE) if n not in self.workers), None)
+        if free is None:
+            raise LimitError(
+                f"cannot attach to this node: it has {MAX_WORKERS_PER_NODE} workers, the maximum. "
+                "Start fewer processes per node, or start another node."
+            )
+        with contextlib.ExitStack() as undo:
+            board_fd = os.memfd_create(f"dsm-board-{session.pid}", os.MFD_CLOEXEC)
+            undo.callback(os.close, board_fd)
+            os.ftruncate(board_fd, worker_board_bytes())
+            nudge_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+            undo.callback(os.close, nudge_fd)
+            self._board.add(free, board_fd, nudge_fd)
+            undo.pop_all()
+        session.board_fd, session.nudge_fd = board_fd, nudge_fd
+        session.worker = free
+        self._unattached.pop(session, None)
+        self.workers[free] = session
+        with contextlib.suppress(OSError):
+            # A child that inherited the connection may keep it open after the process has exited.
+            session.pidfd = os.pidfd_open(session.pid)
+            self._loop.watch(session.pidfd, lambda _: self.close_session(session))
+
+    def close_session(self, session: WorkerSession) -> None:
+        """Close a connection, and release everything that its worker holds."""
+        if session.closed:
+            return
+        session.closed = True
+        self._open.discard(session)
+        self._unattached.pop(session, None)
+        self._loop.unwatch(session.sock.fileno())
+        session.drop_answers()
+        if session.pidfd >= 0:
+            self._loop.unwatch(session.pidfd)
+            os.close(session.pidfd)
+        session.sock.close()
+        if session.worker >= 0:
+            self._loop.dispatch_posted()  # handle the calls that the worker posted before it exited
+            self._remove_worker(session)
+
+    def _remove_worker(self, session: WorkerSession) -> None:
+        if delay_s := self.on_ending(session.worker):  # ordering rule 85
+            self._loop.call_later(delay_s, lambda: self._remove_worker(session))
+            return
+        del self.workers[session.worker]
+        self.on_ended(session)
+        self._board.remove(session.worker)
+        os.close(session.board_fd)
+        os.close(session.nudge_fd)
+
+    def close(self) -> None:
+        """Close every connection and the listeners."""
+        for session in list(self._open):
+            session.closed = True
+            self._loop.unwatch(session.sock.fileno())
+            session.drop_answers()
+            session.sock.close()
+        for listener in self._listeners:
+            self._loop.unwatch(listener.fileno())
+            listener.close()

@@ -1,0 +1,1 @@
+"""State machines and messages.  They use no socket, thread or clock, so the simulator can run them."""

@@ -1,0 +1,271 @@
+"""The parts of an engine and of a region that all roles of the protocol use.
+
+`EngineBase` contains the clock, the effects, the hold times and the numbering of requests.  `RegionBase`
+contains a region's page table, placement, pins and read-ahead.  `Engine` and the regions of the consistency
+models extend these classes, so a role can import this module without creating an import cycle.
+"""
+
+from __future__ import annotations
+
+import abc
+from collections import deque
+from collections.abc import Callable
+from typing import TypeAlias
+
+import numpy as np
+
+from dsm.base.limits import BULK_WINDOW_BYTES
+from dsm.base.types import RegionInfo
+from dsm.errors import InternalError
+from dsm.protocol.coherence.hold import HoldTimes, key_of
+from dsm.protocol.coherence.messages import Effect, Level, Message, Raise, Send
+from dsm.protocol.coherence.page_table.placement import Placement
+from dsm.protocol.coherence.page_table.rows import LOST_OWNER, Rows, rows_of
+from dsm.protocol.coherence.page_table.table import PageTable
+from dsm.protocol.coherence.prefetch.readahead import ReadAhead
+
+#: Kind of a message -> the method that handles it.
+Handlers: TypeAlias = dict[int, Callable[[Message], None]]
+
+
+class EngineBase(abc.ABC):
+    """The state of one node that all its regions share.
+
+    Parameters
+    ----------
+    node
+        This node's number, below `MAX_NODES`.
+    """
+
+    def __init__(self, node: int) -> None:
+        self.node = node
+        #: The driver's clock in nanoseconds, as of the last call.
+        self.now = 0
+        #: Number of calls to `Engine.age`.
+        self.ages = 0
+        #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces it
+        #: with its board's counter.
+        self.interval = memoryview(bytearray(4)).cast("I")
+        #: The members of the current epoch, including this node.
+        self.nodes: tuple[int, ...] = ()
+        #: Nodes that were declared dead.
+        self.dead: set[int] = set()
+        #: Returns the node that serves a company.  The driver sets it to `Replicator.leader`.
+        self.leader: Callable[[int], int] = lambda company: company
+        #: Returns whether a company has lost all its copies.  The driver sets it to `Replicator.is_lost`.
+        self.is_lost: Callable[[int], bool] = lambda company: False
+        #: ``has_room(region, page, count, write)`` reserves memory for read-ahead, or returns False.
+        self.has_room: Callable[[int, int, int, bool], bool] = lambda region, page, count, write: True
+        #: Returns whether a region may exceed this node's memory limit.
+        self.is_limited: Callable[[int], bool] = lambda region: False
+        #: Effects that the driver must perform, oldest first.  Regions refer to the same list.
+        self.effects: list[Effect] = []
+        #: Messages from one role of this node to another.
+        self.inbox: deque[Message] = deque()
+        self.hold = HoldTimes()
+        #: Numbers of the regions that need `Engine.tick` at their `deadline`.
+        self.held_back: set[int] = set()
+        #: Regions to resume once the current step is complete.
+        self._to_resume: list[RegionBase] = []
+        #: Token of a `Lower` -> its region.
+        self._lowering: dict[int, RegionBase] = {}
+        #: Numbers of the regions whose reservations may have changed since the last hand-over to the short
+        #: path.
+        self.changed: set[int] = set()
+        self.last_token = 0
+        #: The last request number that was assigned.
+        self.last_request = 0
+        #: Pages of prefetch plans that arrived after the engine had adopted their requests.
+        self.pages_planned = 0
+
+    def next_request(self) -> int:
+        """Return a request number that is not in use."""
+        self.last_request = number = (self.last_request + 1) & 0xFFFFFFFF
+        return number
+
+    def next_token(self, region: RegionBase) -> int:
+        """Return a token for a `Lower` of `region`."""
+        self.last_token += 1
+        self._lowering[self.last_token] = region
+        return self.last_token
+
+    def resume_later(self, region: RegionBase) -> None:
+        """Call the region's `resume` after the current step, not in the middle of it."""
+        if region not in self._to_resume:
+            self._to_resume.append(region)
+
+    @abc.abstractmethod
+    def recheck_soon(self) -> None:
+        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
+
+    @abc.abstractmethod
+    def history(self, region: int, page: int) -> str:
+        """Return the state of a page and the latest messages about it, for an error report."""
+
+
+class RegionBase(abc.ABC):
+    """One region on one node, without the roles that a consistency model adds.
+
+    Parameters
+    ----------
+    engine
+        The engine that manages the region.
+    info
+        The region's description from the metadata store.
+    placement
+        Determines the directory node, or home, of each page.
+    table
+        The page table of the region that this one replaces, if any.
+    """
+
+    __slots__ = (
+        "base",
+        "bulk_pages",
+        "effects",
+        "engine",
+        "handlers",
+        "hold",
+        "inbox",
+        "invalidations",
+        "marks",
+        "node",
+        "number",
+        "page_size",
+        "pins",
+        "placement",
+        "read_ahead",
+        "table",
+    )
+
+    placement: Placement
+    #: True if even a pin for reading must request pages for writing.
+    pins_for_writing = False
+    #: True if write access takes a page away from other nodes.
+    has_one_writer = True
+
+    def __init__(
+        self, engine: EngineBase, info: RegionInfo, placement: Placement, table: PageTable | None = None
+    ) -> None:
+        self.engine = engine
+        self.effects = engine.effects
+        self.inbox = engine.inbox
+        self.hold = engine.hold
+        self.node = engine.node
+        self.number = info.region
+        self.placement = placement
+        self.table = table or self.make_table(info.pages)
+        self.table.error = self.error
+        #: Position of page 0 in the order of all pages (see `hold`).
+        self.base = key_of(info.region, 0)
+        size = self.page_size = info.options.page_size
+        self.read_ahead = ReadAhead(size, self.has_one_writer, has_replicas=bool(info.options.replicas))
+        self.read_ahead.is_limited = lambda: engine.is_limited(info.region)
+        #: First pages of read-ahead windows.  A worker's first access to such a page opens the next window.
+        self.marks: set[int] = set()
+        #: Maximum number of pages that a prefetch or pin has in flight.
+        self.bulk_pages = max(1, BULK_WINDOW_BYTES // size)
+        #: Pinned ranges as (page, end, write).
+        self.pins: list[tuple[int, int, bool]] = []
+        #: Number of pages that this node has invalidated because another node was writing to them.
+        self.invalidations = 0
+        self.handlers: Handlers = {}
+
+    @property
+    def withholds_requests(self) -> bool:
+        """True while this node requests no pages.  Afterwards, a subclass must retry all waiting calls."""
+        return False
+
+    def make_table(self, pages: int) -> PageTable:
+        """Return a new page table."""
+        return PageTable(pages)
+
+    def raise_all(self) -> None:
+        """Let workers write to every page, because this node is the region's only member."""
+        self.effects.append(Raise(self.number, 0, self.table.pages, int(Level.WRITE)))
+
+    def send(self, node: int, message: Message) -> None:
+        """Send a message to a role on another node, or on this one."""
+        if node == self.node:
+            self.inbox.append(message)
+        else:
+            self.effects.append(Send(node, message))
+
+    def take_mark(self, page: int, count: int) -> int:
+        """Remove and return a read-ahead mark in the range; return -1 if there is none."""
+        if self.marks:
+            if count == 1:
+                if page in self.marks:
+                    self.marks.remove(page)
+                    return page
+                return -1
+            for mark in self.marks:
+                if page <= mark < page + count:
+                    self.marks.remove(mark)
+                    return mark
+        return -1
+
+    def unpin(self, page: int, count: int, write: bool) -> None:
+        """Release a pin, and resume the revocations that were waiting for it."""
+        self.pins.remove((page, page + count, write or self.pins_for_writing))
+        self.resume()
+
+    @abc.abstractmethod
+    def evict(self, page: int, count: int, flush: bool, ticket: int) -> None:
+        """Drop the copies in a range that other nodes also have; see `Engine.evict`."""
+
+    @abc.abstractmethod
+    def sole_runs(self, page: int, count: int) -> list[tuple[int, int]]:
+        """Return the runs (page, count) in a range that another node could take over."""
+
+    def error(self, page: int, text: str) -> InternalError:
+        """Return the error for an impossible state of a page, with the history of the page."""
+        return InternalError(f"{text}\n{self.engine.history(self.number, page)}")
+
+    def rows(self, page: int, count: int) -> Rows:
+        """Return what this node knows about these pages, for the page table that users see.
+
+        Each consistency model adds the owner and copyset of the pages whose directory node or home is this
+        node.
+        """
+        rows = rows_of(self.table, page, count)
+        homes = rows["home"] = self.placement.directories(np.arange(page, page + count))
+        if self.engine.dead:
+            rows["owner"][np.isin(homes, list(self.engine.dead)) & (rows["level"] == 0)] = LOST_OWNER
+        return rows
+
+    @property
+    @abc.abstractmethod
+    def deadline(self) -> int | None:
+        """When to call `resume` next; None if no retry is scheduled."""
+
+    @abc.abstractmethod
+    def lowered(self, token: int) -> None:
+        """Continue after every worker has acknowledged a `Lower` of this region."""
+
+    @abc.abstractmethod
+    def resume(self) -> None:
+        """Retry the operations that were waiting for a pin, a hold time or a timeout."""
+
+    @abc.abstractmethod
+    def recheck_soon(self) -> None:
+        """Bring `deadline` forward, because a thread has just received its page."""
+
+    @abc.abstractmethod
+    def busy_ranges(self) -> set[tuple[int, int]]:
+        """Return the ranges (page, count) for which this node is serving or delaying a request."""
+
+    @abc.abstractmethod
+    def check(self, message: Message) -> str | None:
+        """Return why a message from another node is invalid; None if it is valid."""
+
+    @abc.abstractmethod
+    def blocked_by(self, page: int) -> int:
+        """Return the node whose answer `page` is waiting for; -1 if none is known."""
+
+    @abc.abstractmethod
+    def node_lost(self, node: int) -> None:
+        """Recover from the death of a node."""
+
+    @abc.abstractmethod
+    def describe(self, page: int) -> str:
+        """Describe a page in one line, for error messages and status reports."""

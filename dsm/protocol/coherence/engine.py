@@ -1,0 +1,461 @@
+"""The coherence engine of a node.  Every change of protocol state starts in one of its methods.
+
+The driver (the manager or the simulator) reports what happened: a fault, a message, an acknowledgement, or
+the passage of time.  The engine responds with effects, which the driver performs strictly in order.  The
+driver performs `Raise` only after the affected frames are complete, and `SendPages` and `Discard` only after
+the workers have acknowledged the preceding `Lower`.  The engine has no clock, socket, thread or random
+numbers.
+
+A read fault takes this path: `Engine.fault` → `requester` → (`GET` to the directory node) `Engine.message` →
+`serving` → (`DATA` to this node) `Engine.received` → `requester`.
+
+An impossible state raises `InternalError` with the history of the page.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TypeAlias
+
+from dsm.base.types import RegionInfo
+from dsm.errors import InternalError, Status, WireError
+from dsm.protocol.coherence.adaptive import AdaptiveRegion
+from dsm.protocol.coherence.base import EngineBase, RegionBase
+from dsm.protocol.coherence.bounded import BoundedRegion
+from dsm.protocol.coherence.messages import (
+    TURN_KINDS,
+    DiffPart,
+    Effect,
+    HomeReport,
+    Kind,
+    Message,
+    Runs,
+    StepDone,
+    SwitchStep,
+)
+from dsm.protocol.coherence.page_table.rows import Rows
+from dsm.protocol.coherence.release.fence import Fence
+from dsm.protocol.coherence.release.flushes import Overlap
+from dsm.protocol.coherence.release.region import ReleaseRegion
+from dsm.protocol.coherence.release.runs import Pages
+from dsm.protocol.coherence.sequential.region import SequentialRegion
+from dsm.protocol.coherence.sequential.turns import Turns
+from dsm.protocol.coherence.switch import RegionSwitch
+
+#: Number of messages to keep for the history of a page.  A longer history would not fit in the CPU cache.
+_HISTORY_LENGTH = 64
+_EXCHANGE = int(Kind.EXCHANGE)
+
+#: A region of any consistency model; `BoundedRegion` and `AdaptiveRegion` are `SequentialRegion`s.
+AnyRegion: TypeAlias = SequentialRegion | ReleaseRegion
+
+
+class Engine(EngineBase):
+    """Keeps the pages of all regions on one node coherent.
+
+    Parameters
+    ----------
+    node
+        This node's number, below `MAX_NODES`.
+    patience
+        Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
+    """
+
+    def __init__(self, node: int, patience: int = 0) -> None:
+        super().__init__(node)
+        self.patience = patience
+        self.regions: dict[int, AnyRegion] = {}
+        #: Orders the releases and acquires of all `release` regions together.
+        self.fence = Fence(self)
+        self.turns = Turns(self, self.regions)
+        #: The unfinished switches from the single-writer protocol, by region.
+        self.switches: dict[int, RegionSwitch] = {}
+        #: Set by `SavepointService`: creates a `sequential` or `bounded` region that has replicas.
+        self.make_savepointed: Callable[[RegionInfo], SequentialRegion]
+        #: Called with the number of each destroyed region.
+        self.on_dropped: Callable[[int], None] = lambda number: None
+        self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
+
+    # -- regions -----------------------------------------------------------------------------------------
+
+    def add_region(self, info: RegionInfo) -> None:
+        """Start managing the pages of a region."""
+        number = info.region
+        if info.options.starts_single:
+            self.regions[number] = AdaptiveRegion(self, info)
+        elif info.options.consistency == "release":
+            self.regions[number] = self.fence.add_region(info)
+        elif info.options.replicas:
+            self.regions[number] = self.make_savepointed(info)
+        elif info.options.consistency == "bounded":
+            self.regions[number] = BoundedRegion(self, info)
+        else:
+            self.regions[number] = SequentialRegion(self, info)
+
+    def drop_region(self, number: int) -> None:
+        """Forget a destroyed region.  Waits end with `CLOSED`, and late messages are ignored."""
+        region = self.regions.pop(number, None)
+        self.held_back.discard(number)
+        self.changed.discard(number)
+        self.fence.drop_region(number)
+        if (switch := self.switches.pop(number, None)) and switch.finished < switch.step:
+            self.effects.append(StepDone(number, switch.step))
+        if region is not None:
+            region.requester.end_all(Status.CLOSED)
+            self.on_dropped(number)
+            self._drain()
+            self.fence.advance()
+
+    def node_lost(self, node: int, now: int) -> None:
+        """Recover from the death of a node.  The cluster has declared it dead, so it sends no more messages.
+
+        Pages that are present on this node stay usable.  A wait ends with `PAGE_LOST` if the page's directory
+        node died, or if its only copy was lost.
+        """
+        if node in self.dead:
+            return
+        self.now = now
+        self.dead.add(node)
+        self.changed.update(self.regions)
+        for number in list(self.regions):
+            self.regions[number].node_lost(node)
+            self._drain()
+        self.turns.node_lost(node)
+        self._drain()
+        self.fence.advance()
+
+    def age(self, now: int) -> None:
+        """End waits with `PAGE_TIMEOUT` once they have lasted for `patience` calls to this method.
+
+        The driver calls it at fixed intervals.  Because the engine counts calls, not seconds, the timeout
+        does not run while this node itself is stopped.
+        """
+        self.now = now
+        self.ages += 1
+        if self.patience:
+            self.turns.age()
+            for region in self.regions.values():
+                region.requester.expire_waits(self.ages - self.patience)
+            self._drain()
+
+    def switch(self, number: int, step: SwitchStep, now: int) -> bool:
+        """Take a step towards the multiple-writer protocol, and any earlier ones.  Ends with `StepDone`.
+
+        Returns False if there is nothing to do, because the region was destroyed.
+        """
+        self.now = now
+        if isinstance(region := self.regions.get(number), AdaptiveRegion) and not region.is_frozen:
+            self.switches[number] = RegionSwitch(region, self.fence, self._replace)
+        if (switch := self.switches.get(number)) is None:
+            return False
+        switch.step = step
+        switch.advance()
+        self._drain()
+        if step is SwitchStep.RESUME:
+            del self.switches[number]
+        return True
+
+    def _replace(self, region: ReleaseRegion) -> None:
+        self.regions[region.number] = region
+
+    def homes_reported(self, sender: int, report: HomeReport, now: int) -> None:
+        """Handle the report of a `SendHomeReport`; raise `WireError` if it is invalid."""
+        self.now = now
+        if report.region in self.switches:
+            self.switches[report.region].receive(sender, report)
+        elif report.region in self.regions:
+            raise WireError(f"node {sender} reported homes of region {report.region}, which is not switching")
+
+    # -- this node's workers -----------------------------------------------------------------------------
+
+    def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int, now: int) -> None:
+        """Fetch a page or make it writable for a faulting thread.  Ends with `Wake`."""
+        self.now = now
+        self.changed.add(region)
+        found, turns = self.regions[region], self.turns
+        turns.before_fault(region)
+        last_request = self.last_request
+        found.requester.fault(page, write, waiter, worker, ip)
+        if self.last_request != last_request:  # the fault has requested its page
+            turns.observe(found, page, write, worker, now)
+        if self.inbox or self._to_resume:
+            self._drain()
+
+    def prefetch(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
+        """Fetch pages.  Ends with `Wake` once each has arrived, even if some have since been revoked."""
+        self.now = now
+        self.changed.add(region)
+        self.regions[region].requester.bulks.begin(page, count, write, waiter, False)
+        self._drain()
+
+    def pin(self, region: int, page: int, count: int, write: bool, waiter: int, now: int) -> None:
+        """Fetch pages and hold them until `unpin`.  `Wake` follows once all are present."""
+        self.now = now
+        self.changed.add(region)
+        self.regions[region].requester.bulks.begin(page, count, write, waiter, True)
+        self._drain()
+
+    def unpin(self, region: int, page: int, count: int, write: bool, now: int) -> None:
+        """End the pin that was made with the same arguments."""
+        self.now = now
+        self.changed.add(region)
+        self.regions[region].unpin(page, count, write)
+        self._drain()
+
+    def rehome(self, region: int, page: int, count: int, waiter: int, now: int, write: bool = True) -> bool:
+        """Move the homes of pages to this node and, with `write`, make the pages writable.
+
+        Ends with `Wake`.  Returns False if the region has no homes.  With `write`, a `release` region that
+        still uses the single-writer protocol switches first.
+        """
+        self.now = now
+        found = self.regions[region]
+        if isinstance(found, ReleaseRegion):
+            found.requester.rehomings.begin(page, count, waiter, write)
+        elif isinstance(found, AdaptiveRegion) and (write or found.is_frozen):
+            found.requester.bulks.rehome(page, count, waiter, write)
+        else:
+            return False
+        self.changed.add(region)
+        self._drain()
+        return True
+
+    def cancel(self, waiter: int, now: int) -> bool:
+        """End a wait with `CANCELLED`; return False if `waiter` is not waiting."""
+        self.now = now
+        found = any(region.requester.cancel(waiter) for region in self.regions.values())
+        self._drain()
+        return found
+
+    def worker_gone(self, owns: Callable[[int], bool], worker: int, now: int) -> None:
+        """Forget a worker that died or left.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
+        self.now = now
+        self.hold.forget(owns, now)
+        for region in self.regions.values():
+            region.requester.worker_left(owns, worker)
+            region.resume()
+        self._drain()
+
+    def touched(self, region: int, page: int, worker: int, now: int) -> None:
+        """Read further ahead, because a worker has used a marked page for the first time."""
+        self.now = now
+        if region in self.regions:
+            self.regions[region].requester.touched(page, worker)
+            self._drain()
+
+    @property
+    def unapplied(self) -> dict[int, int]:
+        """Woken waiters that are not known to have mapped their page yet."""
+        return self.hold.unapplied
+
+    def applied(self, waiter: int, now: int) -> None:
+        """Start the hold time of a page, because the woken thread has mapped it."""
+        self.hold.applied(waiter, now)
+
+    # -- eviction ----------------------------------------------------------------------------------------
+
+    def evict(self, region: int, page: int, count: int, flush: bool, ticket: int, now: int) -> None:
+        """Drop the copies in a range that other nodes also have, except pinned, held and in-flight ones.
+
+        With `flush`, dirty `release` pages go to their homes first.  Ends with `Evicted`, unless the region
+        is destroyed in the meantime.
+        """
+        self.now = now
+        self.changed.add(region)
+        self.regions[region].evict(page, count, flush, ticket)
+        self._drain()
+
+    def sole_runs(self, region: int, page: int, count: int, now: int) -> list[tuple[int, int]]:
+        """Return the idle runs (page, count) that another node must `take_over` if `evict` has left them."""
+        self.now = now
+        return self.regions[region].sole_runs(page, count)
+
+    def take_over(self, region: int, page: int, count: int, waiter: int, now: int) -> None:
+        """Become the owner or home of pages for which another node has no room.  Ends with `Wake`."""
+        if not self.rehome(region, page, count, waiter, now, write=False):
+            self.prefetch(region, page, count, True, waiter, now)
+
+    # -- other nodes -------------------------------------------------------------------------------------
+
+    def message(self, message: Message, now: int) -> None:
+        """Handle a message of any kind that has no payload."""
+        self.now = now
+        self.inbox.append(message)
+        self._drain()
+
+    def accepts(self, message: Message) -> bool:
+        """Return whether all pages of a DATA message are wanted and may be written to their frames."""
+        region = self.regions.get(message.region)
+        if region is None:
+            return False
+        request = region.requester.requests.get(message.request)
+        if request is None:
+            return False
+        left = request.open
+        return left is None or left.issuperset(range(message.page, message.page + message.count))
+
+    def wanted_runs(self, message: Message) -> list[tuple[int, int]]:
+        """Return the runs (page, count) of a DATA message that are still wanted."""
+        region = self.regions.get(message.region)
+        return [] if region is None else region.requester.live_runs(message)
+
+    def received(self, message: Message, now: int) -> None:
+        """Install the `wanted_runs` of a DATA message.  Their frames must already contain the payload."""
+        self.now = now
+        region = self.regions.get(message.region)
+        if region is not None:
+            self.changed.add(region.number)
+            region.requester.install(message)
+            if self.inbox or self._to_resume:
+                self._drain()
+
+    def diff_arrived(self, message: Message, runs: Runs, payload: object, now: int) -> None:
+        """Store a DIFF that has arrived completely.  `runs` lists the pages that it changes."""
+        self.now = now
+        region = self.regions.get(message.region)
+        if isinstance(region, ReleaseRegion):
+            self._recent.append(message)
+            region.home.patch(message, runs, payload)
+            self._drain()
+
+    def update_arrived(self, sender: int, message: Message, part: DiffPart, overlap: Overlap) -> None:
+        """Apply an UPDATE or EXCHANGE that has arrived completely."""
+        region = self.regions.get(message.region)
+        if isinstance(region, ReleaseRegion):
+            self._recent.append(message)
+            if message.kind == _EXCHANGE:
+                region.exchanges.receive(message, *part, overlap)
+            else:
+                region.writer.updates.receive(sender, message, *part, overlap)
+
+    def twins_arrived(self, message: Message, pages: Pages, is_equal: Callable[[int], bool]) -> None:
+        """Handle a PRIVATIZE.  `is_equal` compares a page in it with this node's twin, or else its frame."""
+        region = self.regions.get(message.region)
+        if isinstance(region, ReleaseRegion):
+            self._recent.append(message)
+            region.privatizer.receive(message, pages, is_equal)
+
+    # -- the driver --------------------------------------------------------------------------------------
+
+    def lowered(self, token: int, now: int) -> None:
+        """Continue after every worker has acknowledged a `Lower` or `LowerRuns`."""
+        self.now = now
+        region = self._lowering.pop(token, None)
+        if region is not None and region.number in self.regions:
+            self.changed.add(region.number)
+            region.lowered(token)
+            if self.inbox or self._to_resume:
+                self._drain()
+
+    def diffed(self, region: int, request: int, changed: Runs, parts: list[DiffPart], now: int) -> None:
+        """Continue after a `SendDiff`.  `changed` lists the pages that differed from their twins.
+
+        `parts` are its payloads, which the engine keeps until they are stored.
+        """
+        self.now = now
+        found = self.regions.get(region)
+        if isinstance(found, ReleaseRegion):
+            found.writer.diffed(request, changed, parts)
+            self._drain()
+
+    def run(self, step: Callable[[], None], now: int) -> None:
+        """Run a step of replication, such as the callback of a `WhenSafe`."""
+        self.now = now
+        step()
+        self._drain()
+
+    def recheck_soon(self) -> None:
+        """Schedule an early retry of delayed revocations, because a thread has just received its page."""
+        for number in self.held_back:
+            self.regions[number].recheck_soon()
+
+    def tick(self, now: int) -> None:
+        """Retry the revocations whose delay has passed, and check this node's turn."""
+        self.now = now
+        self.turns.tick()
+        for number in list(self.held_back):
+            self.regions[number].resume()
+        self._drain()
+
+    @property
+    def deadline(self) -> int | None:
+        """When to call `tick` next, by the driver's clock; None if no retry is scheduled."""
+        if not self.held_back:
+            return self.turns.deadline
+        deadlines = [self.turns.deadline, *(self.regions[number].deadline for number in self.held_back)]
+        return min((deadline for deadline in deadlines if deadline is not None), default=None)
+
+    def take(self) -> list[Effect]:
+        """Remove and return the pending effects."""
+        effects = self.effects.copy()
+        self.effects.clear()
+        return effects
+
+    # -- reports -----------------------------------------------------------------------------------------
+
+    @property
+    def sequential(self) -> dict[int, SequentialRegion]:
+        """The regions that have a directory and holders."""
+        return {number: r for number, r in self.regions.items() if isinstance(r, SequentialRegion)}
+
+    def state(self, region: int, page: int) -> int:
+        """Return the `State` of a page on this node."""
+        return self.regions[region].table.state[page]
+
+    def rows(self, region: int, page: int, count: int, now: int) -> Rows:
+        """Return what this node knows about these pages, for the page table that users see."""
+        self.now = now
+        return self.regions[region].rows(page, count)
+
+    def history(self, region: int, page: int) -> str:
+        """Return the state of a page and the latest messages about it, for an error report."""
+        lines = []
+        if region in self.regions:
+            lines.append(f"node {self.node}, region {region}: {self.regions[region].describe(page)}")
+        lines += [_shown(m) for m in self._recent if m.region == region and m.page <= page < m.page + m.count]
+        return "\n".join(lines)
+
+    def recent(self) -> list[str]:
+        """Return the latest messages to this node, oldest first, for an error report."""
+        return [f"region {m.region}{_shown(m)}" for m in self._recent]
+
+    # -- dispatch ----------------------------------------------------------------------------------------
+
+    def _drain(self) -> None:
+        """Handle messages between roles of this node, and resume regions, until nothing is left to do."""
+        inbox = self.inbox
+        regions = self.regions
+        recent = self._recent.append
+        while inbox or self._to_resume:
+            if not inbox:
+                resumed: RegionBase = self._to_resume.pop(0)
+                if resumed.number in regions:
+                    resumed.resume()
+                continue
+            message = inbox.popleft()
+            region = regions.get(message.region)
+            if region is None:
+                if message.kind in TURN_KINDS:
+                    self.turns.receive(message)
+                continue
+            self.changed.add(region.number)
+            recent(message)
+            handler = region.handlers.get(message.kind)
+            try:
+                if handler is None:
+                    text = f"cannot handle a message of kind {message.kind} without its payload"
+                    raise region.error(message.page, text)
+                handler(message)
+            except InternalError:
+                inbox.clear()
+                self._to_resume.clear()
+                raise
+
+
+def _shown(m: Message) -> str:
+    name = Kind(m.kind).name if m.kind in set(Kind) else f"kind {m.kind}"
+    return f"  {name} {m.page}+{m.count} request {m.request} of node {m.node} {m.flags:#x}"

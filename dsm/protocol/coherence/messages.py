@@ -1,0 +1,494 @@
+"""Messages between coherence engines, and the effects that an engine passes to its driver.
+
+Messages go to a role on another node or on this one.  Effects go to the driver, which is either the manager,
+with real sockets and workers, or the simulator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum, IntFlag
+from typing import Annotated, Any, TypeAlias
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from dsm.base.limits import MAX_NODES
+from dsm.protocol.vector_time import Time
+
+#: Runs of pages as an array of shape (n, 2).  Each row is (page, count).  The rows are in ascending order,
+#: with gaps between the runs.
+Runs: TypeAlias = npt.NDArray[np.int64]
+#: The pages that one payload of a diff changes, and that payload.
+DiffPart: TypeAlias = tuple[Runs, object]
+
+
+class Kind(IntEnum):
+    """Kinds of messages, with sender and receiver.
+
+    R is the requester, D the directory node, O the owner, C another node with a copy, H the home, W a writer.
+    """
+
+    #: R to D: send me these pages.  Each page is answered by `DATA` or `GRANT`.
+    GET = 1
+    #: R to D: read-ahead; send me whichever of these pages are idle.  R does not confirm their arrival.
+    AHEAD = 2
+    #: D to O: send these pages to `node`.
+    FETCH = 3
+    #: D to C: drop your copies.
+    INVALIDATE = 4
+    #: C to D: my workers can no longer access these pages.
+    INVALIDATED = 5
+    #: O to R: the pages, as payload.  A single page of up to 16 KiB may omit its trailing zeros.
+    DATA = 6
+    #: D to R: you may use these pages.  There is no payload, because you have a copy or (`FRESH`) the pages
+    #: are untouched.
+    GRANT = 7
+    #: R to D: I have installed the pages (answers `DATA` with the flag `CONFIRM`).
+    CONFIRM = 8
+    #: D to R: these pages are busy, or have an owner although the request had `FRESH` (answers `AHEAD`).
+    DECLINE = 9
+    #: D to R: O died before you confirmed.  Abandon this request unless you have installed its pages.
+    #: Answered by `ABSENT`, or by the `CONFIRM` that is already in flight.
+    VOID = 10
+    #: D to C: the owner of these pages died; which of them do you have?
+    LOCATE = 11
+    #: C to D: I have these pages (answers `LOCATE`).
+    PRESENT = 12
+    #: C or R to D: I do not have these pages (answers `LOCATE` and `VOID`).
+    ABSENT = 13
+    #: D to R: these pages were lost with `node`.
+    LOST = 14
+    #: W to H: the bytes of these pages that W has changed, as payload (`release`).  Answered by `DIFFED`.
+    DIFF = 15
+    #: H or a partner to W: the bytes are stored.
+    DIFFED = 16
+    #: R to H: I no longer have a copy of these pages.
+    DROP = 17
+    #: Old H or arbiter to a requester: the home of these pages is node `value`.
+    MOVED = 18
+    #: Old H to W: I have not stored the changes to these pages; try node `value`.  With `HOME`: I have
+    #: requested their home.
+    REFUSED = 19
+    #: New H to other nodes, without replicas: I am the home of these pages.
+    REHOMED = 20
+    #: Old H to R, with replicas: the next answer gives you the title `value` to these pages.
+    TITLE = 21
+    #: New H to old H: my backups have these pages under the title `value`.
+    TAKEN = 22
+    #: C or O to D: I want to drop my copies of these pages.  Each page is answered by `KEEPER`.
+    EVICT = 23
+    #: D to C or O: do you have all of these pages?  Answered by `PRESENT` or `ABSENT`.
+    PROBE = 24
+    #: D to the sender of an `EVICT`: `node` keeps these pages.  If that is another node, drop your copies
+    #: (`ABSENT`) or refuse (`PRESENT`).
+    KEEPER = 25
+    #: Old H to R, before an answer with `HOME`: for each bit n of `value`, node `node` + n is in the copyset.
+    HOLDERS = 26
+    #: Thrashing node to the arbiter of turns: I want the turn.  Answered by `TURN`.
+    WANT_TURN = 27
+    #: Arbiter to that node: you have the turn.
+    TURN = 28
+    #: That node to the arbiter: I have ended my turn, or no longer want it.
+    END_TURN = 29
+    #: H to C: the payload of a carried `DIFF` from `node`, which may be H itself.  It has no answer.
+    UPDATE = 30
+    #: W to the only other holder of these pages, which is H or C: a carried diff.  Each page is answered by
+    #: `DIFFED`, and then needs no write notice, or by `REJECTED`.
+    EXCHANGE = 31
+    #: W to the same node: only I keep changing these pages, so give me their homes and drop your copies.  The
+    #: payload has W's twins.  Answered like `EXCHANGE`.
+    PRIVATIZE = 32
+    #: Partner to W: I refuse these pages of your `EXCHANGE` or `PRIVATIZE`.
+    REJECTED = 33
+
+
+#: The kinds of messages about turns.  They name their sender as `node`, and `NO_REGION` as their region.
+TURN_KINDS = frozenset(map(int, (Kind.WANT_TURN, Kind.TURN, Kind.END_TURN)))
+NO_REGION = 0
+#: The kinds of messages whose payload is a diff or twins, and never goes straight into frames.
+DIFF_KINDS = frozenset(map(int, (Kind.DIFF, Kind.UPDATE, Kind.EXCHANGE, Kind.PRIVATIZE)))
+
+
+class Flag(IntFlag):
+    """Flags that modify the meaning of a message."""
+
+    #: For writing.  The node that gets the pages becomes their only holder.
+    WRITE = 1
+    #: The requester has a copy of these pages.
+    HAVE = 2
+    #: The pages are untouched, so the receiver fills its frames itself.  In a `FETCH`: send the pages from
+    #: an archive.  In an `AHEAD`: a hint to decline all but untouched pages.
+    FRESH = 4
+    #: Belongs to an `AHEAD`.  The data is not confirmed, and is void if an invalidation overtakes it.
+    SPECULATIVE = 8
+    #: The pages come from a node other than the directory node, so the requester must confirm their arrival
+    #: to the directory node.
+    CONFIRM = 16
+    #: In a request, asks for the home of the pages as well.  In an answer, hands the home over.
+    HOME = 32
+    #: Belongs to a prefetch plan.  It is only a hint to send the pages without a loan; any node may drop it.
+    PLANNED = 64
+    #: In the answer to a carried `DIFF`: a hint that only the writer has copies of these pages.
+    SOLE = 128
+
+
+#: The `value` of a request for a short run that read-ahead takes for writing.  It is no write conflict.
+GUESSED = 2
+
+
+class Message(msgspec.Struct, frozen=True, gc=False):
+    """One coherence message.  `request` and `node` identify the request throughout a transaction."""
+
+    kind: int
+    region: int
+    page: int
+    count: int
+    request: int
+    #: The requester.  In an answer to a directory node, the node that answers; in `LOST`, the node that died.
+    node: int
+    flags: int = 0
+    #: Depends on the kind.  `DATA` and `GRANT` under `release`: 1 + the home, or with `HOME` the copyset.
+    #: `GET`, `AHEAD`, `FETCH` and `DATA` under `bounded`: when the requester sent the request, by its own
+    #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
+    #: `DIFF` and `UPDATE`: the writer's interval if this is a carried diff, or else 0.
+    #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
+    #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
+    #: `EVICT`, `PROBE`, `KEEPER`, `DROP` and `REJECTED`: a bit mask of pages in the range, or 0 for all.
+    value: int = 0
+
+
+class TitleReport(msgspec.Struct, frozen=True):
+    """A message of a census.  A node's first one without rows ends its report; the second means "ready"."""
+
+    census: int
+    region: int = 0
+    #: Title, company, page, count.
+    rows: list[tuple[int, int, int, int]] = []
+
+
+class SwitchStep(IntEnum):
+    """The steps of a switch from the single-writer to the multiple-writer protocol; see `switch`."""
+
+    FREEZE = 1
+    HAND_OVER = 2
+    CONVERT = 3
+    RESUME = 4
+
+
+_Node = Annotated[int, msgspec.Meta(ge=0, lt=MAX_NODES)]
+
+
+class HomeGroup(msgspec.Struct, frozen=True, array_like=True):
+    """Pages with the same future home and the same copyset."""
+
+    home: _Node
+    #: The nodes that have a copy, including the home.  Empty if the pages were lost with the home.
+    holders: list[_Node]
+    #: Page, count.
+    runs: list[tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=1)]]]
+    #: True if this is only advice: after the switch, `home` should request the homes of these pages.
+    is_advice: bool = False
+
+
+class HomeReport(msgspec.Struct, frozen=True):
+    """A directory node's message to a holder during a switch.  Without groups, it is the acknowledgement."""
+
+    region: int
+    groups: list[HomeGroup]
+
+
+class RemoteRequest(msgspec.Struct, array_like=True):
+    """Asks a node to load or store rows of `size` bytes in the pages that it owns."""
+
+    number: int
+    region: int
+    size: int
+    #: An int64 for each row.
+    offsets: memoryview
+    #: The rows to store, or None for a load.
+    rows: memoryview | None = None
+    #: From this time on, by the receiver's clock, it must not store them.
+    deadline: int = 0
+
+
+class RemoteAnswer(msgspec.Struct, array_like=True):
+    """Answers the `RemoteRequest` with the same number."""
+
+    number: int
+    clock: Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+    #: An int16 for each row: `SERVED`, `NOWHERE`, or the node to ask next.
+    nodes: memoryview
+    #: The served rows of a load.
+    rows: memoryview
+
+
+class Level(IntEnum):
+    """Access that a worker may have to a page, as encoded in the wanted and applied tables."""
+
+    NONE = 0
+    READ = 1
+    WRITE = 3
+
+
+class Send(msgspec.Struct, frozen=True, gc=False):
+    """Send `message` to `node` (never this one).  Messages to one node arrive in order."""
+
+    node: int
+    message: Message
+
+
+class SendPages(msgspec.Struct, frozen=True, gc=False):
+    """Send `message` with the frames of its pages as payload, in order with `Send`.
+
+    The frames must not be written or discarded until the kernel has accepted their last byte (ordering rule
+    11).
+    """
+
+    node: int
+    message: Message
+    #: True if workers keep writing to the frames.  The driver then sends a copy, taken immediately, in which
+    #: no aligned 8-byte word is torn.
+    live: bool = False
+
+
+class Lower(msgspec.Struct, frozen=True, gc=False):
+    """Lower the wanted level of these pages; call `Engine.lowered(token)` once no worker has more access."""
+
+    region: int
+    page: int
+    count: int
+    level: int
+    token: int
+
+
+class Fill(msgspec.Struct, frozen=True, gc=False):
+    """Write the region's fill pattern into these untouched frames."""
+
+    region: int
+    page: int
+    count: int
+
+
+class Raise(msgspec.Struct, frozen=True, gc=False):
+    """Raise the wanted level of these pages to `level`, because their frames are complete.
+
+    `mark` is a page whose first use by a worker must be reported to `Engine.touched`; -1 for none.
+    """
+
+    region: int
+    page: int
+    count: int
+    level: int
+    mark: int = -1
+
+
+class SetExpiry(msgspec.Struct, frozen=True, gc=False):
+    """Let workers read these pages until `expiry`, by the driver's clock.  A `Raise` follows."""
+
+    region: int
+    page: int
+    count: int
+    expiry: int
+
+
+class Wake(msgspec.Struct, frozen=True, gc=False):
+    """End a fault or call with a `dsm.errors.Status`."""
+
+    waiter: int
+    status: int
+    #: The node that caused an error, or -1 if there is none or it is unknown.  For a successful call, the
+    #: result minus 1.
+    peer: int = -1
+
+
+class Discard(msgspec.Struct, frozen=True, gc=False):
+    """Free the memory of these obsolete frames when convenient."""
+
+    region: int
+    page: int
+    count: int
+
+
+class Evicted(msgspec.Struct, frozen=True, gc=False):
+    """The eviction `ticket` is complete.  The page table shows which frames can be freed."""
+
+    ticket: int
+
+
+class LowerRuns(msgspec.Struct, frozen=True, gc=False):
+    """Perform a `Lower` for several runs of pages, followed by a single `Engine.lowered(token)`."""
+
+    region: int
+    runs: Runs
+    level: int
+    token: int
+
+
+class Twin(msgspec.Struct, frozen=True, gc=False):
+    """Copy these frames to their twins.  No worker has write access yet; a `Raise` to WRITE follows."""
+
+    region: int
+    page: int
+    count: int
+
+
+class DropTwins(msgspec.Struct, frozen=True, gc=False):
+    """Drop the twins of pages that have become private.  Workers may be writing to the frames."""
+
+    region: int
+    runs: Runs
+
+
+class SendDiff(msgspec.Struct, frozen=True, gc=False):
+    """Compare these frames with their twins, and send the changed bytes to `node` in `DIFF` messages.
+
+    If `node` is this node, nothing is sent, and payloads are made only for replicas or with `is_carried`.
+
+    The driver takes one snapshot of each frame, compares it, and sends the differences (ordering rule 1).
+    With `keep`, the snapshot becomes the new twin.  Without `keep`, no worker has write access, and the twin
+    is dropped.  The driver calls `Engine.diffed(region, request, changed, parts)` before the next effect.
+    """
+
+    node: int
+    region: int
+    runs: Runs
+    request: int
+    keep: bool = False
+    is_carried: bool = False
+
+
+class SendTwins(msgspec.Struct, frozen=True, gc=False):
+    """Send a `PRIVATIZE` to `node`, with the twins of these pages."""
+
+    node: int
+    message: Message
+    runs: Runs
+
+
+class Apply(msgspec.Struct, frozen=True, gc=False):
+    """Apply the payload of a `DIFF` to these pages and their twins, writing only the bytes that changed."""
+
+    region: int
+    runs: Runs
+    payload: object
+
+
+class SendPayload(msgspec.Struct, frozen=True, gc=False):
+    """Send the part of a `DIFF` payload that covers `runs` to `node`, with `message` as the header."""
+
+    node: int
+    message: Message
+    #: None for all of a payload that this node has made, which then needs no copy.
+    runs: Runs | None
+    payload: object
+
+
+class Released(msgspec.Struct, frozen=True, gc=False):
+    """The release `ticket` is complete: the writes up to `time` are in the log and at their homes."""
+
+    ticket: int
+    time: Time
+
+
+class Acquired(msgspec.Struct, frozen=True, gc=False):
+    """The acquire `ticket` is complete: this node's workers can no longer read stale values."""
+
+    ticket: int
+
+
+class Replicate(msgspec.Struct, frozen=True):
+    """Call `action` with the `PageMemory` of a replicated `release` region."""
+
+    region: int
+    action: Callable[[Any], None]
+
+
+class WhenSafe(msgspec.Struct, frozen=True):
+    """Call `Engine.run(then)` once the company's backups have all changes that earlier effects recorded."""
+
+    company: int
+    then: Callable[[], None]
+
+
+class ReadFrames(msgspec.Struct, frozen=True):
+    """Copy these frames without tearing a word, and pass one copy for each page to `then` in `Engine.run`."""
+
+    region: int
+    runs: Runs
+    then: Callable[[list[bytes]], None]
+
+
+class WriteFrames(msgspec.Struct, frozen=True, gc=False):
+    """Write restored contents into the frames from `page` on.  A `Raise` follows."""
+
+    region: int
+    page: int
+    contents: bytes
+
+
+class SendContents(msgspec.Struct, frozen=True, gc=False):
+    """Send a `DATA` message whose payload does not come from the frames, in order with `Send`."""
+
+    node: int
+    message: Message
+    contents: bytes
+
+
+class SendPageReport(msgspec.Struct, frozen=True, gc=False):
+    """Send an encoded `dsm.protocol.wire.page_backups.PageReport`, in order with `Send`."""
+
+    node: int
+    payload: bytes
+
+
+class SwitchWanted(msgspec.Struct, frozen=True, gc=False):
+    """Ask the coordinator to switch a region to the multiple-writer protocol."""
+
+    region: int
+
+
+class SendHomeReport(msgspec.Struct, frozen=True):
+    """Pass `report` to `Engine.homes_reported` on `node`, in order with `Send`."""
+
+    node: int
+    report: HomeReport
+
+
+class StepDone(msgspec.Struct, frozen=True, gc=False):
+    """This node has finished a step of a switch, or the region was destroyed during that step."""
+
+    region: int
+    step: SwitchStep
+
+
+Effect = (
+    Send
+    | SendPages
+    | Lower
+    | LowerRuns
+    | Fill
+    | Raise
+    | SetExpiry
+    | Wake
+    | Discard
+    | Evicted
+    | ReadFrames
+    | WriteFrames
+    | SendContents
+    | SendPageReport
+    | Twin
+    | DropTwins
+    | SendDiff
+    | SendTwins
+    | Apply
+    | SendPayload
+    | Replicate
+    | Released
+    | Acquired
+    | WhenSafe
+    | SwitchWanted
+    | SendHomeReport
+    | StepDone
+)

@@ -1,0 +1,1 @@
+"""A node's record of each page: its state, directory node, copyset and counters."""

@@ -1,0 +1,1 @@
+"""Predicts which pages a node will need.  A wrong guess costs time, but cannot change a result."""

@@ -1,0 +1,370 @@
+"""The home: keeps the master copies of pages, tracks which nodes have copies, and applies diffs.
+
+The home's own bit is never set in a copyset.  At the home of a page, INVALID means that the page is *fresh*:
+no node has touched it, so there is nothing to send.  EXCLUSIVE with an empty copyset means that it is
+*private*: this node's workers write to it without being tracked.  The first request from another node
+therefore waits until all workers have lost write access (ordering rule 8).  After that, the first write in
+each interval faults, so the home notices the write without a twin.
+
+Tracked pages are sent even while this node's workers are writing to them.  This is safe because a thread may
+read the written bytes only after it has synchronized with the writer.  For the same reason, diffs are stored
+while workers are writing to other bytes (ordering rule 9).  If a page has a twin, the driver sends the twin
+instead, because a write that is undone before the release causes no notice (ordering rule 8).
+
+A replicated region has no private pages, so nothing depends on its copysets (see `replica`).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.protocol.coherence.base import Handlers
+from dsm.protocol.coherence.messages import (
+    Apply,
+    Fill,
+    Flag,
+    Kind,
+    Level,
+    Lower,
+    Message,
+    Raise,
+    Runs,
+    SendPages,
+)
+from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK, NODES_PER_MESSAGE
+from dsm.protocol.coherence.page_table.states import PENDING, State
+from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.patterns import AccessPatterns
+from dsm.protocol.coherence.release.requester import ReleaseRequester
+from dsm.protocol.coherence.release.runs import NONE, Pages, count_of, masked_pages, pages_of, runs_of
+from dsm.protocol.coherence.release.writer import Writer
+
+_INVALID, _EXCLUSIVE, _DOWNGRADING = int(State.INVALID), int(State.EXCLUSIVE), int(State.DOWNGRADING)
+_INVALIDATING = int(State.INVALIDATING)
+_PENDING = frozenset(int(state) for state in PENDING)
+_IS_PENDING = np.array([state in PENDING for state in State])
+_HOME, _FRESH, _WRITE = int(Flag.HOME), int(Flag.FRESH), int(Flag.WRITE)
+_GRANT, _DATA, _LOST, _MOVED, _REFUSED, _DIFFED = (
+    int(k) for k in (Kind.GRANT, Kind.DATA, Kind.LOST, Kind.MOVED, Kind.REFUSED, Kind.DIFFED)
+)
+_HOLDERS, _SOLE = int(Kind.HOLDERS), int(Flag.SOLE)
+_READ_LEVEL = int(Level.READ)
+
+
+def _part_of(message: Message, page: int, count: int) -> Message:
+    """Return a copy of a request that covers only the given pages."""
+    return Message(
+        message.kind, message.region, page, count, message.request, message.node, message.flags, message.value
+    )
+
+
+class Home:
+    """This node in its role as the home of pages in one region."""
+
+    __slots__ = ("_patterns", "lowering", "queue", "region", "requester", "writer")
+
+    def __init__(
+        self, region: ReleaseBase, requester: ReleaseRequester, writer: Writer, patterns: AccessPatterns
+    ) -> None:
+        self._patterns = patterns
+        self.region = region
+        self.requester = requester
+        self.writer = writer
+        #: Page -> requests, or parts of them, that are waiting for it, in order of arrival.
+        self.queue: dict[int, list[Message]] = {}
+        #: Token of a `Lower` -> pages (first, count) to which workers are losing write access.
+        self.lowering: dict[int, tuple[int, int]] = {}
+
+    @property
+    def has_queued_moves(self) -> bool:
+        """True while a request for homes is waiting."""
+        return any(message.flags & _HOME for parts in self.queue.values() for message in parts)
+
+    def handlers(self) -> Handlers:
+        """Return the handlers of the messages to a home; `DIFF` comes through `Engine.diff_arrived`."""
+        return {
+            Kind.GET: self.request,
+            Kind.AHEAD: self.request,
+            Kind.DROP: self.drop,
+            Kind.HOLDERS: self.add_holders,
+        }
+
+    # -- requests ------------------------------------------------------------------------------------------
+
+    def request(self, message: Message) -> None:
+        """Serve a GET or AHEAD.  For pages that cannot be served now, queue or forward the request."""
+        if message.node != self.region.node:
+            self._request(message)
+            return
+        # This node sent the request to itself, or it sent the request twice and the first answer made it the
+        # home.
+        for page, count in self.requester.live_runs(message):
+            self._request(_part_of(message, page, count))
+
+    def _request(self, message: Message) -> None:
+        placement = self.region.placement
+        for page, count in placement.requests(message.page, message.count):
+            if placement.is_unclaimed(page):
+                self._assign_blocks(message, page, count)
+            elif placement.is_mine(page):
+                self._serve(message, page, count)
+            else:
+                self._pass_on(message, page, count)
+
+    def _assign_blocks(self, message: Message, page: int, count: int) -> None:
+        """As the arbiter, make the requester the home of the blocks it touches first (ordering rule 16)."""
+        region = self.region
+        requester = message.node
+        for low, pages in region.placement.claim(page, count, requester):
+            moved = Message(_MOVED, region.number, low, pages, message.request, requester, 0, requester)
+            region.send(requester, moved)
+        self._answer(message, page, count, fresh=True)
+
+    def _pass_on(self, message: Message, page: int, count: int) -> None:
+        """Forward a request to the home, and tell the requester which node that is."""
+        region = self.region
+        home = region.placement.directory(page)
+        requester = message.node
+        if home in region.engine.dead:
+            region.send(requester, Message(_LOST, region.number, page, count, message.request, home))
+            return
+        if requester not in (home, region.node):
+            moved = Message(_MOVED, region.number, page, count, message.request, requester, 0, home)
+            region.send(requester, moved)
+        region.send(home, _part_of(message, page, count))
+
+    def _serve(self, message: Message, page: int, count: int) -> None:
+        """Serve pages whose home is this node, in runs of pages with the same state."""
+        if message.flags & _HOME and self.writer.flushes.awaits_partner(page, count):  # ordering rule 87
+            self._enqueue(message, page, count)
+            return
+        replica = self.region.replica
+        if replica:
+            replica.restore(np.arange(page, page + count))
+            is_move = message.flags & _HOME and message.node != self.region.node
+            if is_move and not replica.offer(
+                page, count, partial(self.request, _part_of(message, page, count))
+            ):
+                return
+        states, end = bytes(self.region.table.state[page : page + count]), page + count
+        while states:
+            rest = states.lstrip(states[:1])
+            self._serve_run(message, end - len(states), len(states) - len(rest))
+            states = rest
+
+    def _serve_run(self, message: Message, page: int, count: int) -> None:
+        region = self.region
+        table = region.table
+        state = table.state[page]
+        if state == _EXCLUSIVE and region.pins:
+            pinned = region.pinned(np.arange(page, page + count), write=True)
+            if not pinned.all() and pinned.any():
+                self._split_run(message, page, count, pinned)
+                return
+            if pinned.all():
+                self._serve_pinned(message, page, count)
+                return
+        if state == _EXCLUSIVE and (message.flags & _HOME or not region.replica):
+            copysets = table.copysets.word[page : page + count]
+            if message.flags & _HOME or not any(copysets):
+                self.lower(page, count)
+                self._enqueue(message, page, count)
+                return
+            if not all(copysets):
+                self._split_run(message, page, count, table.copysets.words[page : page + count] == 0)
+                return
+        elif state in (_DOWNGRADING, _INVALIDATING):
+            self._enqueue(message, page, count)
+            return
+        self._answer(message, page, count, fresh=state == _INVALID or state in _PENDING)
+
+    def _split_run(self, message: Message, page: int, count: int, alike: npt.NDArray[np.bool_]) -> None:
+        cut = int(np.flatnonzero(alike != alike[0])[0])
+        self._serve_run(message, page, cut)
+        self._serve_run(message, page + cut, count - cut)
+
+    def _serve_pinned(self, message: Message, page: int, count: int) -> None:
+        """Send pages that stay writable, and track them.  Their home cannot move until the pin ends."""
+        if message.flags & _HOME:
+            self._enqueue(message, page, count)
+            return
+        self.writer.track(page, count)
+        self._answer(message, page, count, fresh=False)
+
+    def lower(self, page: int, count: int) -> None:
+        """Revoke write access to pages before their frames are read."""
+        region = self.region
+        region.table.transition("downgrade", page, count)
+        self.requester.bulks.rewind(page, count)
+        token = region.engine.next_token(region)
+        self.lowering[token] = page, count
+        region.effects.append(Lower(region.number, page, count, _READ_LEVEL, token))
+
+    def lowered(self, token: int) -> None:
+        """Serve the waiting requests, now that this node's workers have lost write access to the pages."""
+        page, count = self.lowering.pop(token)
+        pages = np.arange(page, page + count)
+        self.writer.send_diffs(self.writer.twinned(pages), in_round=False)
+        self.region.table.transition("downgraded", page, count)
+        is_shared = self._is_written_by_both(page, count)
+        self.resume(pages)
+        if is_shared:  # make twins now, or this node's workers would fault on the pages again
+            self.requester.ask_ahead(page, count, True)
+        self.requester.serve_waiters(page, count)
+
+    def _is_written_by_both(self, page: int, count: int) -> bool:
+        """True if another node is waiting to write to a run that this node has probably not finished."""
+        has_writer = any(message.flags == _WRITE for message in self.queue.get(page, ()))
+        return has_writer and count > 1 and self._patterns.is_being_written(page, count)
+
+    def _enqueue(self, message: Message, page: int, count: int) -> None:
+        self.queue.setdefault(page, []).append(_part_of(message, page, count))
+
+    def resume(self, pages: Pages) -> None:
+        """Serve the requests that are waiting for pages between the first and last of `pages` (ascending)."""
+        if not self.queue:
+            return
+        low, high = int(pages[0]), int(pages[-1])
+        for page in sorted(page for page in self.queue if low <= page <= high):
+            if self.region.table.state[page] != _DOWNGRADING:
+                for message in self.queue.pop(page):
+                    self.request(message)
+
+    def resume_all(self) -> None:
+        """Serve the rehoming requests that were waiting for a pin or an exchange to end."""
+        if self.queue:
+            self.resume(np.array([min(self.queue), max(self.queue)]))
+
+    # -- answers -------------------------------------------------------------------------------------------
+
+    def _answer(self, message: Message, page: int, count: int, fresh: bool) -> None:
+        """Send pages, or a grant if they are fresh.  If asked, make the requester their home."""
+        region = self.region
+        requester, flags = message.node, message.flags
+        if flags & _HOME and requester != region.node:
+            self._transfer_home(message, page, count, fresh)
+            return
+        value = region.node + 1 if region.placement.is_mine(page) else requester + 1
+        if value != requester + 1:
+            region.table.copysets.add(slice(page, page + count), 1 << requester)
+        self._send(message, page, count, fresh, flags & ~_HOME, value)
+
+    def _transfer_home(self, message: Message, page: int, count: int, fresh: bool) -> None:
+        """Send pages and make the requester their home.  Keep a copy and a pointer to the new home."""
+        region = self.region
+        table = region.table
+        requester = message.node
+        own = 0 if fresh else 1 << region.node
+        self.writer.home_moved(page, count)
+        for low, pages in table.directory_runs(page, count):
+            copyset = (table.copysets.of(low) | own) & ~(1 << requester)
+            if region.replica and region.placement.is_mine(low):
+                region.replica.give(message, low, pages, fresh)
+            region.placement.set(low, pages, requester)
+            table.copysets.words[low : low + pages] = 0
+            if not fresh:
+                self.requester.in_copyset[low : low + pages] = True
+            self._send_holders(message, low, pages, copyset)
+            self._send(message, low, pages, fresh, message.flags, copyset & MESSAGE_MASK)
+
+    def _send_holders(self, message: Message, page: int, count: int, copyset: int) -> None:
+        """Send the parts of a copyset that do not fit into the answer, which follows on the same link."""
+        for first in range(NODES_PER_MESSAGE, copyset.bit_length(), NODES_PER_MESSAGE):
+            if bits := copyset >> first & MESSAGE_MASK:
+                part = Message(_HOLDERS, message.region, page, count, message.request, first, 0, bits)
+                self.region.send(message.node, part)
+
+    def add_holders(self, message: Message) -> None:
+        """Record part of the copyset of pages whose home is about to move to this node."""
+        pages = slice(message.page, message.page + message.count)
+        self.region.table.copysets.add(pages, message.value << message.node)
+
+    def _send(self, message: Message, page: int, count: int, fresh: bool, flags: int, value: int) -> None:
+        region = self.region
+        requester = message.node
+        kind, flags = (_GRANT, flags | _FRESH) if fresh else (_DATA, flags)
+        answer = Message(kind, region.number, page, count, message.request, requester, flags, value)
+        if fresh:
+            region.send(requester, answer)
+        elif region.replica:
+            region.replica.send(requester, answer)
+        else:
+            region.effects.append(SendPages(requester, answer))
+
+    def drop(self, message: Message) -> None:
+        """Remove a node from copysets.  A former home can safely ignore the message."""
+        table = self.region.table
+        pages = masked_pages(message)
+        pages = pages[self.region.placement.mine(pages)]
+        table.copysets.remove(pages, 1 << message.node)
+
+    # -- diffs ---------------------------------------------------------------------------------------------
+
+    def patch(self, message: Message, runs: Runs, payload: object) -> None:
+        """Store a diff, but refuse the changes to pages whose home is another node."""
+        region = self.region
+        if region.placement.phase is Phase.COLLECTING:
+            return
+        parts = dict(region.placement.split(runs))
+        mine = parts.pop(region.node, NONE)
+        for home, part in parts.items():
+            self._refuse(home, message, part)
+        if not len(mine):
+            return
+        pages = pages_of(mine)
+        replica = region.replica
+        if replica:  # ordering rule 32
+            replica.restore(pages)
+            replica.record_diff(mine, payload, replica.until_census(partial(self._acknowledge, message)))
+        fresh = self._fill_fresh(pages)
+        region.table.copysets.add(pages, 1 << message.node)
+        region.effects.append(Apply(region.number, mine, payload))
+        region.table.versions.each(pages)
+        for page, count in fresh:
+            region.effects.append(Raise(region.number, page, count, _READ_LEVEL))
+            self.requester.serve_waiters(page, count)
+        if not replica:
+            self.writer.updates.add_credit(message.node, len(pages))
+            if message.value:
+                self.writer.updates.send(message.node, message.value, pages, (mine, payload))
+            is_sole = message.value and region.has_sole_copy(message.node, pages).all()
+            self._acknowledge(message, count_of(mine), _SOLE if is_sole else 0)
+
+    def _fill_fresh(self, pages: Pages) -> list[tuple[int, int]]:
+        """Fill the frames of fresh pages before a diff is applied to them, and return their runs."""
+        region = self.region
+        table = region.table
+        pending = pages[_IS_PENDING.take(table.states[pages])]
+        if len(pending):  # this node's own request for them is in flight, but they are no longer fresh
+            self.requester.void_pages(pending)
+        fresh = [(page, count) for page, count in runs_of(pages[table.states[pages] == _INVALID]).tolist()]
+        for page, count in fresh:
+            region.effects.append(Fill(region.number, page, count))
+            table.transition("receive", page, count)
+        return fresh
+
+    def _refuse(self, home: int, diff: Message, runs: Runs) -> None:
+        for page, count in runs.tolist():
+            flags = _HOME if self.requester.is_pulling(page, count) else 0
+            refusal = Message(_REFUSED, diff.region, page, count, diff.request, diff.node, flags, home)
+            self.region.send(diff.node, refusal)
+
+    def _acknowledge(self, diff: Message, pages: int, flags: int = 0) -> None:
+        """Tell the writer how many of its pages are stored."""
+        writer = diff.node
+        done = Message(_DIFFED, diff.region, diff.page, diff.count, diff.request, writer, flags, pages)
+        self.region.send(writer, done)
+
+    # -- when a node dies ----------------------------------------------------------------------------------
+
+    def node_lost(self, node: int) -> None:
+        """Forget the copies and requests of a dead node."""
+        self.region.table.copysets.forget(node)
+        for page, parts in list(self.queue.items()):
+            self.queue[page] = [part for part in parts if part.node != node]
+            if not self.queue[page]:
+                del self.queue[page]

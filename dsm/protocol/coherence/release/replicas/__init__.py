@@ -1,0 +1,1 @@
+"""Lets pages with `release` consistency survive the loss of nodes."""

@@ -1,0 +1,188 @@
+"""The census: after a node has died or joined, all nodes find the homes of the replicated pages together.
+
+Pointers to homes, requests and moves in flight can all die with a node.  The nodes do not repair them one by
+one, but start afresh from the titles that the companies hold (ordering rule 34):
+
+1. *Collecting.*  A node cancels its requests and ignores page messages.  Once its titles are safe, it reports
+   them to all nodes.  Links keep their order, so all old messages have arrived by the last report.
+2. *Serving.*  The node computes the homes, takes over its pages, and announces that it is ready.
+3. *Running.*  When all nodes are ready, the node repeats its diffs and requests.
+
+A census has the number of the epoch in which it began, and a later census replaces it.  `Census` is also the
+service that the replicator calls for `release` pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from dsm.errors import WireError
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import TitleReport, WhenSafe
+from dsm.protocol.coherence.release.homes import Phase
+from dsm.protocol.coherence.release.replicas.holdings import CHANGE_HEAD, PageMemory
+from dsm.protocol.coherence.release.replicas.takeover import RegionTakeover, TitleRow
+
+#: Maximum number of rows in one message.
+_REPORT_ROWS = 4096
+
+
+class Census:
+    """This node's part in the replication of all `release` regions.
+
+    Parameters
+    ----------
+    engine
+        The node's engine.  Call `take_epoch` and `receive` through `Engine.run`.
+    memory
+        Returns the memory of a region.
+    send
+        ``send(node, report)`` queues a message behind the page messages to another node.
+    soon
+        Calls `Engine.run` with its argument later, when all effects have been performed.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        memory: Callable[[int], PageMemory],
+        send: Callable[[int, TitleReport], None],
+        soon: Callable[[Callable[[], None]], None],
+    ) -> None:
+        self._engine = engine
+        self._memory = memory
+        self._send = send
+        self._soon = soon
+        self._epoch = self._number = 0
+        self._has_replicas = False
+        #: Nodes that have not finished their report, and nodes that are not ready.
+        self._unreported: set[int] = set()
+        self._unready: set[int] = set()
+        self._rows: dict[int, list[TitleRow]] = {}
+
+    def _regions(self) -> list[RegionTakeover]:
+        return [RegionTakeover(each) for each in self._engine.fence.regions.values() if each.replica]
+
+    def _region(self, number: int) -> RegionTakeover | None:
+        region = self._engine.fence.regions.get(number)
+        return RegionTakeover(region) if region and region.replica else None
+
+    # -- inputs --------------------------------------------------------------------------------------------
+
+    def take_epoch(self, epoch: int, nodes: tuple[int, ...], has_replicas: bool) -> None:
+        """Adopt the live nodes of an epoch, before the replicator gets its roster."""
+        engine = self._engine
+        before, engine.nodes, self._epoch = engine.nodes, nodes, epoch
+        # A new node must not wait for the first report, because its pointers still lead to dead homes.
+        has_dead_homes = bool(engine.dead) and not self._has_replicas
+        self._has_replicas = has_replicas
+        if has_replicas and before and (nodes != before or has_dead_homes):
+            self._begin()
+            if set(before) - set(nodes):
+                engine.fence.distrust_copies()
+
+    def receive(self, sender: int, report: TitleReport) -> None:
+        """Handle a report; raise `WireError` if it is invalid."""
+        if report.census > self._epoch:
+            raise WireError(f"node {sender} reported titles of epoch {report.census}, which has not begun")
+        if report.census > self._number:  # this node has just joined, or the sender has skipped an epoch
+            self._begin()
+        if report.census != self._number:
+            return
+        if report.rows:
+            if region := self._region(report.region):
+                region.check(report.rows)
+                self._rows.setdefault(report.region, []).extend(report.rows)
+        elif sender in self._unreported:
+            self._unreported.remove(sender)
+            if not self._unreported:
+                self._later(partial(self._decide, self._decisions()))
+        elif sender in self._unready:
+            self._unready.remove(sender)
+            if not self._unready:
+                self._resume()
+
+    # -- steps ---------------------------------------------------------------------------------------------
+
+    def _begin(self) -> None:
+        engine = self._engine
+        self._number = self._epoch
+        self._unreported, self._unready = set(engine.nodes), set(engine.nodes)
+        self._rows = {}
+        engine.fence.enter(Phase.COLLECTING)
+        for region in self._regions():
+            region.suspend()
+        self._later(partial(self._when_safe, self._report))
+
+    def _report(self) -> None:
+        for each in self._regions():
+            rows = each.report()
+            for low in range(0, len(rows), _REPORT_ROWS):
+                self._tell_all(TitleReport(self._number, each.region.number, rows[low : low + _REPORT_ROWS]))
+        self._tell_all(TitleReport(self._number))
+
+    def _decisions(self) -> Iterator[None]:
+        for each in self._regions():
+            if not each.replica.is_dropped:
+                yield from each.decide(self._rows.pop(each.region.number, []))
+
+    def _decide(self, steps: Iterator[None]) -> None:
+        for _ in steps:
+            self._later(partial(self._decide, steps))
+            return
+        self._engine.fence.enter(Phase.SERVING)
+        self._when_safe(partial(self._tell_all, TitleReport(self._number)))
+
+    def _resume(self) -> None:
+        self._engine.fence.enter(Phase.RUNNING)
+        for region in self._regions():
+            region.resume()
+        self._engine.fence.advance()
+
+    def _tell_all(self, report: TitleReport) -> None:
+        for node in self._engine.nodes:
+            if node != self._engine.node:
+                self._send(node, report)
+        self.receive(self._engine.node, report)
+
+    def _later(self, step: Callable[[], None]) -> None:
+        number = self._number
+        self._soon(lambda: step() if number == self._number else None)
+
+    def _when_safe(self, step: Callable[[], None]) -> None:
+        """Continue this census once the changes of all companies that this node leads are safe."""
+        engine, number = self._engine, self._number
+        unsafe = {engine.node, *(held.company for each in self._regions() for held in each.replica.led())}
+
+        def safe(company: int) -> None:
+            unsafe.remove(company)
+            if not unsafe and number == self._number:
+                self._later(step)
+
+        engine.effects += [WhenSafe(company, partial(safe, company)) for company in sorted(unsafe)]
+
+    # -- the replicator's service --------------------------------------------------------------------------
+
+    def snapshot(self, company: int) -> Iterator[bytes]:
+        """Yield changes that rebuild a company's pages."""
+        for each in self._regions():
+            if not each.replica.is_dropped:
+                yield from each.replica.snapshot(company, self._memory(each.region.number))
+
+    def apply(self, company: int, change: bytes) -> None:
+        """Apply a change, unless its region has been destroyed."""
+        if len(change) < CHANGE_HEAD.size:
+            raise WireError(f"malformed change to the pages of company {company}: its header is truncated")
+        number = CHANGE_HEAD.unpack_from(change)[0]
+        if region := self._region(number):
+            region.replica.holding(company).apply(self._memory(number), change)
+
+    def forget(self, company: int) -> None:
+        """Delete the backup of a company's pages."""
+        for each in self._regions():
+            if each.replica.holdings.pop(company, None):
+                self._memory(each.region.number).forget(company)
+
+    def take_over(self, company: int) -> None:
+        """Do nothing, because the census of this epoch decides which pages the company keeps."""

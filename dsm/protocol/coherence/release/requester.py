@@ -1,0 +1,504 @@
+"""The requester under release consistency: asks the home for missing pages.
+
+It differs from `dsm.protocol.coherence.sequential.requester` as follows:
+
+* A present page becomes writable without a message, and pages whose home is this node need no request.
+* An acquire voids the data in flight for a page that a write notice names (ordering rule 5): the data may
+  have left the home before the write arrived there.  The exception is an answer that also makes this node the
+  page's home, because its data cannot be stale.
+* A request may be passed on from an old home to the current one.  A new home announces itself to the
+  first home, and to all nodes after a death, because the dead node may have been on the path to it.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.errors import Status
+from dsm.protocol.coherence.base import Handlers
+from dsm.protocol.coherence.messages import Fill, Flag, Kind, Level, Message, Raise, Runs
+from dsm.protocol.coherence.page_table.copysets import MESSAGE_MASK
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.release.base import ReleaseBase
+from dsm.protocol.coherence.release.patterns import AccessPatterns
+from dsm.protocol.coherence.release.rehoming import RehomeRequests
+from dsm.protocol.coherence.release.runs import Pages, equal_runs, run_around, runs_of
+from dsm.protocol.coherence.release.writer import Writer
+from dsm.protocol.coherence.sequential.requester import Request, Requester
+
+_INVALID, _SHARED = int(State.INVALID), int(State.SHARED)
+_WRITE, _FRESH, _HOME = int(Flag.WRITE), int(Flag.FRESH), int(Flag.HOME)
+_GET, _AHEAD = int(Kind.GET), int(Kind.AHEAD)
+_FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
+#: Upper bound for the faults in an untouched block, including those that wait for its arbiter.
+_FAULTS_PER_BLOCK = 4
+_FETCHING = (int(State.READING), int(State.WRITING), int(State.AHEAD))
+_IS_FETCHING = np.array([state in _FETCHING for state in State])
+_READ_LEVEL, _WRITE_LEVEL = int(Level.READ), int(Level.WRITE)
+
+
+class ReleaseRequester(Requester):
+    """Fetches the pages of one `release` region for this node's workers."""
+
+    __slots__ = (
+        "_forwarded_by",
+        "_patterns",
+        "_pulled",
+        "_unpredicted",
+        "_work",
+        "_writer",
+        "in_copyset",
+        "pulls",
+        "rehomings",
+    )
+
+    region: ReleaseBase
+
+    def __init__(self, region: ReleaseBase, writer: Writer, patterns: AccessPatterns) -> None:
+        super().__init__(region)
+        self._writer = writer
+        self._patterns = patterns
+        #: True for each page whose remote home may list this node in the copyset.
+        self.in_copyset = np.zeros(region.table.pages, np.bool_)
+        #: Numbers of the unanswered requests for homes.
+        self.pulls: set[int] = set()
+        #: True for pages whose home this node has ever requested.
+        self._pulled = np.zeros(region.table.pages, np.bool_)
+        #: Number of further faults to hide from read-ahead.  A worker that initializes its part of an array
+        #: faults once per block.  Following that stride would claim the blocks of the next node.
+        self._unpredicted = 0
+        #: With replicas: the number of pages asked for since the last pause.
+        self._work = 0
+        self.rehomings = RehomeRequests(region, writer, self.pulls, self.pull)
+        #: Number of a request that was passed on -> nodes that passed it on or received it.
+        self._forwarded_by: dict[int, set[int]] = {}
+
+    def handlers(self) -> Handlers:
+        """Return the handlers of the home's answers; `DATA` comes through `Engine.received`."""
+        return {
+            Kind.GRANT: self.install,
+            Kind.LOST: self.lost,
+            Kind.MOVED: self.moved,
+            Kind.REHOMED: self.rehomed,
+        }
+
+    # -- from a fault to a request -------------------------------------------------------------------------
+
+    def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
+        """Fetch a page or make it writable for a faulting thread."""
+        self._patterns.used(page)
+        super().fault(page, write, waiter, worker, instruction)
+
+    def touched(self, page: int, worker: int) -> None:
+        """Open the next read-ahead window, and record that the page is still being used."""
+        self._patterns.used(page)
+        super().touched(page, worker)
+
+    def look_ahead(self, page: int, worker: int, write: bool, is_requested: bool = False) -> None:
+        """Request the pages that are likely to follow a fault."""
+        patterns, table = self._patterns, self.region.table
+        if patterns.written[page]:
+            if table.state[page] in _FETCHING:
+                self.ask_ahead(page, patterns.write_group(page)[1] - page, False)
+        elif write and (window := patterns.write_window(page, is_requested)):
+            first, end = window
+            if first < end:
+                self.ask_ahead(first, end - first, True)
+        elif self._unpredicted:
+            self._unpredicted -= 1
+        elif write or not patterns.note_vacated_fault(page):
+            super().look_ahead(page, worker, write, is_requested)
+
+    def ask(self, page: int, count: int, write: bool) -> None:
+        """Get access to pages that are all INVALID, or (for writing) all SHARED.
+
+        Serving one of these pages may wake threads that then request other pages in the range.
+        """
+        region = self.region
+        table = region.table
+        end = page + count
+        if region.placement.phase:
+            return
+        if region.replica:
+            if self._work >= region.bulk_pages:
+                return
+            self._work += count
+            if self._work >= region.bulk_pages:  # a large prefetch of local pages must not block the manager
+                region.replica.soon(self._end_pause)
+            self._restore(page, end)
+        while page < end:
+            state = table.state[page]
+            if state not in (_INVALID, _SHARED) or (state == _SHARED and not write):
+                page += 1
+            elif state == _SHARED:
+                stop = self._run_end(page, end)
+                if count == 1:
+                    self._open_group(page)
+                else:
+                    self._open(page, stop - page)
+                page = stop
+            elif region.placement.claim_here(page):
+                page = self._open_fresh(page, end, write)
+            else:
+                stop = min(end, region.placement.request_end(page))
+                missing = self._run_end(page, stop) - page
+                event = "ask-write" if write else "ask-read"
+                self.post(_GET, event, page, missing, _WRITE if write else 0)
+                page += missing
+
+    def _run_end(self, page: int, end: int) -> int:
+        """Return the first page before `end` whose state differs from that of `page`, or else `end`."""
+        states = bytes(self.region.table.state[page:end])
+        return end - len(states.lstrip(states[:1]))
+
+    def _end_pause(self) -> None:
+        self._work = 0
+        self.serve_waiters(0, self.region.table.pages)
+
+    def ask_ahead(self, start: int, count: int, write: bool, mark: int = -1) -> None:
+        """Fetch pages that no thread needs yet, or make them writable."""
+        region = self.region
+        if region.placement.phase:
+            return
+        if region.replica:
+            self._restore(start, start + count)
+        super().ask_ahead(start, count, write, mark)
+
+    def pull(self, page: int, count: int, write: bool = True) -> None:
+        """Ask to become the home of pages.  They must have one home, and be all INVALID or all SHARED."""
+        self._pulled[page : page + count] = True
+        before = self.region.engine.last_request
+        if write or self.region.table.state[page] == _SHARED:  # a present page can only be upgraded
+            self.post(_GET, "ask-write", page, count, _WRITE | _HOME)
+        else:
+            self.post(_GET, "ask-read", page, count, _HOME)
+        self.pulls.update(range(before + 1, self.region.engine.last_request + 1))
+
+    def is_pulling(self, page: int, count: int) -> bool:
+        """Return whether the home of one of these pages may be on its way to this node."""
+        return any(self.requests[n].awaits(each) for n in self.pulls for each in range(page, page + count))
+
+    # -- pages that need no request ------------------------------------------------------------------------
+
+    def _restore(self, page: int, end: int) -> None:
+        """Move pages that this node has taken over into their frames, in whole blocks."""
+        region = self.region
+        first, last = region.placement.block(page)[0], region.placement.block(end - 1)[1]
+        if region.replica and region.replica.restore(np.arange(first, last)):
+            self.serve_waiters(first, last - first)
+
+    def _open_group(self, page: int) -> None:
+        """Make a SHARED page writable together with its write group, or ask for their homes."""
+        table = self.region.table
+        first, end = self._patterns.write_group(page, self._writer.batch_pages // 2)
+        for low, count in self._writer.wanted_homes(page, first, end):
+            self.pull(low, count)
+        if table.state[page] != _SHARED:
+            return
+        while first < end:
+            stop = self._run_end(first, end)
+            if table.state[first] == _SHARED:
+                self._open(first, stop - first)
+            first = stop
+
+    def _open(self, page: int, count: int) -> None:
+        """Make SHARED pages writable."""
+        region = self.region
+        region.table.transition("upgrade", page, count)
+        self._writer.made_writable(page, count)
+        region.effects.append(Raise(region.number, page, count, _WRITE_LEVEL))
+        self.serve_waiters(page, count)
+
+    def _open_fresh(self, page: int, end: int, write: bool) -> int:
+        """Give workers access to an untouched page whose home is this node, and to untouched neighbours.
+
+        Returns the first page after that range.
+        """
+        region = self.region
+        table = region.table
+        if table.copysets.word[page]:  # other nodes have the page and need notices of further writes
+            pages = np.arange(page, self._run_end(page, end))
+            _, count = run_around((table.copysets.words[pages] != 0) & region.placement.mine(pages), 0)
+            region.effects.append(Fill(region.number, page, count))
+            table.transition("claim" if write else "receive", page, count)
+            if write:
+                self._writer.made_writable(page, count)
+            self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
+            self.serve_waiters(page, count)
+            return page + count
+        self._unpredicted = _FAULTS_PER_BLOCK
+        first, last = region.placement.block(page)
+        last = max(last, min(end, page + region.placement.chunk_pages))
+        pages = np.arange(first, min(last, table.pages))
+        fresh = (
+            (table.states[pages] == _INVALID)
+            & (table.copysets.words[pages] == 0)
+            & region.placement.mine(pages)
+        )
+        low, high = run_around(fresh, page - first)
+        start, count = first + low, high - low
+        region.effects.append(Fill(region.number, start, count))
+        writable = write or not region.replica
+        table.transition("claim" if writable else "receive", start, count)
+        if write and region.replica:
+            self._writer.made_writable(start, count)
+        elif write:
+            self._patterns.opened(slice(start, start + count))
+        region.effects.append(Raise(region.number, start, count, _WRITE_LEVEL if writable else _READ_LEVEL))
+        while region.take_mark(start, count) >= 0:  # these pages were not read ahead
+            pass
+        self.serve_waiters(start, count)
+        return start + count
+
+    # -- answers -------------------------------------------------------------------------------------------
+
+    def install(self, message: Message) -> None:
+        """Let workers use pages once their `DATA` is stored in the frames or their `GRANT` has arrived."""
+        request = self.requests.get(message.request)
+        if request is None:
+            return
+        region = self.region
+        write = message.flags & _WRITE
+        runs = self.live_runs(message)
+        self._close(message.request, request, message.page, message.count)
+        if message.flags & _HOME and region.replica:
+            region.replica.take(message, bool(message.flags & _FRESH))
+        for page, count in runs:
+            if message.flags & _HOME:
+                self._become_home(page, count, message.value)
+            elif message.value:
+                region.placement.set(page, count, message.value - 1)
+            region.sources[page : page + count] = 0 if message.flags & _HOME else message.value
+            if message.flags & _FRESH:
+                region.effects.append(Fill(region.number, page, count))
+            region.table.versions.run(page, count)
+            self._patterns.vacated[page : page + count] = False
+            self.in_copyset[page : page + count] = not region.placement.is_mine(page)
+            if write:
+                region.table.transition("install-exclusive", page, count)
+                self._writer.made_writable(page, count)
+            else:
+                region.table.transition("install-shared", page, count)
+            self._raise(page, count, _WRITE_LEVEL if write else _READ_LEVEL)
+            self.serve_waiters(page, count)
+        self.rehomings.advance()
+
+    def _become_home(self, page: int, count: int, copyset: int) -> None:
+        region = self.region
+        first = region.placement.founders.directory(page)
+        if not region.replica and region.placement.directory(page) not in (first, region.node):
+            self._announce(first, page, count)
+        region.placement.set(page, count, region.node)
+        absent = sum(1 << node for node in region.engine.dead) | 1 << region.node
+        pages = slice(page, page + count)
+        region.table.copysets.remove(pages, MESSAGE_MASK | absent)  # keep the nodes from HOLDERS messages
+        region.table.copysets.add(pages, copyset & ~absent)
+
+    def take_homes(self, pages: Pages, partner: int) -> None:
+        """Become the home of pages that only this node and their old home, `partner`, have."""
+        region = self.region
+        region.placement.set_each(pages, region.node)
+        region.table.copysets.add(pages, 1 << partner)
+        self._pulled[pages], self.in_copyset[pages] = True, False
+        founders = region.placement.founders.directories(pages)
+        is_unaware = (founders != partner) & (founders != region.node)
+        for founder, page, count in equal_runs(pages[is_unaware], founders[is_unaware]):
+            self._announce(founder, page, count)
+
+    def _announce(self, node: int, page: int, count: int) -> None:
+        region = self.region
+        if node != region.node and node not in region.engine.dead:
+            region.send(node, Message(Kind.REHOMED, region.number, page, count, 0, region.node))
+
+    def rehomed(self, message: Message) -> None:
+        """Record a new home, except for pages whose home this node may have had more recently."""
+        placement = self.region.placement
+        pages = np.arange(message.page, message.page + message.count)
+        pages = pages[~self._pulled[pages] & (placement.directories(pages) != self.region.node)]
+        for number, request in self.requests.items():
+            asked = pages[(pages >= request.page) & (pages < request.page + request.count)]
+            self._forwarded_by.setdefault(number, set()).update(placement.directories(asked).tolist())
+        placement.set_each(pages, message.node)
+
+    def _raise(self, page: int, count: int, level: int) -> None:
+        """Let workers use pages, starting a new `Raise` at each read-ahead mark."""
+        region = self.region
+        marks = sorted(mark for mark in region.marks if page <= mark < page + count)
+        region.marks.difference_update(marks)
+        edges = [page, *(mark for mark in marks if mark > page), page + count]
+        for low, high in itertools.pairwise(edges):
+            mark = low if low in marks else -1
+            region.effects.append(Raise(region.number, low, high - low, level, mark))
+
+    def serve_pages(self, pages: Pages) -> None:
+        """Call `serve_waiters` for the range of these pages (ascending), whose states have changed."""
+        if len(pages) and (self.waiting or self.bulks.active):
+            low = int(pages[0])
+            self.serve_waiters(low, int(pages[-1]) - low + 1)
+
+    def rewind_pins(self, runs: Runs) -> None:
+        """Make unfinished pins fetch these pages again, because this node is losing them."""
+        if self.bulks.active:
+            for page, count in runs.tolist():
+                self.bulks.rewind(page, count)
+
+    def moved(self, message: Message) -> None:
+        """Record the home that a MOVED message names, which may be this node."""
+        region = self.region
+        home = message.value
+        page, count = message.page, message.count
+        if home == region.node:
+            region.placement.set(page, count, home)
+            region.placement.on_claimed(page, count)
+        elif message.request in self.requests:
+            passed_by = self._forwarded_by.setdefault(message.request, set())
+            passed_by.add(home)
+            for low, number in self.live_runs(message):  # this node may be the home of the other pages
+                passed_by.add(region.placement.directory(low))
+                region.placement.set(low, number, home)
+            if home in region.engine.dead:
+                self.directory_lost(home)
+
+    # -- faults that the short path has served -------------------------------------------------------------
+
+    @property
+    def grouped(self) -> memoryview:
+        """One byte for each page, nonzero if a fault on it must fetch its write group immediately."""
+        return self._patterns.written.data
+
+    @property
+    def vacated(self) -> memoryview:
+        """One byte for each page; see `AccessPatterns.note_vacated_fault`."""
+        return self._patterns.vacated.data
+
+    def note_copy(self, page: int) -> None:
+        """Do the bookkeeping of `install`."""
+        self.in_copyset[page], self._patterns.vacated[page] = True, False
+        self.region.sources[page] = self.region.placement.home[page]
+
+    def note_fault(self, page: int, worker: int, write: bool) -> None:
+        """Do the bookkeeping of `fault`, and read ahead."""
+        self._patterns.used(page)
+        super().note_fault(page, worker, write)
+
+    # -- data that is no longer wanted ---------------------------------------------------------------------
+
+    def needs_no_notice(self, pages: Pages) -> npt.NDArray[np.bool_]:
+        """Return whether each page can do without a change that its home has just sent (ordering rule 86)."""
+        states = self.region.table.states[pages]
+        needs_none: npt.NDArray[np.bool_] = (states == _INVALID) & ~self.in_copyset[pages]
+        if not self._forwarded_by:  # otherwise, an answer may come from a former home
+            needs_none |= _IS_FETCHING.take(states)
+        return needs_none
+
+    def void_pages(self, pages: Pages) -> None:
+        """Mark pages (ascending; all READING, WRITING or AHEAD) as void, so their data is not installed."""
+        wanted = set(pages.tolist())
+        for number, request in list(self.requests.items()):
+            if number in self.pulls:
+                continue
+            for page in range(request.page, request.page + request.count):
+                if page in wanted and request.awaits(page):
+                    self._abandon(number, request, page)
+
+    def _abandon(self, number: int, request: Request, page: int) -> None:
+        self._close(number, request, page, 1)
+        self.region.table.transition("abandon", page, 1)
+        self.region.take_mark(page, 1)
+
+    def _close(self, number: int, request: Request, page: int, count: int) -> None:
+        super()._close(number, request, page, count)
+        if number not in self.requests:
+            self.pulls.discard(number)
+            self._forwarded_by.pop(number, None)
+
+    # -- waits that end without a page ---------------------------------------------------------------------
+
+    def cancel(self, waiter: int) -> bool:
+        """End a wait with `CANCELLED`; return False if `waiter` is not waiting in this region."""
+        return super().cancel(waiter) or self.rehomings.cancel(waiter)
+
+    def worker_left(self, owns: Callable[[int], bool], worker: int) -> None:
+        """Forget the threads of a worker.
+
+        `owns` returns whether a waiter belongs to that worker.
+        """
+        super().worker_left(owns, worker)
+        self.rehomings.forget(owns)
+
+    def expire_waits(self, age: int) -> None:
+        """Time out the waits that began at or before `age`.  Their requests stay open."""
+        super().expire_waits(age)
+        self.rehomings.expire(age)
+
+    def end_all(self, status: Status) -> None:
+        """End every wait with `status`; late answers are ignored."""
+        super().end_all(status)
+        self.rehomings.end_all(status)
+
+    # -- when a node dies ----------------------------------------------------------------------------------
+
+    def lost(self, message: Message) -> None:
+        """Abandon pages after another node has reported that their home is dead."""
+        super().lost(message)
+        self.rehomings.advance()
+
+    def abandon_all(self) -> None:
+        """Cancel all requests for a census.  Faults, prefetches, pins and rehomings keep waiting."""
+        for number, request in list(self.requests.items()):
+            for page, count in request.open_runs(request.page, request.count):
+                self._close(number, request, page, count)
+                self.region.table.transition("abandon", page, count)
+        self.region.marks.clear()
+        for each in self.rehomings.active:
+            each.requests = None
+
+    def announce_homes(self) -> None:
+        """Tell all nodes which homes have moved to this node."""
+        pages = np.flatnonzero(self._pulled)
+        for page, count in runs_of(pages[self.region.placement.mine(pages)]).tolist():
+            for node in self.region.engine.nodes:
+                self._announce(node, page, count)
+
+    def directory_lost(self, node: int) -> None:
+        """Abandon the requests to a dead home, and repeat those that it may have failed to pass on."""
+        region = self.region
+        directory = region.placement.directory
+        for number, request in list(self.requests.items()):
+            for page in range(request.page, request.page + request.count):
+                if request.awaits(page) and directory(page) == node:
+                    self._abandon(number, request, page)
+                    self._report_lost(page, 1, node)
+            if number in self.requests and node in self._forwarded_by.get(number, ()):
+                self._repeat(number, request)
+        for page in [page for page in self.waiting if directory(page) == node]:
+            self._end(page, self.waiting[page], Status.PAGE_LOST, node)
+        self._open_claimed()
+        self.rehomings.advance()
+
+    def _repeat(self, number: int, request: Request) -> None:
+        """Resend the unanswered part of a request to the current homes; only the first answer counts."""
+        region = self.region
+        kind = _AHEAD if request.speculative else _GET
+        for first, together in region.placement.requests(request.page, request.count):
+            for page, count in request.open_runs(first, together):
+                flags = _WRITE if region.table.state[page] in _FOR_WRITING else 0
+                flags |= _HOME if number in self.pulls else 0
+                message = Message(kind, region.number, page, count, number, region.node, flags)
+                region.send(region.placement.directory(page), message)
+
+    def _open_claimed(self) -> None:
+        """Give workers access to untouched pages that an arbiter has assigned to this node.
+
+        The arbiter may have died before it sent the GRANT.
+        """
+        region = self.region
+        for number, request in list(self.requests.items()):
+            for page in range(request.page, request.page + request.count):
+                if number in self.requests and request.awaits(page) and region.placement.is_mine(page):
+                    self._abandon(number, request, page)
+                    self.serve_waiters(page, 1)

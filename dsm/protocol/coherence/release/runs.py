@@ -1,0 +1,147 @@
+"""Functions for sets of pages, given as runs, ascending page numbers, or unordered (page, count) pairs.
+
+All functions work on whole arrays, never page by page.  `dsm.protocol.coherence.messages.Runs` describes
+runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.protocol.coherence.messages import Message, Runs
+
+#: Ascending page numbers.
+Pages = npt.NDArray[np.int64]
+
+NONE: Runs = np.empty((0, 2), np.int64)
+NONE.flags.writeable = False
+NO_PAGES: Pages = NONE[:, 0]
+_MASK_PAGES = 64
+
+
+def pages_of(runs: Runs) -> Pages:
+    """Expand runs into ascending page numbers."""
+    if len(runs) == 1:
+        ((page, count),) = runs.tolist()
+        return np.arange(page, page + count, dtype=np.int64)
+    if not len(runs):
+        return NO_PAGES
+    counts = runs[:, 1]
+    # The n-th page overall is the start of its run plus its distance from the start.
+    ends = counts.cumsum()
+    pages: Pages = np.arange(ends.item(-1), dtype=np.int64) + (runs[:, 0] - ends + counts).repeat(counts)
+    return pages
+
+
+def runs_of(pages: Pages) -> Runs:
+    """Convert ascending page numbers to runs."""
+    if not len(pages):
+        return NONE
+    first = pages.item(0)
+    span = pages.item(-1) - first + 1
+    if span == len(pages):
+        return np.array([[first, span]], np.int64)
+    (cuts,) = (pages[1:] - pages[:-1] > 1).nonzero()
+    runs = np.empty((len(cuts) + 1, 2), np.int64)
+    runs[0, 0], runs[1:, 0] = first, pages[cuts + 1]
+    runs[:-1, 1], runs[-1, 1] = pages[cuts] + 1, first + span
+    runs[:, 1] -= runs[:, 0]
+    return runs
+
+
+def gaps_of(pages: Pages, gap: int) -> Pages:
+    """Return the pages in the gaps between ascending `pages` that are at most `gap` pages long."""
+    if not len(pages) or pages.item(-1) - pages.item(0) < len(pages):
+        return NO_PAGES
+    lengths = pages[1:] - pages[:-1] - 1
+    short = (lengths > 0) & (lengths <= gap)
+    return pages_of(np.stack((pages[:-1][short] + 1, lengths[short]), axis=1))
+
+
+def merged(pages: Pages, others: Pages) -> Pages:
+    """Merge two disjoint sets of pages."""
+    return np.sort(np.concatenate((pages, others)), kind="stable")
+
+
+def equal_runs(pages: Pages, values: npt.NDArray[Any]) -> list[tuple[int, int, int]]:
+    """Split ascending pages into runs with equal `values`, as (value, page, count)."""
+    if not len(pages):
+        return []
+    starts = np.flatnonzero(np.concatenate(([True], (np.diff(pages) != 1) | (values[1:] != values[:-1]))))
+    counts = np.diff(starts, append=len(pages))
+    return list(zip(values[starts].tolist(), pages[starts].tolist(), counts.tolist(), strict=True))
+
+
+def masked_ranges(pages: Pages) -> list[tuple[int, int, int]]:
+    """Cover scattered pages with few ranges (page, count, mask); see `Message.value`."""
+    ranges: list[tuple[int, int, int]] = []
+    for page, count in runs_of(pages).tolist():
+        if ranges and page + count - ranges[-1][0] <= _MASK_PAGES:
+            first, length, mask = ranges.pop()
+            mask = (mask or (1 << length) - 1) | ((1 << count) - 1) << (page - first)
+            ranges.append((first, page + count - first, mask))
+        else:
+            ranges.append((page, count, 0))
+    return ranges
+
+
+def masked_pages(message: Message) -> Pages:
+    """Return the pages of a message that names one of the `masked_ranges`."""
+    pages = np.arange(message.page, message.page + message.count)
+    return (
+        pages[[bit for bit in range(message.count) if message.value >> bit & 1]] if message.value else pages
+    )
+
+
+def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:
+    """Return small numbers in order, without repeats.  The first `np.unique` would import numpy.ma."""
+    found: list[int] = np.bincount(numbers).nonzero()[0].tolist()
+    return found
+
+
+def common(runs: Runs, pages: Pages) -> Runs:
+    """Return the part of `runs` that is also in `pages`."""
+    return runs_of(np.intersect1d(pages_of(runs), pages, assume_unique=True))
+
+
+def run_around(holds: npt.NDArray[np.bool_], at: int) -> tuple[int, int]:
+    """Return the run [first, end) of true elements around index `at`, which counts as true."""
+    before, behind = np.flatnonzero(~holds[:at]), np.flatnonzero(~holds[at + 1 :])
+    first = int(before[-1]) + 1 if len(before) else 0
+    end = at + 1 + int(behind[0]) if len(behind) else len(holds)
+    return first, end
+
+
+def union(parts: Iterable[Runs]) -> Runs:
+    """Return the runs of all pages in `parts`, which may overlap and come in any order."""
+    rows = [part for part in parts if len(part)]
+    if not rows:
+        return NONE
+    table = rows[0] if len(rows) == 1 else np.concatenate(rows)
+    if len(table) == 1:
+        return table
+    table = table[np.argsort(table[:, 0], kind="stable")]
+    ends = np.maximum.accumulate(table[:, 0] + table[:, 1])
+    starts = np.flatnonzero(np.concatenate(([True], table[1:, 0] > ends[:-1])))
+    lows = table[starts, 0]
+    highs = ends[np.append(starts[1:], len(table)) - 1]
+    return np.stack((lows, highs - lows), axis=1)
+
+
+def count_of(runs: Runs) -> int:
+    """Return the number of pages."""
+    return runs.item(1) if len(runs) == 1 else int(runs[:, 1].sum())
+
+
+def below(runs: Runs, pages: int) -> Runs:
+    """Return the part of `runs` before page number `pages`."""
+    if not len(runs) or runs.item(-2) + runs.item(-1) <= pages:
+        return runs
+    kept = runs[runs[:, 0] < pages].copy()
+    if len(kept):
+        kept[-1, 1] = min(kept[-1, 1], pages - kept[-1, 0])
+    return kept

@@ -1,0 +1,336 @@
+"""Remote access: the owner of a page loads or stores short rows for another node, and keeps the page.
+
+The owner acts like one of its own workers, so no page changes its state.  It declines the rows that they
+may not access, and names the node to ask next.  The thread accesses the remaining rows through their pages
+(docs/internals/remote-access.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple, Protocol, TypeAlias
+
+import numpy as np
+import numpy.typing as npt
+
+from dsm.base.limits import MAX_NODES, MAX_REMOTE_BYTES, MAX_UNREAD_BYTES, REMOTE_EXPIRY_NS, REMOTE_STORE_NS
+from dsm.errors import Status, WireError
+from dsm.protocol.coherence.adaptive import AdaptiveRegion
+from dsm.protocol.coherence.engine import Engine
+from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
+from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE, State
+from dsm.protocol.coherence.sequential.region import SequentialRegion
+
+Numbers: TypeAlias = npt.NDArray[np.int64]
+
+#: In an answer, instead of the node to ask next: the row was loaded or stored, or no node is worth asking.
+SERVED, NOWHERE = -1, -2
+#: Enough for a stale guess, the directory, the owner, and some attempts of a store that has expired.
+_MAX_HOPS = 8
+#: So many remote accesses to a page cost about as much as moving it.
+_USES_BEFORE_MOVE = 18
+#: A move costs more on a gated node, which must also evict a page.
+_GATED_USES_BEFORE_MOVE = 32
+#: A gated node checks its working set whenever the average page has had this many more uses.
+_USES_BETWEEN_CHECKS = 4
+#: A call costs as much as this many rows, so the rows of a small call count several times.
+_CALL_ROWS = 200
+#: A sample of another node's clock is used for this long.  `REMOTE_EXPIRY_NS` allows a drift of 0.25 %.
+_CLOCK_SAMPLE_NS = 10_000_000_000
+#: The size of the unanswered requests to one node.  A link closes if its queue grows too long.
+_MAX_UNANSWERED_BYTES = MAX_UNREAD_BYTES // 8
+_MAY_LOAD = np.array([state in READABLE for state in State])
+_MAY_STORE = np.array([state in WRITABLE for state in State])
+
+
+class RowMemory(Protocol):
+    """Rows of one size in the frames of a region, by their offsets."""
+
+    def accessible(self, offsets: Numbers) -> npt.NDArray[np.bool_]:
+        """Return which rows can be accessed within the node's memory limit."""
+
+    def load(self, offsets: Numbers) -> npt.NDArray[np.void]:
+        """Return a copy of the rows."""
+
+    def store(self, offsets: Numbers, rows: npt.NDArray[np.void]) -> None:
+        """Replace the rows."""
+
+
+@dataclass(eq=False, slots=True)
+class RowCall:
+    """The rows that a waiting thread wants to load or store."""
+
+    waiter: int
+    region: int
+    is_store: bool
+    #: Where each row starts in the region.  The rows of a store must not overlap.
+    offsets: Numbers
+    #: The thread's memory: one item for each row, and whether it has been served.
+    rows: npt.NDArray[np.void]
+    served: npt.NDArray[np.bool_]
+    #: `Engine.ages` at the start.
+    began: int = 0
+    #: The time after which this call's requests can no longer store anything.
+    expires: int = 0
+    #: A node that has died before it answered a store.
+    lost: int | None = None
+
+
+class _PendingRequest(NamedTuple):
+    """A request in flight.  It can outlive its call."""
+
+    call: RowCall
+    node: int
+    #: Positions in the call's rows.
+    chosen: Numbers
+    hops: int
+    #: See `RemoteRequest`; 0 if it cannot store anything.
+    deadline: int
+
+
+class _History:
+    """What this node has learned about the pages of one region."""
+
+    def __init__(self, pages: int, page_size: int, room: Callable[[], int]) -> None:
+        self._page_size, self._room = page_size, room
+        #: 1 + the node that was last asked for each page; 0 if none was.
+        self.owners = np.zeros(pages, np.uint16)
+        #: The weighted uses of each page since it last moved or the counts were reset.
+        self.uses = np.zeros(pages, np.uint8)
+        self._uses_since_check = 0
+
+    def count_uses(self, pages: Numbers, is_gated: bool) -> npt.NDArray[np.bool_]:
+        """Record a call, and return which of its pages should stay where they are."""
+        most = _GATED_USES_BEFORE_MOVE if is_gated else _USES_BEFORE_MOVE
+        uses, weight = self.uses[pages], min(1 + _CALL_ROWS // len(pages), most)
+        self.uses[pages] = np.where(uses < most, uses + weight, 0)
+        if is_gated:
+            self._check_working_set(weight * len(set(pages.tolist())))
+        return uses < most
+
+    def _check_working_set(self, new_uses: int) -> None:
+        """Reset the counts regularly if the used pages would not fit, so that only hot pages move."""
+        self._uses_since_check += new_uses
+        if self._uses_since_check > _USES_BETWEEN_CHECKS * len(self.uses):
+            self._uses_since_check = 0
+            if np.count_nonzero(self.uses) * self._page_size > self._room():
+                self.uses[:] = 0
+
+
+def _is_within(region: SequentialRegion, offsets: Numbers, size: int) -> bool:
+    """Return whether there are rows, and each is in the region and on at most two pages."""
+    end = region.table.pages * region.page_size
+    is_small = 0 < size <= region.page_size and 0 < len(offsets) * size <= MAX_REMOTE_BYTES
+    return is_small and int(offsets.min()) >= 0 and int(offsets.max()) + size <= end
+
+
+class RemoteAccess:
+    """Both sides of remote access on one node.
+
+    Parameters
+    ----------
+    engine
+        Has the page tables.  Its effects must have been performed before each call of this object.
+    memory
+        ``memory(region, size)`` returns the rows, or None if the frames cannot be accessed directly.
+    room
+        Returns how many bytes the node can fetch before it must evict pages.
+    send, wake
+        ``send(node, message)`` and ``wake(waiter, status, node)``, where `node` has caused a failure.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        memory: Callable[[int, int], RowMemory | None],
+        room: Callable[[], int],
+        send: Callable[[int, RemoteRequest | RemoteAnswer], None],
+        wake: Callable[[int, int, int], None],
+    ) -> None:
+        self._engine = engine
+        self._memory = memory
+        self._room = room
+        self._send = send
+        self._wake = wake
+        self.calls: list[RowCall] = []
+        #: The requests in flight, by number.
+        self.asked: dict[int, _PendingRequest] = {}
+        self._last_number = 0
+        self._histories: dict[int, _History] = {}
+        #: Node -> its clock in its latest answer, and this node's clock when that answer arrived.
+        self._clocks: dict[int, tuple[int, int]] = {}
+        #: The rows that other nodes have loaded or stored for this one.
+        self.rows_served = 0
+
+    def _usable(self, number: int) -> SequentialRegion | None:
+        """Return a region if its only copy of a writable page is the frame."""
+        region = self._engine.regions.get(number)
+        if type(region) is SequentialRegion or (type(region) is AdaptiveRegion and not region.is_frozen):
+            return region
+        return None
+
+    def _next_nodes(self, region: SequentialRegion, pages: Numbers) -> Numbers:
+        """Return the owners of the pages in this node's directory, and the directories of the others."""
+        here = self._engine.node
+        nodes = region.placement.directories(pages)
+        nodes = np.where(nodes == here, region.table.owners[pages].astype(np.int64) - 1, nodes)
+        is_elsewhere = (nodes >= 0) & (nodes < MAX_NODES) & (nodes != here)
+        return np.where(is_elsewhere & (region.table.states[pages] == State.INVALID.value), nodes, NOWHERE)
+
+    # -- the requester -------------------------------------------------------------------------------------
+
+    def begin(self, call: RowCall, now: int) -> None:
+        """Ask the probable owners for the rows.  Ends with `wake`, possibly before this returns."""
+        region = self._usable(call.region)
+        if region is None or not _is_within(region, call.offsets, call.rows.itemsize):
+            self._wake(call.waiter, Status.CANCELLED, 0)
+            return
+        if call.region not in self._histories:
+            self._histories[call.region] = _History(region.table.pages, region.page_size, self._room)
+        history, pages = self._histories[call.region], call.offsets // region.page_size
+        chosen = np.flatnonzero(history.count_uses(pages, self._engine.is_limited(call.region)))
+        guesses = history.owners[pages[chosen]].astype(np.int64) - 1
+        call.began = self._engine.ages
+        self.calls.append(call)
+        self._route(call, chosen, np.where(guesses < 0, self._engine.node, guesses), 0, now)
+
+    def _route(self, call: RowCall, chosen: Numbers, nodes: Numbers, hops: int, now: int) -> None:
+        """Send rows to their next nodes, and end the call if no request is in flight."""
+        region = self._usable(call.region)
+        if region is not None and len(chosen) and hops < _MAX_HOPS:
+            pages = call.offsets[chosen] // region.page_size
+            if (is_here := nodes == self._engine.node).any():
+                nodes[is_here] = self._next_nodes(region, pages[is_here])
+            self._histories[call.region].owners[pages] = np.maximum(nodes + 1, 0)
+            for node in set(nodes.tolist()).intersection(self._engine.nodes) - self._engine.dead:
+                deadline = self._deadline(node, now) if call.is_store else 0
+                self._ask(_PendingRequest(call, node, chosen[nodes == node], hops + 1, deadline), now)
+        self._end_if_answered(call)
+
+    def _end_if_answered(self, call: RowCall) -> None:
+        if all(each.call is not call for each in self.asked.values()):
+            self._end(call, Status.OK if call.lost is None else Status.PAGE_LOST, call.lost or 0)
+
+    def _ask(self, asked: _PendingRequest, now: int) -> None:
+        call, node, chosen, _, deadline = asked
+        earlier = (each for each in self.asked.values() if each.node == node)
+        if sum(len(each.chosen) * (each.call.rows.itemsize + 8) for each in earlier) > _MAX_UNANSWERED_BYTES:
+            return
+        self._last_number += 1
+        self.asked[self._last_number] = asked
+        request = RemoteRequest(self._last_number, call.region, call.rows.itemsize, call.offsets[chosen].data)
+        if call.is_store:
+            request.rows, request.deadline = call.rows[chosen].data, deadline
+            call.expires = now + REMOTE_EXPIRY_NS
+        self._send(node, request)
+
+    def _deadline(self, node: int, now: int) -> int:
+        """Return a time that the node's clock will reach within `REMOTE_STORE_NS` (ordering rule 85)."""
+        theirs, ours = self._clocks.get(node, (0, -_CLOCK_SAMPLE_NS))
+        return theirs + now - ours + REMOTE_STORE_NS if now - ours < _CLOCK_SAMPLE_NS else 0
+
+    def answered(self, node: int, answer: RemoteAnswer, now: int) -> None:
+        """Take the served rows, and pass the others on.  Raises `WireError` for an invalid answer."""
+        asked = self.asked.get(answer.number)
+        if asked is None or asked.node != node or answer.nodes.nbytes != 2 * len(asked.chosen):
+            raise WireError(f"answer {answer.number} of node {node} matches no remote access")
+        call, nodes = asked.call, np.frombuffer(answer.nodes, np.int16).astype(np.int64)
+        served, is_left = asked.chosen[nodes == SERVED], nodes != SERVED
+        if answer.rows.nbytes != (0 if call.is_store else len(served) * call.rows.itemsize):
+            raise WireError(f"node {node} sent {answer.rows.nbytes} bytes for {len(served)} rows")
+        del self.asked[answer.number]
+        self._clocks[node] = answer.clock, now
+        if call not in self.calls:
+            return
+        if not call.is_store:
+            call.rows[served] = np.frombuffer(answer.rows, call.rows.dtype)
+        call.served[served] = True
+        self.rows_served += len(served)
+        self._route(call, asked.chosen[is_left], nodes[is_left], asked.hops, now)
+
+    def _end(self, call: RowCall, status: Status, node: int) -> None:
+        self._remove(call)
+        self._wake(call.waiter, status, node)
+
+    def _remove(self, call: RowCall) -> None:
+        """Let go of the thread's memory, which may be unmapped before the last answer arrives."""
+        self.calls.remove(call)
+        call.rows, call.served = call.rows[:0].copy(), call.served[:0].copy()
+
+    def awaited(self, waiter: int) -> tuple[int, ...]:
+        """Return the nodes whose answers a thread is waiting for."""
+        asked = (each for each in self.asked.values() if each.call in self.calls)
+        return tuple(sorted({each.node for each in asked if each.call.waiter == waiter}))
+
+    # -- the owner -----------------------------------------------------------------------------------------
+
+    def serve(self, node: int, request: RemoteRequest, now: int) -> None:
+        """Load or store rows for another node.  Raises `WireError` for an invalid request."""
+        count, size, region = request.offsets.nbytes // 8, request.size, self._usable(request.region)
+        offsets = np.frombuffer(request.offsets, np.int64, count)
+        is_complete = request.rows is None or request.rows.nbytes == count * size
+        if not is_complete or (region is not None and not _is_within(region, offsets, size)):
+            raise WireError(f"node {node} asked for invalid rows of region {request.region}")
+        nodes, loaded = np.full(count, NOWHERE, np.int16), memoryview(b"")
+        if region is not None and (memory := self._memory(request.region, size)) is not None:
+            is_owned = self._owned(region, offsets, size, request.rows is not None)
+            is_owned[is_owned] = memory.accessible(offsets[is_owned])
+            nodes[:] = SERVED
+            if not is_owned.all():
+                nodes[~is_owned] = self._next_nodes(region, offsets[~is_owned] // region.page_size)
+            if request.rows is None:
+                loaded = memory.load(offsets[is_owned]).data
+            elif now < request.deadline:
+                rows = np.frombuffer(request.rows, f"V{size}")
+                memory.store(offsets[is_owned], rows if is_owned.all() else rows[is_owned])
+            else:
+                nodes[is_owned] = self._engine.node  # the answer's clock allows another attempt
+        self._send(node, RemoteAnswer(request.number, now, nodes.data, loaded))
+
+    def _owned(
+        self, region: SequentialRegion, offsets: Numbers, size: int, is_store: bool
+    ) -> npt.NDArray[np.bool_]:
+        """Return which rows are on pages that this node may access and has not pinned (ordering rule 84)."""
+        first, last = offsets // region.page_size, (offsets + size - 1) // region.page_size
+        states, permits = region.table.states, _MAY_STORE if is_store else _MAY_LOAD
+        is_owned: npt.NDArray[np.bool_] = permits.take(states[first]) & permits.take(states[last])
+        for page, end, _ in region.pins:
+            is_owned &= (last < page) | (first >= end)
+        return is_owned
+
+    # -- failures ------------------------------------------------------------------------------------------
+
+    def age(self, now: int) -> None:
+        """Time out the calls that have waited too long.  Call this after `Engine.age`."""
+        engine = self._engine
+        for call, node, *_ in self.asked.values():
+            is_overdue = 0 < engine.patience <= engine.ages - call.began
+            if is_overdue and now >= call.expires and call in self.calls:
+                self._forget_guesses(node)
+                self._end(call, Status.PAGE_TIMEOUT, node)
+
+    def abandon(self, owns: Callable[[int], bool]) -> int:
+        """Forget the calls of a worker that has ended; return the time at which their stores expire."""
+        abandoned = [call for call in self.calls if owns(call.waiter)]
+        for call in abandoned:
+            self._remove(call)
+        return max((call.expires for call in abandoned), default=0)
+
+    def node_lost(self, node: int) -> None:
+        """Stop waiting for a dead node.  A store fails, because repeating it could undo a later one."""
+        self._clocks.pop(node, None)
+        self._forget_guesses(node)
+        for number in [number for number, asked in self.asked.items() if asked.node == node]:
+            call, *_, deadline = self.asked.pop(number)
+            if call in self.calls:
+                call.lost = node if deadline else call.lost
+                self._end_if_answered(call)
+
+    def _forget_guesses(self, node: int) -> None:
+        for history in self._histories.values():
+            history.owners[history.owners == node + 1] = 0
+
+    def drop_region(self, number: int) -> None:
+        """Forget a destroyed region."""
+        self._histories.pop(number, None)

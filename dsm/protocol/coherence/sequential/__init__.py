@@ -1,0 +1,1 @@
+"""The single-writer protocol.  The other consistency models reuse its roles."""

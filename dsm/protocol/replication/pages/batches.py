@@ -1,0 +1,205 @@
+"""Tracks the dirty pages of a node, and saves them in savepoints.
+
+An EXCLUSIVE page is mapped read-only until a worker writes to it.  A savepoint revokes write access to all
+dirty pages, copies them to the archives of the node's company, and commits them together.  No page becomes
+writable in between, so the savepoint shows the node's memory at one instant (ordering rule 37).  Only pages
+that are pinned for writing stay writable; they are part of every savepoint.
+
+Savepoints run one at a time.  Requests that arrive during one share the next.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+
+from dsm.base.limits import SUPERSEDED_BYTES
+from dsm.protocol.coherence.base import EngineBase, RegionBase
+from dsm.protocol.coherence.messages import Level, LowerRuns, Raise, ReadFrames, WhenSafe
+from dsm.protocol.coherence.page_table.states import PRESENT_RUN
+from dsm.protocol.coherence.release.runs import Pages, runs_of
+from dsm.protocol.replication.pages.backup_store import Archives
+from dsm.protocol.wire.page_backups import EndSavepoint, StagePages
+
+_READ, _WRITE = int(Level.READ), int(Level.WRITE)
+
+
+class Savepointer:
+    """Makes the savepoints of one node.
+
+    Parameters
+    ----------
+    engine
+        The node's engine.
+    archives
+        Stores and replicates the savepoints.
+    supersede
+        ``supersede(region, pages)`` tells all leaders that this node's savepoints of these pages are safe.
+    """
+
+    def __init__(
+        self, engine: EngineBase, archives: Archives, supersede: Callable[[int, Pages], None]
+    ) -> None:
+        self._engine = engine
+        self._archives = archives
+        self._supersede = supersede
+        self.batch_bytes = SUPERSEDED_BYTES
+        #: At least the stamp of every page that this node holds.
+        self.clock = 0
+        #: Pages that have been writable since the last savepoint began.  No set is empty.
+        self.dirty: dict[RegionBase, set[int]] = {}
+        #: The size of the pages that have become dirty since a savepoint was last requested.
+        self.unrequested_bytes = 0
+        #: Pages that came from another node and have not been saved here yet.
+        self.arrived: dict[RegionBase, set[int]] = {}
+        #: True from the start of a savepoint until its pages are copied.
+        self.is_frozen = False
+        self._after_thaw: dict[RegionBase, Callable[[], None]] = {}
+        #: The current savepoint: its pages, the tokens of its revocations, and the parts left to copy.
+        self._saving: dict[RegionBase, set[int]] = {}
+        self._lowering: dict[RegionBase, int] = {}
+        self._parts: deque[tuple[RegionBase, Pages]] = deque()
+        #: Callbacks that wait for the current savepoint (empty between savepoints), and for the next.
+        self._current: list[Callable[[], None]] = []
+        self._next: list[Callable[[], None]] = []
+        #: Saved pages of which other companies may still keep older contents.
+        self._superseding: dict[RegionBase, set[int]] = {}
+
+    # -- dirty pages -------------------------------------------------------------------------------------
+
+    def allow_writes(self, region: RegionBase, page: int, end: int) -> None:
+        """Make the EXCLUSIVE pages in [page, end) writable, unless a savepoint is being copied."""
+        if self.is_frozen:
+            return
+        for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
+            low, high = run.span()
+            if low < high:
+                dirty = self.dirty.setdefault(region, set())
+                before = len(dirty)
+                dirty.update(range(low, high))
+                page_bytes = self._archives.regions[region.number].page_bytes
+                self.unrequested_bytes += (len(dirty) - before) * page_bytes
+                region.effects.append(Raise(region.number, low, high - low, _WRITE))
+
+    def postpones(self, region: RegionBase, retry: Callable[[], None]) -> bool:
+        """Return whether writers must wait.  If so, call the region's `retry` once they may continue."""
+        if self.is_frozen:
+            self._after_thaw[region] = retry
+        return self.is_frozen
+
+    def is_safe(self, region: RegionBase, page: int, count: int) -> bool:
+        """Return whether the contents of these pages would survive this node."""
+        pages = range(page, page + count)
+        return all(
+            region not in each or each[region].isdisjoint(pages) for each in (self.dirty, self._saving)
+        )
+
+    def drop_region(self, region: RegionBase) -> None:
+        """Forget a destroyed region."""
+        for each in (self.dirty, self.arrived, self._saving, self._superseding, self._after_thaw):
+            each.pop(region, None)
+        self._parts = deque(part for part in self._parts if part[0] is not region)
+        if region in self._lowering:
+            self.lowered(region, self._lowering[region])
+
+    # -- a savepoint ------------------------------------------------------------------------------------
+
+    def save(self, then: Callable[[], None]) -> None:
+        """Call `then` once all writes so far are safe, possibly before this returns."""
+        self.unrequested_bytes = 0
+        if self._current:
+            (self._next if self.dirty else self._current).append(then)
+        else:
+            self._next.append(then)
+            self._begin()
+
+    def _begin(self) -> None:
+        self._current, self._next = self._next, []
+        if not self.dirty:
+            self._finish()
+            return
+        self.is_frozen = True
+        self._saving, self.dirty = self.dirty, {}
+        for region, dirty in self._saving.items():
+            pages = np.array(sorted(dirty), np.int64)
+            step = region.placement.chunk_pages
+            self._parts.extend((region, pages[at : at + step]) for at in range(0, len(pages), step))
+            self._protect(region, pages)
+        if not self._lowering:
+            self._copy_next()
+
+    def _protect(self, region: RegionBase, pages: Pages) -> None:
+        for low, high, write in region.pins:
+            if write:
+                self.dirty.setdefault(region, set()).update(range(low, high))
+                pages = pages[(pages < low) | (pages >= high)]
+        if len(pages):
+            token = self._lowering[region] = self._engine.next_token(region)
+            region.effects.append(LowerRuns(region.number, runs_of(pages), _READ, token))
+
+    def lowered(self, region: RegionBase, token: int) -> bool:
+        """Continue after a revocation; return False if it does not belong to the savepoint."""
+        if self._lowering.get(region) != token:
+            return False
+        del self._lowering[region]
+        if not self._lowering:
+            self._copy_next()
+        return True
+
+    def _copy_next(self) -> None:
+        engine = self._engine
+        if not self._parts:
+            self._commit()
+        elif self._archives.replicator.is_congested(engine.node):
+            engine.effects.append(WhenSafe(engine.node, self._copy_part))
+        else:
+            self._copy_part()
+
+    def _copy_part(self) -> None:
+        if not self._parts:  # their region was destroyed
+            self._commit()
+            return
+        region, pages = self._parts.popleft()
+        region.effects.append(ReadFrames(region.number, runs_of(pages), partial(self._stage, region, pages)))
+
+    def _stage(self, region: RegionBase, pages: Pages, contents: list[bytes]) -> None:
+        self._archives.change(region.node, StagePages(region.number, pages.tolist(), contents))
+        self._copy_next()
+
+    def _commit(self) -> None:
+        engine = self._engine
+        self.clock += 1
+        self._archives.change(engine.node, EndSavepoint(self.clock))
+        self.is_frozen = False
+        retries, self._after_thaw = self._after_thaw, {}
+        for retry in retries.values():
+            retry()
+        engine.effects.append(WhenSafe(engine.node, self._finish))
+
+    def _finish(self) -> None:
+        saved, self._saving = self._saving, {}
+        if saved:
+            self._announce(saved)
+        waiting, self._current = self._current, []
+        for then in waiting:
+            then()
+        if self._next and not self._current:
+            self._begin()
+
+    def _announce(self, saved: dict[RegionBase, set[int]]) -> None:
+        """Let other companies free their older contents, once that is worth a message to every node."""
+        pending, sizes = self._superseding, self._archives.regions
+        for region, pages in saved.items():
+            if moved := pages & self.arrived.get(region, set()):
+                self.arrived[region] -= moved
+                pending.setdefault(region, set()).update(moved)
+        if (
+            sum(len(pages) * sizes[region.number].page_bytes for region, pages in pending.items())
+            >= self.batch_bytes
+        ):
+            self._superseding = {}
+            for region, pages in pending.items():
+                self._supersede(region.number, np.array(sorted(pages), np.int64))

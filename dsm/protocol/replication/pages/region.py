@@ -1,0 +1,181 @@
+"""A `sequential` region with replicas: how it pauses after a death, and how it rebuilds its directory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+import numpy as np
+
+from dsm.base.limits import MAX_REPLICATED_NODES
+from dsm.base.types import RegionInfo
+from dsm.protocol.coherence.base import EngineBase
+from dsm.protocol.coherence.messages import Message
+from dsm.protocol.coherence.page_table.placement import Placement
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.release.runs import Pages
+from dsm.protocol.coherence.sequential.eviction import CopyEvictor
+from dsm.protocol.coherence.sequential.requester import Requester
+from dsm.protocol.coherence.sequential.serving import Directory, Holder
+from dsm.protocol.replication.pages.backup_store import Archives
+from dsm.protocol.replication.pages.batches import Savepointer
+from dsm.protocol.replication.pages.roles import (
+    SavepointedBase,
+    SavepointedDirectory,
+    SavepointedEvictor,
+    SavepointedHolder,
+    SavepointedRequester,
+)
+from dsm.protocol.replication.pages.timestamps import Stamps
+from dsm.protocol.wire.companies import NO_LEADER, Roster
+
+#: Number of pages to process in one step when searching a whole region.
+_SCAN = 1 << 20
+
+
+class LeaderPlacement(Placement):
+    """A placement that returns the leader of each page's directory company."""
+
+    def __init__(self, info: RegionInfo, leader: Callable[[int], int]) -> None:
+        super().__init__(info)
+        self._leader = leader
+
+    def directory(self, page: int) -> int:
+        """Return the node that keeps the entry of `page`."""
+        return self._leader(super().directory(page))
+
+    def directories(self, pages: Pages) -> Pages:
+        """Return the nodes that keep the entries of `pages`."""
+        leaders = np.array([self._leader(company) for company in range(MAX_REPLICATED_NODES)], np.int64)
+        return leaders[super().directories(pages)]
+
+
+class SavepointedRegion(SavepointedBase):
+    """One region with replicas.  It calls `on_lowered` after each step of a revocation."""
+
+    requester_class: type[Requester] = SavepointedRequester
+    directory_class: type[Directory] = SavepointedDirectory
+    holder_class: type[Holder] = SavepointedHolder
+    evictor_class: type[CopyEvictor] = SavepointedEvictor
+
+    requester: SavepointedRequester
+    directory: SavepointedDirectory
+
+    def __init__(
+        self,
+        engine: EngineBase,
+        info: RegionInfo,
+        savepointer: Savepointer,
+        archives: Archives,
+        on_lowered: Callable[[], None],
+    ) -> None:
+        super().__init__(engine, info)
+        self.savepointer = savepointer
+        self.archives = archives
+        self._on_lowered = on_lowered
+        self._members = info.members
+        self._companies, self.placement = self.placement, LeaderPlacement(info, engine.leader)
+        self.handlers = {kind: partial(self._handle, handler) for kind, handler in self.handlers.items()}
+        #: The companies whose directory entries this node has.
+        self._served = self._led()
+        #: While paused: messages from nodes that have resumed, and (node, pages, stamps) as reported.
+        self._early: list[Message] = []
+        self.reports: list[tuple[int, Pages, Stamps]] = []
+
+    def _claim_all(self) -> None:
+        """Claim nothing: even a single node must track its writes, because others may join."""
+
+    def _led(self) -> set[int]:
+        return {
+            company for company in range(MAX_REPLICATED_NODES) if self.engine.leader(company) == self.node
+        }
+
+    def _handle(self, handler: Callable[[Message], None], message: Message) -> None:
+        if self.is_paused:
+            self._early.append(message)
+        else:
+            handler(message)
+
+    def lowered(self, token: int) -> None:
+        """Continue a savepoint or a revocation."""
+        if not self.savepointer.lowered(self, token):
+            super().lowered(token)
+            self._on_lowered()
+
+    # -- when a node dies --------------------------------------------------------------------------------
+
+    def node_lost(self, node: int) -> None:
+        """Fail the requests to a directory that has no successor.  `Recovery` does everything else."""
+        requests = self.requester.requests.values()
+        if any(self.placement.directory(request.page) == node for request in requests):
+            self.requester.directory_lost(node)
+
+    def pause(self) -> None:
+        """Abandon all transfers.  Revocations that have started still finish, but without an answer."""
+        self.is_paused = True
+        self._early.clear()
+        self.reports.clear()
+        self.requester.abandon_requests()
+        self.evictor.abandon_requests()
+        self.directory.busy.clear()
+        self.holder.postponed.clear()
+
+    def holdings(self) -> Iterator[tuple[Pages, Stamps]]:
+        """Yield the pages with a valid frame (stamp 0), then the other pages of each archive."""
+        states = self.table.states
+        is_valid = np.zeros(256, np.bool_)
+        is_valid[list(self.holder.surviving)] = True
+        pages = np.flatnonzero(states)
+        pages = pages[is_valid[states[pages]]]
+        yield pages, np.zeros(len(pages), np.int64)
+        for archive in self.archives.led(self.number).values():
+            pages = np.flatnonzero(archive.stamps)
+            pages = pages[~is_valid[states[pages]]]
+            yield pages, archive.stamps[pages]
+
+    def rebuild(self, roster: Roster) -> None:
+        """Rebuild the directory from all reports, and continue.
+
+        A valid frame is always current.  Without one, the savepoint with the highest stamp is.
+        """
+        table = self.table
+        used = np.flatnonzero(table.owners)
+        table.owners[used] = table.copysets.words[used] = 0
+        best = np.zeros(table.pages, np.int64)
+        for node, pages, stamps in self.reports:
+            table.copysets.add(pages[stamps == 0], 1 << node)
+            ranks = np.where(stamps == 0, np.iinfo(np.int64).max, stamps)
+            is_better = ranks > best[pages]
+            best[pages[is_better]] = ranks[is_better]
+            table.owners[pages[is_better]] = node + 1
+        self.reports.clear()
+        # Nodes that died before the region was created have never written to it.
+        involved = [c for c in roster.companies if c.number in self._members or c.number > max(self._members)]
+        lost = [each.number for each in involved if each.leader == NO_LEADER]
+        self._inherit(sum(1 << each.number for each in involved), bool(lost))
+        for company in lost:
+            self._lose(company)
+        self.is_paused = False
+        self.inbox.extend(self._early)
+        self._early.clear()
+        self.retry_waits()
+
+    def _inherit(self, writers: int, has_losses: bool) -> None:
+        """Assume that any company has written the pages whose directory node died.
+
+        After the loss of a company, that includes the pages that look untouched.
+        """
+        table = self.table
+        inherited = list(self._led() - self._served)
+        self._served.update(inherited)
+        for low in range(0, table.pages if inherited else 0, _SCAN):
+            owners = table.owners[low : low + _SCAN]
+            pages = low + (np.arange(len(owners)) if has_losses else np.flatnonzero(owners))
+            self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
+
+    def _lose(self, company: int) -> None:
+        """Mark the pages as lost whose newest savepoint may have been lost with a company."""
+        table, writers = self.table, self.directory.writers
+        pages = np.flatnonzero(writers)
+        is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets.words[pages] == 0)
+        table.owners[pages[is_lost]] = LOST + company

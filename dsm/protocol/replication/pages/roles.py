@@ -1,0 +1,233 @@
+"""How the requester, the directory and the holder behave in a region with replicas.
+
+The requester reports writes to the savepointer.  The holder lets no page leave before its contents are safe
+(ordering rule 36).  The directory knows one more kind of entry: an owner with an empty copyset has the page
+only in an archive.  A FETCH with the flag FRESH makes it hand that page to the requester.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+from msgspec.structs import replace
+
+from dsm.protocol.coherence.base import RegionBase
+from dsm.protocol.coherence.messages import Flag, Kind, Level, Message, SendContents, WriteFrames
+from dsm.protocol.coherence.page_table.states import State
+from dsm.protocol.coherence.page_table.table import LOST
+from dsm.protocol.coherence.sequential.bulk import BulkRequest, BulkRequests
+from dsm.protocol.coherence.sequential.eviction import CopyEvictor
+from dsm.protocol.coherence.sequential.region import SequentialRegion
+from dsm.protocol.coherence.sequential.requester import FaultWait, Requester
+from dsm.protocol.coherence.sequential.serving import Directory, Holder
+from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
+from dsm.protocol.replication.pages.backup_store import Archives
+from dsm.protocol.replication.pages.batches import Savepointer
+
+_WRITE, _FRESH, _CONFIRM = int(Flag.WRITE), int(Flag.FRESH), int(Flag.CONFIRM)
+_FETCH, _DATA = int(Kind.FETCH), int(Kind.DATA)
+_EXCLUSIVE = int(State.EXCLUSIVE)
+_FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
+
+
+class SavepointedBase(SequentialRegion):
+    """The parts of a region with replicas that its roles use."""
+
+    savepointer: Savepointer
+    archives: Archives
+    #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
+    is_paused = False
+    is_dropped = False
+
+    @property
+    def withholds_requests(self) -> bool:
+        """True while the region is paused."""
+        return self.is_paused
+
+    def postpones_writes(self) -> bool:
+        """Return whether a savepoint is being copied.  If so, `retry_waits` follows."""
+        return self.savepointer.postpones(self, self.retry_waits)
+
+    def retry_waits(self) -> None:
+        """Continue all faults, prefetches, pins and revocations."""
+        self.requester.serve_waiters(0, self.table.pages)
+        self.engine.resume_later(self)
+
+
+class SavepointedBulks(BulkRequests):
+    """Prefetches and pins that make their pages dirty if they are for writing."""
+
+    region: SavepointedBase
+
+    def _advance(self, bulk: BulkRequest) -> None:
+        if not (bulk.write and self.region.postpones_writes()):
+            super()._advance(bulk)
+
+    def _complete(self, bulk: BulkRequest) -> None:
+        if bulk.write:
+            self.region.savepointer.allow_writes(self.region, bulk.page, bulk.end)
+        super()._complete(bulk)
+
+
+class SavepointedRequester(Requester):
+    """A requester that grants write access only through the savepointer."""
+
+    region: SavepointedBase
+    exclusive_level = int(Level.READ)
+
+    def __init__(self, region: RegionBase) -> None:
+        super().__init__(region)
+        self.bulks = SavepointedBulks(region, self.ask)
+
+    def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
+        """Serve a fault.  The first write to an EXCLUSIVE page after a savepoint needs no message."""
+        region = self.region
+        if not write or region.table.state[page] != _EXCLUSIVE:
+            super().fault(page, write, waiter, worker, instruction)
+            return
+        engine = region.engine
+        region.table.faults_write.one(page)
+        region.hold.applied(waiter, engine.now)
+        region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
+        self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
+        for start, count, _ in region.read_ahead.fault(page, worker, True):
+            region.savepointer.allow_writes(region, max(0, start), max(0, start + count))
+        self._serve_page(page)
+
+    def _serve_page(self, page: int) -> None:
+        region = self.region
+        if region.table.state[page] == _EXCLUSIVE and any(wait.write for wait in self.waiting[page]):
+            if region.postpones_writes():
+                return
+            region.savepointer.allow_writes(region, page, page + 1)
+        super()._serve_page(page)
+
+    def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
+        """Send requests, unless the region is paused."""
+        if not self.region.withholds_requests:
+            super().post(kind, event, page, count, flags)
+
+    def install(self, message: Message) -> None:
+        """Install pages.  They are clean, unless they were requested for writing."""
+        region = self.region
+        savepointer = region.savepointer
+        self._advance_clock(message)
+        runs = self.live_runs(message) if message.flags & _WRITE else []
+        written = [run for run in runs if region.table.state[run[0]] in _FOR_WRITING]
+        if not message.flags & _FRESH:
+            for page, count in runs:
+                savepointer.arrived.setdefault(region, set()).update(range(page, page + count))
+        super().install(message)
+        for page, count in written:
+            savepointer.allow_writes(region, page, page + count)
+
+    def _advance_clock(self, message: Message) -> None:
+        savepointer = self.region.savepointer
+        savepointer.clock = max(savepointer.clock, message.value)  # ordering rule 38
+
+    def abandon_requests(self) -> None:
+        """Forget all requests, so that late answers are ignored.  The threads keep waiting."""
+        for request in self.requests.values():
+            for page, count in request.open_runs(request.page, request.count):
+                self.region.table.transition("abandon", page, count)
+        self.requests.clear()
+        self.region.marks.clear()
+
+
+class SavepointedDirectory(Directory):
+    """A directory that restores pages from archives."""
+
+    def __init__(self, region: RegionBase) -> None:
+        super().__init__(region)
+        #: For each page, a bit mask of the companies that may have a savepoint of it.
+        self.writers = np.zeros(region.table.pages, np.uint64)
+
+    def _is_archived(self, page: int) -> bool:
+        table = self.region.table
+        return not table.copysets.word[page] and 0 < table.owner[page] < LOST
+
+    def ahead(self, message: Message) -> None:
+        """Serve a read-ahead.  Archived pages move to the requester, so they need a transaction."""
+        for page, count in self.uniform_runs(message.page, message.count):
+            busy = self.busy.get(page)
+            if isinstance(busy, DirectoryTransaction):
+                asked = busy.message
+                if (asked.node, asked.request) == (message.node, message.request):
+                    continue  # a repeated request; a DECLINE could overtake its pages
+            if busy is None and self._is_archived(page):
+                self._start(message, page, count)
+            else:
+                super().ahead(replace(message, page=page, count=count))
+
+    def _start(self, message: Message, page: int, count: int) -> None:
+        is_archived = self._is_archived(page)
+        if is_archived or message.flags & _WRITE:
+            self.writers[page : page + count] |= np.uint64(1 << message.node)
+        if not is_archived:
+            super()._start(message, page, count)
+            return
+        region = self.region
+        transaction = DirectoryTransaction(replace(message, flags=_WRITE), page, count)
+        transaction.source = region.table.owner[page] - 1
+        self.busy.update(dict.fromkeys(range(page, page + count), transaction))
+        fetch = Message(_FETCH, region.number, page, count, message.request, message.node, _WRITE | _FRESH)
+        region.send(transaction.source, fetch)
+
+    def _record(self, node: int, page: int, count: int, exclusive: bool) -> None:
+        if not self.region.table.owner[page]:
+            self.writers[page : page + count] |= np.uint64(1 << node)
+        super()._record(node, page, count, exclusive)
+
+
+class SavepointedHolder(Holder):
+    """A holder that sends only safe contents."""
+
+    region: SavepointedBase
+
+    def revoke(self, message: Message) -> None:
+        """Send or drop pages, or restore them from an archive."""
+        if not message.flags & _FRESH:
+            super().revoke(message)
+            return
+        region = self.region
+        contents, stamp = region.archives.newest(region.number, message.page, message.count)
+        data = replace(message, kind=_DATA, flags=_WRITE | _CONFIRM, value=stamp)
+        if message.node == region.node:
+            region.effects.append(WriteFrames(region.number, message.page, contents))
+            self.requester.install(data)
+        else:
+            region.effects.append(SendContents(message.node, data, contents))
+
+    def _must_wait(self, message: Message) -> bool:
+        # A page must not leave again before the writer that fetched it has had its turn.
+        state = self.region.table.state
+        pages = range(message.page, message.page + message.count)
+        has_writer = any(page in pages and state[page] == _EXCLUSIVE for page in self.requester.waiting)
+        return (has_writer and self.region.postpones_writes()) or super()._must_wait(message)
+
+    def lowered(self, token: int) -> None:
+        """Answer a revocation once its pages are safe (ordering rule 36)."""
+        region, revocation = self.region, self.lowering[token]
+        if region.savepointer.is_safe(region, revocation.page, revocation.count):
+            super().lowered(token)
+        else:
+            region.savepointer.save(partial(self._saved, token))
+
+    def _saved(self, token: int) -> None:
+        if not self.region.is_dropped:
+            self.region.lowered(token)
+
+    def _answer(self, revocation: Revocation) -> None:
+        if not self.region.is_paused:
+            self.stamp = self.region.savepointer.clock
+            super()._answer(revocation)
+
+
+class SavepointedEvictor(CopyEvictor):
+    """An evictor that keeps its copies while the directory is being rebuilt."""
+
+    region: SavepointedBase
+
+    def _has_directory(self, page: int) -> bool:
+        return not self.region.is_paused and super()._has_directory(page)

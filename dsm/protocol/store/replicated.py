@@ -1,0 +1,212 @@
+"""Runs the depot on the leader of company 0, so that a backup can continue where the leader stopped.
+
+After each event, the host sends one batch to the backups: the records that changed, the answers and notices
+that resulted, and the number of the message that caused them.  Only when that batch is safe do the answers
+leave (ordering rule 46).  Reads take the same path, so a leader that was declared dead answers nothing.
+
+Deadlines use the depot's own clock, which stands still during a takeover.  So no lock or cached copy expires
+early on the new leader (ordering rule 48).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from dsm.base.limits import MAX_NODES
+from dsm.errors import WireError
+from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.ledger import Key, Ledger
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.store.dispatcher import DepotCall, Switchboard
+from dsm.protocol.wire.companies import Topic
+from dsm.protocol.wire.store.framing import DEPOT_COMPANY, Forwarded
+
+_encode = msgspec.msgpack.Encoder().encode
+#: While requests are waiting, the backups get the time at least this often.
+_CLOCK_S = 1.0
+
+
+class FrontProgress(msgspec.Struct, array_like=True):
+    """The serial numbers of the last messages from and to a node's front."""
+
+    received: int = 0
+    sent: int = 0
+
+
+class DepotHost:
+    """Every node has a host, which stays empty until the node leads the depot.
+
+    Parameters
+    ----------
+    switchboard
+        Has all its services, and no state yet.
+    replicator
+        Where the host registers.
+    send
+        ``send(node, message)`` queues a message for the front of a node, which may be this one.
+    clock
+        Returns monotonic seconds.
+    is_alive
+        Returns whether a node is a member of the cluster.
+    """
+
+    def __init__(
+        self, switchboard: Switchboard, replicator: Replicator, send: Callable[[int, Forwarded], None],
+        clock: Callable[[], float], is_alive: Callable[[int], bool],
+    ) -> None:  # fmt: skip
+        self._switchboard = switchboard
+        self._replicator = replicator
+        self._send = send
+        self._clock = clock
+        self._is_alive = is_alive
+        self._offset = self._recorded_at = 0.0
+        self._decode = msgspec.msgpack.Decoder(switchboard.request_type()).decode
+        self._fronts: defaultdict[int, FrontProgress] = defaultdict(FrontProgress)
+        #: By node: the messages that its front has not acknowledged.
+        self._kept: defaultdict[int, deque[Forwarded]] = defaultdict(deque)
+        #: Actions outside the depot, which wait until the current event is safe.
+        self.effects: list[Callable[[], None]] = []
+        journal = self._journal = switchboard.journal
+        journal.active = True
+        journal.keep("front", FrontProgress, self._fronts)
+        journal.kinds["clock"] = RecordKind(float, lambda: [()], lambda: switchboard.now, self._set_clock)
+        journal.kinds["output"] = RecordKind(
+            Forwarded,
+            lambda: ((node, each.serial) for node, kept in self._kept.items() for each in kept),
+            self._output,
+            lambda node, _, message: self._kept[node].append(message),
+        )
+        waiting: Any = tuple
+        journal.kinds["postponed"] = RecordKind(
+            waiting[int, float, switchboard.request_type()],
+            lambda: (call.key for call in switchboard.postponed),
+            lambda *call: switchboard.postponed.get(DepotCall(*call)),
+            lambda *record: switchboard.postponed.update({DepotCall(*record[:3]): record[3]}),
+        )
+        self._ledger = Ledger(
+            replicator,
+            Topic.DEPOT,
+            lambda company: journal.records() if company == DEPOT_COMPANY else (),
+            self._take_over,
+        )
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node serves the depot."""
+        return self._replicator.leader(DEPOT_COMPANY) == self._replicator.node
+
+    def _now(self) -> float:
+        return max(self._switchboard.now, self._clock() + self._offset)
+
+    def _set_clock(self, now: float) -> None:
+        self._switchboard.now, self._offset = now, now - self._clock()
+
+    def _output(self, node: int, serial: int) -> Forwarded | None:
+        kept = self._kept.get(node)
+        return kept[serial - kept[0].serial] if kept and serial >= kept[0].serial else None
+
+    # -- events ------------------------------------------------------------------------------------------
+
+    def receive(self, node: int, message: Forwarded) -> None:
+        """Handle a message from a node's front; raise `WireError` if it is invalid."""
+        if not self.is_leader or message.serial > self._fronts[node].received + 1:
+            raise WireError(f"node {node} sent message {message.serial} to the depot out of turn")
+        if self._is_repeated(node, message):
+            return
+        try:
+            request = self._decode(message.body) if message.body else None
+        except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+            raise WireError(f"node {node} forwarded a malformed depot request: {error}") from None
+        self._fronts[node].received = message.serial
+        self._forget_output(node, message.seen)
+        connection = message.connection * MAX_NODES + node
+        if request is None:
+            self._switchboard.disconnected(connection, self._now())
+        else:
+            self._switchboard.receive(connection, message.number, request, self._now())
+        self.commit(node)
+
+    def _is_repeated(self, node: int, message: Forwarded) -> bool:
+        return message.serial <= self._fronts[node].received
+
+    def _forget_output(self, node: int, serial: int) -> None:
+        self._journal.mark("front", node)
+        kept = self._kept[node]
+        while kept and kept[0].serial <= serial:
+            self._journal.mark("output", node, kept.popleft().serial)
+
+    def tick(self) -> bool:
+        """Handle the deadlines that have passed; return whether others are pending."""
+        if not self.is_leader:
+            return False
+        busy = self._switchboard.tick(self._now())
+        if busy and self._now() > self._recorded_at + _CLOCK_S:
+            self._journal.mark("clock")
+        self.commit()
+        return busy
+
+    def remove_dead(self) -> None:
+        """Close the connections of dead nodes."""
+        switchboard = self._switchboard
+        for node in [each for each in self._fronts if not self._is_alive(each)]:
+            self._forget_output(node, self._fronts.pop(node).sent)
+            del self._kept[node]
+            for connection in [*switchboard.session_of, *switchboard.gateways]:
+                if connection % MAX_NODES == node:
+                    switchboard.disconnected(connection, self._now())
+        self.commit()
+
+    def _take_over(self, company: int, records: dict[Key, bytes]) -> None:
+        if company != DEPOT_COMPANY:
+            return
+        [term] = [each.term for each in self._replicator.roster.companies if each.number == company]
+        self._journal.restore(records)
+        output = [(node, each) for node, kept in self._kept.items() for each in kept]
+        self._reveal(output + list(map(self._acknowledgement, self._fronts)), [])
+        self._switchboard.resume(term)
+        self.remove_dead()
+
+    # -- output ------------------------------------------------------------------------------------------
+
+    def commit(self, sender: int | None = None) -> None:
+        """Replicate the results of an event, and then send them.  `sender` needs an acknowledgement."""
+        journal, output = self._journal, []
+        for address, number, body in self._switchboard.outbox:
+            connection, node = divmod(address, MAX_NODES)
+            if (front := self._fronts.get(node)) is not None:
+                front.sent += 1
+                data = b"" if body is None else _encode(body)
+                message = Forwarded(front.sent, front.received, connection, number, data)
+                self._kept[node].append(message)
+                output.append((node, message))
+                journal.mark("front", node)
+                journal.mark("output", node, front.sent)
+        self._switchboard.outbox.clear()
+        if not journal.changed and not self.effects:
+            return
+        if sender is not None and all(node != sender for node, _ in output):
+            output.append(self._acknowledgement(sender))
+        journal.mark("clock")
+        self._recorded_at = self._switchboard.now
+        if self._replicator.has_backups(DEPOT_COMPANY):
+            self._ledger.write(DEPOT_COMPANY, journal.changes())
+        journal.changed.clear()
+        effects, self.effects = self.effects, []
+        self._reveal(output, effects)
+
+    def _acknowledgement(self, node: int) -> tuple[int, Forwarded]:
+        return node, Forwarded(0, self._fronts[node].received, 0, 0, b"")
+
+    def _reveal(self, output: list[tuple[int, Forwarded]], effects: list[Callable[[], None]]) -> None:
+        self._replicator.when_safe(DEPOT_COMPANY, partial(self._emit, output, effects))
+
+    def _emit(self, output: list[tuple[int, Forwarded]], effects: list[Callable[[], None]]) -> None:
+        for effect in effects:
+            effect()
+        for node, message in output:
+            self._send(node, message)

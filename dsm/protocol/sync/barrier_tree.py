@@ -1,0 +1,68 @@
+"""Plans of lent barriers: which threads each node expects, and its place in the tree of nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated
+
+import msgspec
+
+from dsm.base.limits import BARRIER_FANOUT, MAX_LENT_PARTIES, MAX_NODES, MAX_WORKERS_PER_NODE
+from dsm.protocol.sync.queue import NO_NODE
+from dsm.protocol.wire.calls import Parties
+
+_Node = Annotated[int, msgspec.Meta(ge=NO_NODE, lt=MAX_NODES)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_LENT_PARTIES)]
+_Worker = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS_PER_NODE)]
+
+
+class BarrierPlan(msgspec.Struct, array_like=True):
+    """One node's part in a lent barrier."""
+
+    #: Whether each round needs a memory release and acquire.
+    is_fenced: bool
+    #: The number of threads that arrive on this node.
+    quota: _Count = 0
+    #: The workers of these threads, and the operand with which they call BARRIER_WAIT.
+    workers: dict[_Worker, Parties] = {}
+    parent: _Node = NO_NODE
+    #: Child -> the number of parties in its subtree.
+    children: Annotated[dict[_Node, _Count], msgspec.Meta(max_length=BARRIER_FANOUT)] = {}
+
+    @property
+    def total(self) -> int:
+        """The number of parties in this node's subtree."""
+        return self.quota + sum(self.children.values())
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the workers complete rounds without their manager."""
+        return self.parent == NO_NODE and not self.children and not self.is_fenced
+
+
+def make_plans(
+    home: int, parties: Iterable[tuple[int, int, Parties]], is_fenced: bool
+) -> dict[int, BarrierPlan]:
+    """Return the plan of each node, given the node, worker and operand of each party.
+
+    The home is the root of the tree, unless the plan is local.  The nodes are listed in preorder, which is
+    also the order of their parties in the tree's messages.
+    """
+    plans: dict[int, BarrierPlan] = {}
+    for node, worker, kind in parties:
+        plan = plans.setdefault(node, BarrierPlan(is_fenced))
+        plan.quota += 1
+        plan.workers[worker] = kind
+    if len(plans) > 1 or is_fenced:
+        plans = {home: BarrierPlan(is_fenced)} | plans
+        _connect(plans, *plans)
+    return plans
+
+
+def _connect(plans: dict[int, BarrierPlan], root: int, *others: int) -> None:
+    size = -(-len(others) // BARRIER_FANOUT) or 1
+    for start in range(0, len(others), size):
+        child = others[start]
+        _connect(plans, *others[start : start + size])
+        plans[child].parent = root
+        plans[root].children[child] = plans[child].total

@@ -1,0 +1,56 @@
+"""Events: flags that threads wait for, like `threading.Event`.
+
+Setting the flag releases every thread that is waiting at that moment, even if the flag is cleared immediately
+afterwards.
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from dsm.base.types import SyncObject
+from dsm.protocol.sync.queue import Waiter, WaitQueue
+from dsm.protocol.sync.state import Description, Reply, SyncState
+from dsm.protocol.wire.calls import Op
+
+
+class EventState(SyncState):
+    """One event."""
+
+    SAVED: ClassVar = {"_is_set": bool}
+
+    def __init__(self, info: SyncObject) -> None:
+        #: Empty while the flag is set.
+        self._waiting: WaitQueue[Waiter] = WaitQueue()
+        super().__init__(
+            info,
+            {
+                Op.EVENT_SET: self._set,
+                Op.EVENT_CLEAR: self._clear,
+                Op.EVENT_IS_SET: self._read,
+                Op.EVENT_WAIT: self._wait,
+            },
+            self._waiting,
+        )
+        self._is_set = False
+
+    def _set(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+        self._is_set = True
+        return [self.reply(waiter) for waiter in (*self._waiting.clear(), caller)]
+
+    def _clear(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+        self._is_set = False
+        return [self.reply(caller)]
+
+    def _read(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+        return [self.reply(caller, 0, int(self._is_set))]
+
+    def _wait(self, caller: Waiter, a: int, b: int) -> list[Reply]:
+        if self._is_set:
+            return [self.reply(caller)]
+        self._waiting.add(caller)
+        return []
+
+    def describe(self) -> Description:
+        """Describe the event; its value is 1 if it is set."""
+        return self._describe(value=int(self._is_set))

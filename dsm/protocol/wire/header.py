@@ -1,0 +1,171 @@
+"""The fixed-size header of every message between nodes.
+
+All integers are little-endian::
+
+    offset  0  magic   u16    4  kind   u8     8  epoch   u32   20  count    u32   32  page   u64
+            2  version u8     5  flags  u8    12  length  u32   24  request  u32   40  value  u64
+            3  family  u8     6  node   u16   16  region  u32   28  (zero)   u32
+
+`length` is the number of payload bytes that follow, and `node` is the requester.  In the sync family,
+`region` is the object.
+
+These functions run several times for every page fault.  So a header is a plain tuple, in the order of
+`Fields`, and `check` is a single expression.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from enum import IntEnum
+from typing import TypeAlias
+
+from dsm.base.limits import MAX_CHANGE_BYTES, MAX_DATA_BYTES, MAX_DIFF_BYTES, MAX_NODES, MAX_NOTICE_BYTES
+from dsm.errors import WireError
+from dsm.protocol.coherence.messages import DIFF_KINDS, Kind, Message
+from dsm.protocol.wire.calls import Op, SyncKind
+from dsm.protocol.wire.companies import ChainKind
+from dsm.protocol.wire.handshake import VERSION
+from dsm.protocol.wire.membership import PAYLOAD_LIMITS
+from dsm.protocol.wire.memory.direct_copy import MAX_OFFER_BYTES, LoanKind
+from dsm.protocol.wire.memory.offers import MAX_OFFERED_PAGES, OFFERED_RUN, RoomKind
+from dsm.protocol.wire.page_backups import REPORT_KIND
+from dsm.protocol.wire.store.framing import ForwardKind
+
+#: ``b"DS"`` read as a little-endian integer.
+MAGIC = 0x5344
+
+_HEADER = struct.Struct("<HBBBBHIIIII4xQQ")
+HEADER_BYTES = _HEADER.size
+assert HEADER_BYTES == 48
+
+#: magic, version, family, kind, flags, node, epoch, length, region, count, request, page, value.
+Fields: TypeAlias = tuple[int, int, int, int, int, int, int, int, int, int, int, int, int]
+
+
+class Family(IntEnum):
+    """Families of messages."""
+
+    COHERENCE = 1
+    SYNC = 2
+    METADATA = 3
+    CHAIN = 4
+    SAVEPOINTS = 5
+    DEPOT = 6
+    LOANS = 7
+    ROOM = 8
+
+
+#: Calls that a worker's own node answers, and that are never sent to other nodes.
+LOCAL_OPS = (Op.PREFETCH, Op.PIN, Op.UNPIN, Op.REHOME)
+#: Largest payload by ``family << 8 | kind``.  A header with any other family and kind is malformed.
+LENGTH_LIMITS: dict[int, int] = {
+    **{Family.COHERENCE << 8 | kind: 0 for kind in Kind},
+    Family.COHERENCE << 8 | Kind.DATA: MAX_DATA_BYTES,
+    **{Family.COHERENCE << 8 | kind: MAX_DIFF_BYTES for kind in DIFF_KINDS},
+    **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
+    **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
+    **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
+    **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
+    **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
+    **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
+    Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
+    Family.SAVEPOINTS << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
+}
+
+_pack = _HEADER.pack
+_limit = LENGTH_LIMITS.get
+_METADATA = int(Family.METADATA)
+_COHERENCE = int(Family.COHERENCE)
+
+
+def pack(
+    family: int,
+    kind: int,
+    flags: int,
+    node: int,
+    epoch: int,
+    length: int,
+    region: int,
+    count: int,
+    request: int,
+    page: int,
+    value: int,
+) -> bytes:
+    """Return the header of a message.  Raises `struct.error` if a number does not fit into its field."""
+    return _pack(
+        MAGIC, VERSION, family, kind, flags, node, epoch, length, region, count, request, page, value
+    )
+
+
+#: ``unpack(buffer, offset) -> Fields``, not yet checked.  At least `HEADER_BYTES` must follow `offset`.
+unpack: Callable[..., Fields] = _HEADER.unpack_from
+
+
+def check(fields: Fields) -> None:
+    """Check that a header is valid in this version of the protocol.
+
+    Raises
+    ------
+    WireError
+        The header has the wrong magic, another version, an unknown family or kind, a payload length that is
+        too large for its kind, or an invalid node number.
+    """
+    if (
+        fields[0] != MAGIC
+        or fields[1] != VERSION
+        or fields[7] > _limit(fields[2] << 8 | fields[3], -1)
+        or (fields[5] >= MAX_NODES and fields[2] != _METADATA)
+    ):
+        raise WireError(_reason(fields))
+
+
+def pack_coherence(message: Message, epoch: int, length: int = 0) -> bytes:
+    """Return the header of a coherence message with `length` bytes of payload."""
+    return _pack(
+        MAGIC,
+        VERSION,
+        _COHERENCE,
+        message.kind,
+        message.flags,
+        message.node,
+        epoch,
+        length,
+        message.region,
+        message.count,
+        message.request,
+        message.page,
+        message.value,
+    )
+
+
+def unpack_coherence(fields: Fields) -> Message:
+    """Return the coherence message in a header that passed `check`."""
+    return Message(fields[3], fields[8], fields[11], fields[9], fields[10], fields[5], fields[4], fields[12])
+
+
+def _reason(fields: Fields) -> str:
+    """Explain why `check` refuses a header."""
+    magic, version, family, kind, _, node, _, length = fields[:8]
+    if magic != MAGIC:
+        return (
+            f"received bytes that are not a dsm message: they start with {magic:#06x}, not {MAGIC:#06x}. "
+            "Check that the address belongs to a dsm node"
+        )
+    if version != VERSION:
+        return (
+            f"the other node speaks version {version} of the dsm protocol, but this node speaks version "
+            f"{VERSION}. Install the same version of dsm on every host"
+        )
+    limit = _limit(family << 8 | kind)
+    if limit is None:
+        return (
+            f"received an unknown message: family {family}, kind {kind}. Install the same version of dsm on "
+            "every host"
+        )
+    if length > limit:
+        return (
+            f"received a message of family {family}, kind {kind} with {length} payload bytes, but at most "
+            f"{limit} are allowed. Install the same version of dsm on every host"
+        )
+    return f"received a message about node {node}, but node numbers are below {MAX_NODES}"

@@ -1,0 +1,1 @@
+"""The messages about heaps, leases and the frames of other nodes."""

@@ -1,0 +1,1 @@
+"""The messages behind ``dsm status`` and the dashboard."""

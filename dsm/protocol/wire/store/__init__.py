@@ -1,0 +1,1 @@
+"""The messages about versioned pages and data objects."""

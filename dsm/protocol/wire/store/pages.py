@@ -1,0 +1,94 @@
+"""Requests to the depot about versioned pages.  `framing` describes the frames that carry them."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from dsm.base.limits import MAX_NAME_BYTES, MAX_PAGE_LENGTH, MAX_TRANSACTION_PAGES
+from dsm.protocol.wire.store.framing import DepotRequest, Natural, Seconds
+
+#: The number of a table and the index of a page.
+PageKey = tuple[Natural, Natural]
+_FEW = msgspec.Meta(max_length=MAX_TRANSACTION_PAGES)
+
+#: Topic of the notice that a client must drop its copy of a page.  Arguments: table, index, serial.
+INVALIDATE: Final = "invalidate"
+
+
+class OpenTable(DepotRequest):
+    """Open a table, or create it if `count` is given.  Answer: its number and its page length."""
+
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_BYTES)]
+    count: Natural | None
+    page_length: Annotated[int, msgspec.Meta(ge=1, le=MAX_PAGE_LENGTH)] | None
+
+
+class DescribeTable(DepotRequest):
+    """Answer: the fields of `dsm.TableInfo`, in declaration order."""
+
+    table: Natural
+
+
+class ResizeTable(DepotRequest):
+    """Change the number of pages.  None destroys the table."""
+
+    table: Natural
+    count: Natural | None
+
+
+class GetVersion(DepotRequest):
+    """Answer: the version of the page."""
+
+    key: PageKey
+
+
+class ReadPage(DepotRequest):
+    """Answer: the data (None if the version equals `known`), the version, and how long to cache the page."""
+
+    key: PageKey
+    known: Natural | None
+    #: Orders the reads and commits of a session (see `CommitPages`); None if the client does not cache.
+    stamp: Natural | None
+
+
+class Invalidated(DepotRequest):
+    """Acknowledge the `INVALIDATE` notice with this serial number."""
+
+    serial: Natural
+
+
+class LockPage(DepotRequest):
+    """Lock a page.
+
+    Answer: the lock's id (this request's number), then the data and version as for `ReadPage`.
+    """
+
+    key: PageKey
+    known: Natural | None
+    shared: bool
+    duration: Seconds
+    #: Identifies the thread or task within its session, to detect deadlocks.
+    thread: Natural
+    timeout: Seconds | None
+
+
+class RenewLock(DepotRequest):
+    """Renew a lock that this connection holds, so that it expires `duration` seconds from now."""
+
+    lock: Natural
+    duration: Seconds
+
+
+class CommitPages(DepotRequest):
+    """Apply all `writes` if every page in `expected` has the given version.  Answer: the new versions."""
+
+    expected: Annotated[dict[PageKey, Natural], _FEW]
+    writes: Annotated[dict[PageKey, bytes], _FEW]
+    #: The client has already dropped the copies of `writes` that it read with a lower stamp.
+    stamp: Natural
+    thread: Natural
+    timeout: Seconds | None
+    #: An exclusive lock of this connection on the only page in `writes`.  The commit releases it.
+    lock: Natural | None = None

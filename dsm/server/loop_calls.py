@@ -1,0 +1,88 @@
+"""Lets other threads run functions in the thread of the server's loop, and defines the clock for leases."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import TypeVar
+
+from dsm.errors import ClosedError
+from dsm.system.loop import Loop
+
+T = TypeVar("T")
+
+
+def now_ms() -> int:
+    """Return the monotonic time in milliseconds."""
+    return time.monotonic_ns() // 1_000_000
+
+
+class LoopCalls:
+    """Runs functions in the loop's thread, in order, on behalf of other threads.
+
+    Attributes
+    ----------
+    ended
+        Set when the loop has ended, so that no thread keeps waiting for it.
+    """
+
+    def __init__(self, loop: Loop) -> None:
+        self._calls: deque[Callable[[], None]] = deque()
+        #: Descriptor that wakes the loop; -1 once closed.
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        #: Held while the descriptor is used or closed, because its number may be reused for another file
+        #: afterwards.
+        self._mutex = threading.Lock()
+        self.ended = threading.Event()
+        loop.watch(self._wake, self._run)
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Schedule a function to run in the loop's thread.  The function must not raise an exception."""
+        self._calls.append(function)
+        with self._mutex:
+            if self._wake >= 0:
+                os.eventfd_write(self._wake, 1)
+
+    def ask(self, function: Callable[[], T]) -> T:
+        """Run a function in the loop's thread; return its result or raise its exception.
+
+        Raises
+        ------
+        ClosedError
+            The loop has ended.
+        """
+        results: list[T] = []
+        errors: list[BaseException] = []
+        done = threading.Event()
+
+        def run() -> None:
+            try:
+                results.append(function())
+            except BaseException as error:
+                errors.append(error)
+            done.set()
+
+        self.call(run)
+        while not done.wait(0.1):
+            if self.ended.is_set() and not done.is_set():
+                raise ClosedError("the lease server was closed")
+        if errors:
+            raise errors[0]
+        return results[0]
+
+    def _run(self, _events: int) -> None:
+        os.eventfd_read(self._wake)
+        while self._calls:
+            self._calls.popleft()()
+
+    def close(self, *, forked: bool = False) -> None:
+        """Close the descriptor.  Set `forked` in a forked child, where the mutex may still be held."""
+        if forked:
+            self._mutex = threading.Lock()
+        with self._mutex:
+            wake, self._wake = self._wake, -1
+        if wake >= 0:
+            os.close(wake)

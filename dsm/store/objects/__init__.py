@@ -1,0 +1,4 @@
+"""The API for data objects; see docs/internals/objects.md.
+
+Only `data_object` and `fields` need numpy.  They are imported on first use.
+"""

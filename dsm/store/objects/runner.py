@@ -1,0 +1,82 @@
+"""Turns a generator of requests into a method that blocks, or into a coroutine for an asyncio client."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+
+from dsm.protocol.store.cache import Steps
+from dsm.store.objects.memory import ClusterMemory
+from dsm.store.objects.session import ObjectSession, session_of
+from dsm.store.session import DepotClient
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class ObjectRunner:
+    """Base class of nodes and clients."""
+
+    _depot: Any
+    #: None in a remote client.
+    _object_heaps: ClusterMemory | None = None
+
+    def _blocking_depot(self) -> DepotClient:
+        depot: DepotClient = self._depot
+        return depot
+
+    def _object_session(self) -> ObjectSession:
+        return session_of(self._blocking_depot(), self._object_heaps)
+
+    def _after_releases(self, steps: Steps[T]) -> Steps[T]:
+        yield from self._object_session().flush()
+        return (yield from steps)
+
+    def _run_steps(self, steps: Steps[Any]) -> Any:
+        """Return the result of an operation; for an asyncio client, return a coroutine."""
+        return self._depot.run(self._after_releases(steps))
+
+    def _run_after(self, earlier: Future[None], steps: Steps[Any]) -> Any:
+        """Like `_run_steps`, but wait for `earlier` first."""
+        earlier.result()
+        return self._run_steps(steps)
+
+    def _run_blocking(self, steps: Steps[T]) -> T:
+        return self._blocking_depot().run(self._after_releases(steps))
+
+
+class AsyncObjectRunner(ObjectRunner):
+    """Base class of asyncio clients."""
+
+    def _blocking_depot(self) -> DepotClient:
+        depot: DepotClient = self._depot.client
+        return depot
+
+
+class ObjectOperation(Protocol[P, T_co]):
+    """Tells type checkers what `operation` returns."""
+
+    @overload
+    def __get__(self, it: AsyncObjectRunner, owner: Any) -> Callable[P, Coroutine[Any, Any, T_co]]: ...
+    @overload
+    def __get__(self, it: ObjectRunner, owner: Any) -> Callable[P, T_co]: ...
+    @overload
+    def __get__(self, it: object, owner: Any) -> Callable[P, Any]: ...
+
+
+def operation(method: Callable[Concatenate[Any, P], Steps[T]]) -> ObjectOperation[P, T]:
+    """Decorate a generator method of a runner, or of an object that has a `_runner`."""
+
+    def run(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return getattr(self, "_runner", self)._run_steps(method(self, *args, **kwargs))
+
+    public: Any = functools.wraps(method)(run)
+    signature = inspect.signature(method)
+    public.__signature__ = signature.replace(
+        return_annotation=signature.return_annotation[len("Steps[") : -1]
+    )
+    return public  # type: ignore[no-any-return]

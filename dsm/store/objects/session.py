@@ -1,0 +1,199 @@
+"""A process's references to objects, and the jobs that the depot relays to it.
+
+A reference is released when Python collects its `ObjectReference`.  A finalizer must not wait, so it only
+records the token.  A background thread or the next operation, whichever runs first, then reports the release
+to the depot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from dsm.base.limits import DEPOT_TIMEOUT_S, OBJECT_BATCH
+from dsm.errors import ClosedError, DSMError, status_of
+from dsm.protocol.store.cache import Steps
+from dsm.protocol.wire.store import objects as wire
+from dsm.protocol.wire.store.framing import DepotRequest
+from dsm.store.objects.forks import ForkKeeper
+from dsm.store.objects.memory import ClusterMemory, ObjectMemory
+from dsm.store.session import ENDED, DepotClient, DepotLink
+from dsm.system.callbacks import Callbacks
+from dsm.system.processes import fork_hooks
+
+
+class ObjectReference:
+    """A reference that the depot counts.
+
+    It is created before the request is sent, so it is released even if the call is interrupted.
+    """
+
+    record: wire.ObjectRecord
+
+    def __init__(self, session: ObjectSession) -> None:
+        self.session = session
+        self.token = int.from_bytes(os.urandom(8)) >> 1
+        #: The object's own memory; None if this process reaches it only through the depot.
+        self.memory: ObjectMemory | None = None
+        weakref.finalize(self, session.release, self.token).atexit = False
+
+    def granted(self, record: Any) -> ObjectReference:
+        """Accept the depot's answer.  Return the session's existing reference to the object, or this one."""
+        self.record = msgspec.convert(record, wire.ObjectRecord)
+        self.memory = self.session.memory_of(self.record)
+        return self.session.held.setdefault(self.record.number, self)
+
+
+class ObjectSession:
+    """A process's data object state, which lasts only as long as its `DepotLink`."""
+
+    def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
+        self.link = link
+        self.cluster = cluster
+        #: Shows the depot that this is a worker; empty in a remote client.
+        self.proof = cluster.proof(link.session) if cluster else b""
+        self.pid = os.getpid()
+        #: How long another process may take for a job.
+        self.timeout = min(link.timeout or DEPOT_TIMEOUT_S, 1e9)
+        #: By the number of the object.
+        self.held: weakref.WeakValueDictionary[int, ObjectReference] = weakref.WeakValueDictionary()
+        self.wrapped: dict[int, ObjectMemory] = {}
+        #: By token: called with the record of the published object, or with None if the session ends.
+        self.wanted: dict[int, Callable[[Any], None]] = {}
+        #: Runs the program's functions.  They may wait for jobs, so jobs have another thread.
+        self.callbacks = Callbacks("dsm-object-callbacks")
+        self._jobs = Callbacks("dsm-object-jobs")
+        #: Held while a job runs.
+        self.working = threading.Lock()
+        #: Tokens whose release the depot has not acknowledged.
+        self._released: set[int] = set()
+
+    def memory_of(self, record: wire.ObjectRecord) -> ObjectMemory | None:
+        """Return an object's memory, or None if this process cannot access it directly."""
+        if record.block is not None and self.cluster is not None:
+            return self.cluster.map(record)
+        return self.wrapped.get(record.number)
+
+    def hold(self, number: int) -> Steps[ObjectReference]:
+        """Return a reference to an object."""
+        if (reference := self.held.get(number)) is not None:
+            return reference
+        reference = ObjectReference(self)
+        return reference.granted((yield wire.HoldObject(reference.token, number)))
+
+    def release(self, token: int) -> None:
+        """Schedule the release of a reference.  Finalizers may call this."""
+        if not self.link.ended:
+            self._released.add(token)
+            self._jobs.call(self._report_releases, None)
+
+    def flush(self) -> Steps[None]:
+        """Report the released references."""
+        tokens = list(self._released)
+        for start in range(0, len(tokens), OBJECT_BATCH):
+            yield wire.ReleaseObjects(tokens[start : start + OBJECT_BATCH])
+        self._released.difference_update(tokens)
+
+    def _report_releases(self, _: None) -> None:
+        with contextlib.suppress(DSMError):  # the next operation tries again
+            for request in self.flush():
+                self.ask(request)
+
+    def ask(self, request: DepotRequest) -> None:
+        """Send a request in this session, and wait for its answer."""
+        if self.link.ended:
+            raise self.link.failure(ConnectionResetError())
+        try:
+            connection = self.link.idle.pop()
+        except IndexError:
+            connection = self.link.connect()
+        try:
+            connection.ask(request)
+        finally:
+            connection.give_back()
+
+    # -- notices -----------------------------------------------------------------------------------------
+
+    def _published(self, token: int, record: Any) -> None:
+        if (deliver := self.wanted.pop(token, None)) is not None:
+            self.callbacks.call(deliver, record)
+
+    def _freed(self, number: int) -> None:
+        self.wrapped.pop(number, None)
+
+    def _job(self, *job: Any) -> None:
+        self._jobs.call(self._work, job)
+
+    def _work(self, job: tuple[Any, ...]) -> None:
+        serial, name, *arguments = job
+        jobs: dict[str, Any] = {"access": self._access, "allocate": self._allocate, "check": self._check}
+        with self.working, contextlib.suppress(DSMError):  # without a result, the caller times out
+            if self.link.ended:  # the depot no longer protects the object
+                return
+            try:
+                done = wire.JobDone(serial, 0, jobs[name](*arguments))
+            except Exception as error:
+                done = wire.JobDone(serial, status_of(error), str(error))
+            self.ask(done)
+
+    def _access(self, record: Any, action: wire.Action, offset: int, length: int, data: bytes) -> bytearray:
+        memory = self.memory_of(msgspec.convert(record, wire.ObjectRecord))
+        if memory is None:
+            raise ClosedError("cannot use the object: the process that wrapped it has released its memory")
+        result = bytearray(0 if action == "put" else length)
+        memory.access(action, offset, data, memoryview(result))
+        return result
+
+    def _allocate(self, heap: int, nbytes: int) -> wire.ObjectBlock:
+        assert self.cluster is not None
+        return self.cluster.allocate_zeros(heap, nbytes)
+
+    def _check(self, heap: int) -> None:
+        assert self.cluster is not None
+        self.cluster.heap(heap).check()
+
+
+_sessions: dict[DepotLink, ObjectSession] = {}
+fork_hooks.in_child.append(_sessions.clear)
+
+
+def references_to(number: int) -> list[ObjectReference]:
+    """Return this process's references to an object, without contacting the depot."""
+    return [held for session in list(_sessions.values()) if (held := session.held.get(number))]
+
+
+def _all_references() -> list[ObjectReference]:
+    return [held for each in list(_sessions.values()) for weak in each.held.valuerefs() if (held := weak())]
+
+
+ForkKeeper(_all_references).install()
+
+
+def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSession:
+    """Return the current session of a client; begin one if necessary."""
+    link = client.link()
+    session = _sessions.get(link) or _sessions.setdefault(link, ObjectSession(link, cluster))
+    link.handlers.update(
+        {
+            wire.JOB: session._job,
+            wire.PUBLISHED: session._published,
+            wire.FREED: session._freed,
+            ENDED: _ended,
+        }
+    )
+    if link.ended:  # possibly before it had the handler
+        _ended(link)
+    return session
+
+
+def _ended(link: DepotLink) -> None:
+    if (session := _sessions.pop(link, None)) is not None:
+        session.wrapped.clear()
+        for token in list(session.wanted):
+            session._published(token, None)

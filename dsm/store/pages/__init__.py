@@ -1,0 +1,1 @@
+"""Versioned pages and transactions."""

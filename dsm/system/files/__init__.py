@@ -1,0 +1,1 @@
+"""Spill files, checkpoints on disk, and the atomic replacement of a file."""

@@ -1,0 +1,124 @@
+"""Creates the files in which a node keeps its pages with ``--spill``, and checks their directory.
+
+A spill file never has a name, so the kernel deletes it when its last user exits, even after a crash.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import mmap
+import os
+import struct
+
+from dsm.errors import UsageError
+from dsm.system.libc import libc
+
+_IN_MEMORY = "which keeps its files in memory"
+_COPIES = "which cannot reserve space for overwriting a file"
+#: File system types (see statfs(2)) that would pass the trial in `check_directory`, or fail it obscurely.
+_UNSUITABLE = {
+    0x01021994: f"tmpfs, {_IN_MEMORY}",
+    0x858458F6: f"ramfs, {_IN_MEMORY}",
+    0x958458F6: f"hugetlbfs, {_IN_MEMORY}",
+    0x2FC12FC1: f"ZFS, {_COPIES}",
+    0xCA451A4E: f"bcachefs, {_COPIES}",
+}
+_BTRFS = 0x9123683E
+_FS_IOC_SETFLAGS = 0x40086602
+_FS_NOCOW_FL = 0x00800000
+_FALLOC_FL_KEEP_SIZE = 1
+_FALLOC_FL_PUNCH_HOLE = 2
+
+
+def create_file(name: str, directory: str | None) -> int:
+    """Return the descriptor of a new spill file, or of a memory file `name` if there is no `directory`."""
+    if directory is None:
+        return os.memfd_create(name, os.MFD_CLOEXEC)
+    fd = os.open(directory, os.O_TMPFILE | os.O_EXCL | os.O_RDWR, 0o600)
+    try:
+        if _file_system(directory) == _BTRFS:  # otherwise every overwrite would need new space
+            fcntl.ioctl(fd, _FS_IOC_SETFLAGS, struct.pack("l", _FS_NOCOW_FL))
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def allocate(fd: int, low: int, high: int) -> None:
+    """Reserve space for a range of bytes.  Unlike `os.posix_fallocate`, this never falls back to writing."""
+    _fallocate(fd, _FALLOC_FL_KEEP_SIZE, low, high)
+
+
+def is_hole(fd: int, offset: int, length: int) -> bool:
+    """Return True if a file is known to have no data in this range.  This moves the file's position."""
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA) >= offset + length
+    except OSError as error:
+        return error.errno == errno.ENXIO
+
+
+def punch(fd: int, low: int, high: int) -> None:
+    """Free a range of bytes, which then reads as zeros."""
+    _fallocate(fd, _FALLOC_FL_PUNCH_HOLE | _FALLOC_FL_KEEP_SIZE, low, high)
+
+
+def write_all(fd: int, data: memoryview, at: int) -> None:
+    """Write `data` at an offset, continuing after partial writes."""
+    while (written := os.pwrite(fd, data, at)) < len(data):
+        data = data[written:]
+        at += written
+
+
+def check_directory(directory: str) -> None:
+    """Try out a spill file in `directory`.
+
+    Raises
+    ------
+    UsageError
+        The directory cannot hold spill files.
+    """
+    if reason := _objection(directory):
+        raise UsageError(
+            f"cannot spill to {directory!r}: {reason}. Set --spill or DSM_SPILL to a writable directory with "
+            "free space on a local disk, for example on ext4 or XFS."
+        )
+
+
+def _objection(directory: str) -> str | None:
+    feature = "unnamed files (O_TMPFILE)"
+    try:
+        if kind := _UNSUITABLE.get(_file_system(directory)):
+            return f"it is on {kind}"
+        with open(create_file("", directory), "r+b", buffering=0) as file:
+            file.truncate(mmap.PAGESIZE)
+            feature = "reserving and freeing space (fallocate)"
+            allocate(file.fileno(), 0, mmap.PAGESIZE)
+            punch(file.fileno(), 0, mmap.PAGESIZE)
+            feature = "shared memory maps"
+            mmap.mmap(file.fileno(), mmap.PAGESIZE).close()
+    except OSError as error:
+        if error.errno in (errno.EOPNOTSUPP, errno.ENODEV):
+            return f"its file system does not support {feature}"
+        return error.strerror
+    return None
+
+
+def _file_system(directory: str) -> int:
+    fields = (ctypes.c_ulong * 32)()  # more than a struct statfs, whose first field is the type
+    if libc.statfs(os.fsencode(directory), fields):
+        raise last_error()
+    return int(fields[0]) & 0xFFFFFFFF
+
+
+def _fallocate(fd: int, mode: int, low: int, high: int) -> None:
+    while libc.fallocate(fd, mode, low, high - low):
+        if ctypes.get_errno() != errno.EINTR:
+            raise last_error()
+
+
+def last_error() -> OSError:
+    """Return the error of the last call through ctypes."""
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))

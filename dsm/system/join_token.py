@@ -1,0 +1,113 @@
+"""Starts the nodes of a job that spans hosts.
+
+One host calls `start_first` and gets an `Invitation`.  The job's engine carries it to the other hosts, which
+call `start_invited`.  An invitation contains the cluster's secret, so its text must never
+appear in a command line, a log or a file that other users can read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Sequence
+
+import msgspec
+
+from dsm.base import settings
+from dsm.errors import UsageError
+from dsm.protocol.wire.address import parse_address, show_address
+from dsm.protocol.wire.secret import make_secret
+from dsm.system.network.interfaces import Route, candidate_hosts
+from dsm.system.processes import proc
+from dsm.system.processes.manager_process import (
+    ManagerStart,
+    claim_address,
+    manager_environment,
+    start_detached,
+)
+from dsm.system.tls.settings import job_variables
+
+
+class Invitation(msgspec.Struct, frozen=True):
+    """Everything that a host needs to join a cluster."""
+
+    #: Name of the first node's host, for messages.
+    host: str
+    #: The first node's ``host:port`` on each of its networks.
+    addresses: tuple[str, ...]
+    secret: str
+    #: The managers' TLS variables, which may include the job's private key.
+    tls: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def create(cls, secret: str | None = None) -> Invitation:
+        """Return the invitation to a new cluster on this host, still without addresses."""
+        return cls(
+            socket.gethostname(), (), secret or make_secret(), tuple(job_variables(os.environ).items())
+        )
+
+    def with_addresses(self, hosts: Sequence[str], listening: str) -> Invitation:
+        """Return a copy that offers each of `hosts`, with the port in the address `listening`."""
+        _, port = parse_address(listening)
+        return self.offering([show_address(host, port) for host in hosts])
+
+    def offering(self, addresses: Sequence[str]) -> Invitation:
+        """Return a copy that offers exactly these addresses."""
+        return msgspec.structs.replace(self, addresses=tuple(addresses))
+
+    def __repr__(self) -> str:
+        return f"<Invitation from {self.host}>"
+
+    def __rich_repr__(self) -> list[tuple[str, str]]:  # the inherited method would show the secret
+        return [("host", self.host)]
+
+    def encode(self) -> str:
+        """Return the invitation as one line of text."""
+        return msgspec.json.encode(self).decode()
+
+    @classmethod
+    def decode(cls, text: str | bytes) -> Invitation:
+        """Parse the result of `encode`, or raise `UsageError`."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except (msgspec.MsgspecError, UnicodeError):
+            raise UsageError(
+                "cannot join the cluster: its invitation is malformed. Install the same version of dsm on "
+                "all hosts"
+            ) from None
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment for a manager of this cluster."""
+        # A host may have a certificate of its own, but it cannot turn TLS off.
+        return manager_environment(self.secret) | dict(self.tls) | settings.tls_files(os.environ)
+
+    def local_address(self) -> str:
+        """Return the default local socket of this cluster's node on any host, as a value for DSM_NODE."""
+        digest = hashlib.blake2s(self.secret.encode(), digest_size=8, person=b"socket").hexdigest()
+        return f"@dsm-{proc.outer_user()}-job-{digest}"
+
+
+def start_first(start: ManagerStart) -> Invitation:
+    """Start the first node of a new cluster.  Its socket defaults to `Invitation.local_address`."""
+    hosts = candidate_hosts(os.environ)
+    invitation = Invitation.create()
+    start = start._replace(listener=start.listener or claim_address(invitation.local_address()))
+    ready = start_detached(start, first_options(hosts), invitation.environment())
+    return invitation.with_addresses(hosts, ready.listen)
+
+
+def start_invited(invitation: Invitation, route: Route, start: ManagerStart) -> None:
+    """Start a node, and wait until it has joined the cluster."""
+    start_detached(start, invited_options(route), invitation.environment())
+
+
+def first_options(hosts: Sequence[str]) -> list[str]:
+    """Return the options with which the first manager accepts connections to all of `hosts`."""
+    wildcard = "::" if any(":" in host for host in hosts) else "0.0.0.0"
+    return ["--listen", show_address(hosts[0] if len(hosts) == 1 else wildcard, 0)]
+
+
+def invited_options(route: Route) -> list[str]:
+    """Return the options with which a manager joins the first node along `route`."""
+    return ["--listen", show_address(route.local_host, 0), "--join", route.peer]

@@ -1,0 +1,58 @@
+"""Socket helpers that both the lease service and the depot use."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+
+from dsm.errors import NodeLostError
+from dsm.protocol.wire.handshake import Handshake
+
+#: With these options, the system closes the connection to a host that has not answered for about two minutes.
+_KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
+
+
+def tune(sock: socket.socket) -> None:
+    """Make a TCP socket send small messages immediately and detect an unreachable peer."""
+    if sock.family != socket.AF_UNIX:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in _KEEPALIVE:
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def limit_waits(sock: socket.socket, seconds: float | None) -> None:
+    """Make sends and receives raise `BlockingIOError` after `seconds` without progress.
+
+    With Python's own timeouts, every call that may wait would need a second system call.
+    """
+    whole = 0.0 if seconds is None else max(seconds, 0.001)
+    sock.settimeout(None)
+    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+        sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("@ll", int(whole), int(whole % 1 * 1_000_000)))
+
+
+def authenticate(sock: socket.socket, handshake: Handshake) -> None:
+    """Perform the client's side of a handshake on a blocking socket."""
+    sock.sendall(handshake.start())
+    while not handshake.done:
+        data = sock.recv(4096)
+        if not data:
+            raise NodeLostError(
+                f"it closed the connection during the handshake, so it is not {handshake.server_name}"
+            )
+        if out := handshake.feed(data):
+            sock.sendall(out)
+
+
+def shut_down(sock: socket.socket) -> None:
+    """End a connection, and wake the threads that wait on it.  The descriptor stays open."""
+    with contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+def hang_up(sock: socket.socket) -> None:
+    """Close a connection, even if another process also has its descriptor."""
+    shut_down(sock)
+    sock.close()

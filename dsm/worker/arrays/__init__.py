@@ -1,0 +1,1 @@
+"""Shared arrays, their regions and their pages."""

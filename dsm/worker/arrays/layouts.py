@@ -1,0 +1,313 @@
+"""Checks the arguments of `Node.array` and `Node.region`, and converts them to `RegionOptions`.
+
+A fill value is sent as the bytes of one item, or as an empty string if all bytes are zero.  Fill values can
+therefore be compared by their bytes, which works even for ``nan``.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from typing import Any, SupportsIndex
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+
+from dsm.base import limits
+from dsm.base.arguments import as_integer, check_name, short_repr
+from dsm.base.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
+from dsm.base.limits import MAX_DIMENSIONS, MAX_RANK
+from dsm.base.masks import check_unmasked
+from dsm.base.settings import default_replicas
+from dsm.base.types import CONSISTENCIES, PLACEMENTS, ArrayLayout, RegionOptions
+from dsm.errors import LimitError, UsageError
+
+#: Maximum size of a numpy array in bytes.
+_NUMPY_MAX_BYTES = 2**63 - 1
+
+
+def default_consistency() -> str:
+    """Return the default consistency model for arrays and regions."""
+    text = os.environ.get("DSM_CONSISTENCY") or "sequential"
+    if text not in ("sequential", "release"):
+        raise UsageError(
+            f"DSM_CONSISTENCY is {text!r}; it must be sequential or release. For bounded staleness, pass "
+            "consistency= and max_staleness= to each array"
+        )
+    return text
+
+
+def check_options(page_size: int, consistency: str, home: str | int, nbytes: int) -> None:
+    """Raise an error if an option is invalid or the region would be too large."""
+    page_size = as_integer(page_size, "page_size", "Pass an integer number of bytes")
+    if not limits.OS_PAGE_BYTES <= page_size <= limits.MAX_PAGE_BYTES or page_size & (page_size - 1):
+        raise UsageError(
+            f"page_size is {page_size}. It must be a power of two from {limits.OS_PAGE_BYTES} "
+            f"to {limits.MAX_PAGE_BYTES}"
+        )
+    if not isinstance(consistency, str) or consistency not in CONSISTENCIES:
+        raise UsageError(
+            f"consistency is {short_repr(consistency)}. It must be one of {', '.join(CONSISTENCIES)}"
+        )
+    is_node = isinstance(home, int) and not isinstance(home, bool) and 0 <= home < limits.MAX_NODES
+    if not (is_node or (isinstance(home, str) and home in PLACEMENTS)):
+        raise UsageError(
+            f"home is {short_repr(home)}. It must be one of {', '.join(PLACEMENTS)}, or the number of a node"
+        )
+    if nbytes > limits.MAX_REGION_BYTES:
+        raise LimitError(
+            f"cannot create a region of {nbytes} bytes: the maximum is {limits.MAX_REGION_BYTES}. "
+            "Divide the data among several regions"
+        )
+
+
+def check_replicas(replicas: int | None) -> int | None:
+    """Return the number of backups of a new region; None leaves the choice to the cluster."""
+    if replicas is None:
+        return default_replicas(os.environ)
+    advice = f"Pass a number of backups from 0 to {limits.MAX_REPLICAS}"
+    count = as_integer(replicas, "replicas", advice)
+    if not 0 <= count <= limits.MAX_REPLICAS:
+        raise UsageError(f"replicas is {count}. {advice}")
+    return count
+
+
+def check_writer(writer: int | None) -> int | None:
+    """Return the rank that may write to a new region; None if all workers may."""
+    if writer is None:
+        return None
+    advice = "Pass one rank, such as 0 or node.rank"
+    rank = as_integer(writer, "writer", advice)
+    if not 0 <= rank <= MAX_RANK:
+        raise UsageError(f"writer is {rank}. {advice}")
+    return rank
+
+
+def check_staleness(consistency: str, max_staleness: float | None) -> int:
+    """Convert `max_staleness` to nanoseconds; return 0 if `consistency` is not ``"bounded"``."""
+    if consistency != "bounded":
+        if max_staleness is not None:
+            raise UsageError(
+                f"cannot use max_staleness={short_repr(max_staleness)} with consistency={consistency!r}. "
+                "Omit max_staleness, or use consistency='bounded'"
+            )
+        return 0
+    low, high = limits.MIN_STALENESS_NS / 1e9, limits.MAX_STALENESS_NS / 1e9
+    advice = f"With consistency='bounded', pass a number of seconds from {low:g} to {high:g}"
+    if max_staleness is None:
+        raise UsageError(f"max_staleness is missing. {advice}")
+    try:
+        seconds = float(max_staleness)
+    except (TypeError, ValueError, OverflowError):
+        raise UsageError(f"max_staleness is {short_repr(max_staleness)}. {advice}") from None
+    if isinstance(max_staleness, (bool, str, bytes)) or not low <= seconds <= high:
+        raise UsageError(f"max_staleness is {short_repr(max_staleness)}. {advice}")
+    return round(seconds * 1e9)
+
+
+def _check_integers(fill: Any, dtype: np.dtype[Any]) -> None:
+    """Raise `OverflowError` for Python numbers outside an integer dtype's range, which numpy 1 would wrap."""
+    if isinstance(fill, list) or (isinstance(fill, tuple) and not dtype.names):
+        for value in fill:
+            _check_integers(value, dtype)
+    elif dtype.names:
+        values = fill if isinstance(fill, tuple) else (fill,) * len(dtype.names)
+        for value, name in zip(values, dtype.names, strict=False):
+            _check_integers(value, dtype[name].base)
+    elif dtype.kind in "iu" and isinstance(fill, (int, float)):
+        bounds = np.iinfo(dtype)
+        if not bounds.min <= int(fill) <= bounds.max:
+            raise OverflowError(f"{fill} is outside {bounds.min} to {bounds.max}. Use another dtype or fill")
+
+
+def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
+    """Return the bytes of one item with the value `fill`, or b"" if they are all zero.
+
+    For every dtype, the integer 0 stands for an item whose bytes are all zero, as in `numpy.zeros`.
+    """
+    if type(fill) in (int, bool) and fill == 0:
+        return b""
+    check_unmasked(fill, "use this fill")
+    item = np.zeros((), dtype)
+    try:
+        _check_integers(fill, dtype.base)
+        with np.errstate(all="ignore"):
+            item[...] = fill
+    except (TypeError, ValueError, OverflowError) as error:
+        raise UsageError(f"cannot cast fill {fill!r} to dtype {dtype}: {error}") from None
+    given = np.asarray(fill)
+    lossy = (
+        dtype.kind in "iu"
+        and given.dtype.kind in "fc"
+        and not np.array_equal(item, np.broadcast_to(given, item.shape))
+    )
+    if lossy:
+        raise UsageError(
+            f"cannot cast fill {fill!r} to dtype {dtype} without loss. Use another dtype or fill"
+        )
+    data = item.tobytes()
+    if not any(data):
+        return b""
+    if dtype.subdtype is not None:
+        size = dtype.subdtype[0].itemsize
+        if data == data[:size] * (len(data) // size):
+            return data[:size]
+        if order == "F":
+            raise UsageError(
+                f"cannot use fill {fill!r} with order='F': the elements of subarray dtype {dtype} would "
+                "have different values. Use order='C'"
+            )
+    return data
+
+
+def array_options(
+    name: str | None,
+    shape: ShapeLike,
+    dtype: npt.DTypeLike,
+    *,
+    consistency: str | None,
+    page_size: int,
+    home: str | int,
+    fill: Any,
+    order: str,
+    max_staleness: float | None = None,
+    replicas: int | None = None,
+    writer: int | None = None,
+) -> RegionOptions:
+    """Check the arguments of `Node.array` and return the options for the array's region."""
+    sizes, found = check_shape(shape), check_dtype(dtype)
+    if not isinstance(order, str) or order not in ("C", "F"):
+        raise UsageError(f"order is {short_repr(order)}. It must be 'C' (row-major) or 'F' (column-major)")
+    fill_bytes = encode_fill(fill, found, order)
+    while found.subdtype is not None:  # numpy appends the shape of a subarray dtype to the array's shape
+        found, inner = found.subdtype
+        sizes += inner
+    if found.itemsize == 0 and found.kind in "SU":
+        found = np.zeros((), found).dtype
+    nbytes = math.prod(sizes) * found.itemsize
+    consistency = default_consistency() if consistency is None else consistency
+    check_options(page_size, consistency, home, nbytes)
+    if len(sizes) > MAX_DIMENSIONS:  # including the dimensions of a subarray dtype
+        raise UsageError(f"shape {sizes} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}")
+    if math.prod(max(1, size) for size in sizes) * max(1, found.itemsize) > _NUMPY_MAX_BYTES:
+        raise UsageError(
+            f"numpy does not accept shape {short_repr(sizes)}, even for an array of {nbytes} bytes: its "
+            f"nonzero dimensions alone would need more than {_NUMPY_MAX_BYTES} bytes. Use smaller sizes"
+        )
+    return RegionOptions(
+        nbytes=nbytes,
+        name=check_name(name, "the array"),
+        page_size=int(page_size),
+        consistency=consistency,
+        home=home,
+        fill=fill_bytes,
+        max_staleness_ns=check_staleness(consistency, max_staleness),
+        replicas=check_replicas(replicas),
+        writer=check_writer(writer),
+        layout=ArrayLayout(sizes, encode_dtype(found), order),
+    )
+
+
+def region_options(
+    name: str | None,
+    nbytes: SupportsIndex,
+    *,
+    consistency: str | None,
+    page_size: int,
+    home: str | int,
+    fill: int | bytes,
+    max_staleness: float | None = None,
+    replicas: int | None = None,
+    writer: int | None = None,
+) -> RegionOptions:
+    """Check the arguments of `Node.region` and return the options for the region."""
+    size = as_integer(nbytes, "nbytes", "Pass an integer number of bytes")
+    if size < 0:
+        raise UsageError(f"nbytes is {size}. It must not be negative")
+    if isinstance(fill, int) and 0 <= fill <= 255:
+        fill = bytes([fill])
+    if not isinstance(fill, bytes):
+        raise UsageError(f"fill is {short_repr(fill)}. Pass bytes, or an integer from 0 to 255")
+    consistency = default_consistency() if consistency is None else consistency
+    check_options(page_size, consistency, home, size)
+    return RegionOptions(
+        nbytes=size,
+        name=name,
+        page_size=int(page_size),
+        consistency=consistency,
+        home=home,
+        fill=fill if any(fill) else b"",
+        max_staleness_ns=check_staleness(consistency, max_staleness),
+        replicas=check_replicas(replicas),
+        writer=check_writer(writer),
+    )
+
+
+def check_same(requested: RegionOptions, existing: RegionOptions, contents: bool = True) -> None:
+    """Raise `UsageError` if an existing region has different options from the requested ones.
+
+    If `contents` is False, the fill value is allowed to differ.  The region may have more replicas than
+    requested.
+    """
+    requested = msgspec.structs.replace(
+        requested, source=existing.source, origin=existing.origin, starts_single=existing.starts_single
+    )
+    if not contents:
+        requested = msgspec.structs.replace(requested, fill=existing.fill)
+    if (requested.replicas or 0) <= (existing.replicas or 0):
+        requested = msgspec.structs.replace(requested, replicas=existing.replicas)
+    if requested == existing:
+        return
+    if (requested.layout is None) != (existing.layout is None):
+        kind = "raw memory without a shape or dtype" if existing.layout is None else "an array"
+        call = "node.region" if existing.layout is None else "node.open"
+        raise UsageError(
+            f"cannot open {requested.name!r}: it exists as {kind}. Use {call}({requested.name!r}), or choose "
+            "another name"
+        )
+    old, new = describe_options(existing), describe_options(requested)
+    different = [
+        f"{key} {old.get(key)}, not {new.get(key)}" for key in old | new if old.get(key) != new.get(key)
+    ]
+    raise UsageError(
+        f"cannot open {requested.name!r}: it exists with {'; '.join(different) or 'other options'}. "
+        f"Use the same options, call node.open({requested.name!r}), or choose another name"
+    )
+
+
+def describe_options(options: RegionOptions) -> dict[str, str]:
+    """Map each option's name to its value, formatted for an error message."""
+    words = {
+        "page_size": str(options.page_size),
+        "consistency": repr(options.consistency),
+        "home": repr(options.home),
+        "replicas": str(options.replicas or 0),
+        "writer": str(options.writer),
+    }
+    if options.max_staleness_ns:
+        words["max_staleness"] = f"{options.max_staleness_ns / 1e9:g}"
+    if options.layout is None:
+        return {"nbytes": str(options.nbytes), "fill": repr(options.fill), **words}
+    dtype = decode_dtype(options.layout.dtype)
+    fill = (
+        str(np.frombuffer(options.fill, dtype)[0])
+        if options.fill and len(options.fill) == dtype.itemsize
+        else repr(options.fill)
+    )
+    return {
+        "shape": str(tuple(options.layout.shape)),
+        "dtype": str(dtype),
+        "order": repr(options.layout.order),
+        "fill": fill if options.fill else "0",
+        **words,
+    }
+
+
+def __getattr__(name: str) -> Any:
+    """Find `ArrayInfo` for pickles from version 0.1.0, which name this module."""
+    if name != "ArrayInfo":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from dsm.worker.arrays.info import ArrayInfo
+
+    return ArrayInfo

@@ -1,0 +1,317 @@
+"""Finds, prefetches and pins the pages of an array, and moves their homes.
+
+Pins can overlap, but the shim has only one pin bit for each page.  `PinTable` therefore records every pin in
+this process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import threading
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dsm import _native
+from dsm.base import limits
+from dsm.errors import ClosedError, DSMError, LeaseExpiredError, LimitError, PeerError, Status, UsageError
+from dsm.protocol.wire.calls import Op
+from dsm.worker.arrays.regions import Region, RegionTable
+from dsm.worker.runtime import calls, os_limits
+from dsm.worker.runtime.region_labels import label, lease_over, name_of, store_refused
+
+try:
+    from numpy.lib.array_utils import byte_bounds
+except ImportError:  # numpy 1
+    from numpy import byte_bounds  # type: ignore[no-redef, attr-defined, unused-ignore]
+
+
+_PAGE_ERRORS = {
+    Status.PAGE_LOST: "some were lost with node {peer}. The others can still be used",
+    Status.PAGE_TIMEOUT: "node {peer} did not provide all of them in time: the node that has them is "
+    "stopped or cut off, or has pinned them (see `dsm status`). Nothing was lost. Try again, or raise "
+    "DSM_PAGE_TIMEOUT",
+}
+
+
+class PageRange(NamedTuple):
+    """Consecutive pages of a region."""
+
+    region: int
+    #: Number of the first page.
+    page: int
+    #: Number of pages.
+    pages: int
+
+
+def region_of(array: Any, table: RegionTable) -> tuple[Region, int] | None:
+    """Return the open region that contains `array`, and the array's offset; None if no region does."""
+    low, high = byte_bounds(array) if array.size else (array.__array_interface__["data"][0],) * 2
+    found = _native.region_find(low)
+    if found is None and low == high:
+        found = _native.region_find(low - 1)  # it may be an empty view at the end of a region
+        found = found and (found[0], found[1] + 1)
+    region = table.get(found[0]) if found else None
+    if region is None or found is None or found[1] + (high - low) > region._info.size:
+        return None
+    if region.address + found[1] != low:  # the array is from an earlier cluster, which used the same number
+        return None
+    return region, found[1]
+
+
+def expired(array: np.ndarray[Any, Any]) -> LeaseExpiredError | None:
+    """Return the error to raise if an array is in a lease that has ended, or None."""
+    found = _native.region_find(array.__array_interface__["data"][0])
+    return lease_over(found[0]) if found else None
+
+
+def pages_of(array: Any, table: RegionTable) -> PageRange | None:
+    """Return the pages of `array`, which can be an array or a `Region`; None if it is empty.
+
+    For a strided view, these are all pages between its lowest and its highest byte.
+
+    Raises
+    ------
+    UsageError
+        `array` is not an array, or is not in an open region.
+    LeaseExpiredError
+        The array is in a lease that has ended.
+    """
+    if isinstance(array, Region):
+        array._check_open()
+        array = np.asarray(array)
+    if not isinstance(array, np.ndarray):
+        raise UsageError(
+            f"this {type(array).__name__} is not in an open dsm region. Pass an array, a view, or a Region"
+        )
+    found = region_of(array, table)
+    if found is None:
+        over = expired(array)
+        if over is not None:
+            raise over
+        raise UsageError(
+            f"the array of shape {array.shape} and dtype {array.dtype} is not in an open dsm region. "
+            "Pass an array from node.array() or a view of one, but not a copy"
+        )
+    if not array.size or not array.itemsize:
+        return None
+    region, offset = found
+    low, high = byte_bounds(array)
+    first = offset // region.page_size
+    return PageRange(region.number, first, (offset + high - low - 1) // region.page_size - first + 1)
+
+
+def check_writable(array: Any, table: RegionTable, action: str, advice: str) -> None:
+    """Raise `NotPermittedError` if `array` is in a region that this process may only read."""
+    region = array
+    if isinstance(array, np.ndarray):
+        found = _native.region_find(array.ctypes.data)
+        region = found and table.get(found[0])
+    if isinstance(region, Region) and not region.writable:
+        raise store_refused(region.number, action, advice)
+
+
+def check_table(pages: PageRange, nodes: int, row_bytes: int) -> None:
+    """Raise `LimitError` if the page table for `pages` on this many nodes does not fit into memory."""
+    rows = pages.pages * nodes
+    needed, most = rows * row_bytes, os_limits.machine_memory()
+    if needed > most:
+        raise LimitError(
+            f"the page table of {_label(pages)} has {rows} rows of {row_bytes} bytes, more than the "
+            f"{most} bytes of memory and swap of this machine. Request a part of the array, or use "
+            'nodes="here"'
+        )
+
+
+def _check_fits(pages: PageRange, regions: RegionTable, doing: str) -> None:
+    """Raise `LimitError` if the pages need more memory than this machine has."""
+    region = regions.get(pages.region)
+    page_size = limits.OS_PAGE_BYTES if region is None else region.page_size
+    needed, most = pages.pages * page_size, os_limits.machine_memory()
+    if needed > most:
+        raise LimitError(
+            f"{doing} {_label(pages)} needs {needed} bytes, but this machine has only {most} bytes of memory "
+            "and swap. Pass only a part of the array at a time"
+        )
+
+
+def prefetch(array: Any, regions: RegionTable, write: bool) -> None:
+    """Fetch the pages of an array and map them; see `Node.prefetch`."""
+    pages = pages_of(array, regions)
+    if pages is None:
+        return
+    _check_fits(pages, regions, "prefetching")
+    _fetch(Op.PREFETCH, pages, write, f"prefetching {_label(pages)}")
+    try:
+        _native.region_apply(*pages)
+    except OSError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        raise _closed(pages, f"prefetching {_label(pages)}") from None
+
+
+def rehome(array: Any, regions: RegionTable, release: Callable[[], None]) -> int:
+    """Call `release`, then make this node the home of an array's pages; see `Node.rehome`."""
+    pages = pages_of(array, regions)
+    if pages is None:
+        return 0
+    region = regions.get(pages.region)
+    if region is not None and region.options.consistency != "release":
+        raise UsageError(
+            f"cannot move the homes of {label(pages.region)}: it has "
+            f'consistency="{region.options.consistency}". Homes move only with consistency="release"'
+        )
+    # Carried pages stay writable, so they cannot move.  The first request stops carrying them, and the
+    # second one moves them.
+    for _ in range(2):
+        release()
+        moved = _fetch(Op.REHOME, pages, False, f"moving the home of {_label(pages)}")
+        if moved == pages.pages:
+            break
+    return moved
+
+
+def _fetch(
+    op: Op, pages: PageRange, write: bool, what: str, undo: Callable[[int], calls.Request] | None = None
+) -> int:
+    """Ask the manager to apply `op` to `pages`.  Errors name the node that died or did not answer."""
+    peer: int | None = None
+
+    def meaning(status: int, result: int) -> str | None:
+        nonlocal peer
+        if result and status == Status.LIMIT:
+            return _native.worker_refusal(result)
+        if not result or status not in _PAGE_ERRORS:
+            return None
+        peer = result - 1
+        return _PAGE_ERRORS[Status(status)].format(peer=peer)
+
+    try:
+        return calls.ask(op, *pages, int(write), what=what, undo=undo, meaning=meaning)
+    except ClosedError:
+        raise _closed(pages, what) from None
+    except PeerError as error:
+        error.region, error.peer = name_of(pages.region), peer
+        raise
+
+
+def _closed(pages: PageRange, what: str) -> DSMError:
+    """Return the error to raise for a region that was destroyed or a lease that has ended."""
+    return lease_over(pages.region) or calls.failure(Status.CLOSED, what)
+
+
+def _label(pages: PageRange) -> str:
+    return f"pages {pages.page} to {pages.page + pages.pages - 1} of {label(pages.region)}"
+
+
+class PinTable:
+    """The pins that this process holds.  Their page ranges can overlap."""
+
+    def __init__(self, regions: RegionTable) -> None:
+        self._regions = regions
+        #: Reentrant, because a signal handler may also pin.
+        self._mutex = threading.RLock()
+        self._held: list[PageRange] = []
+
+    def clear(self) -> None:
+        """Forget all pins, because the node was closed or this process is a newly forked child."""
+        self._mutex, self._held = threading.RLock(), []
+
+    def pin(self, array: Any, write: bool) -> Pin:
+        """Return a context manager that pins the pages of an array; see `Node.pin`."""
+        pages = pages_of(array, self._regions)
+        if pages is None:
+            return Pin(self, array, None, write, False)
+        _check_fits(pages, self._regions, "pinning")
+        region = self._regions.get(pages.region)
+        forbids_acquire = region is not None and region.options.consistency == "release"
+        return Pin(self, array, pages, write, forbids_acquire)
+
+    def hold(self, pages: PageRange, write: bool) -> None:
+        """Fetch `pages` and keep them on this node."""
+        undo = (Op.UNPIN, *pages, int(write))
+        _fetch(Op.PIN, pages, write, f"pinning {_label(pages)}", lambda status: undo)
+        with self._mutex:
+            self._held.append(pages)
+            try:
+                _native.region_apply(*pages, True)
+                return
+            except OSError as error:
+                self._held.remove(pages)
+                reason = error
+        with contextlib.suppress(ClosedError):
+            calls.ask(Op.UNPIN, *pages, int(write), what=f"unpinning {_label(pages)}", brief=True)
+        if reason.errno == errno.ENOENT:  # the region was closed after the manager granted the pin
+            raise _closed(pages, f"pinning {_label(pages)}") from None
+        raise LimitError(
+            f"cannot pin {_label(pages)}: {reason.strerror}. Pin fewer pages, or raise vm.max_map_count"
+        )
+
+    def release(self, pages: PageRange, write: bool) -> None:
+        """Undo one call of `hold` for the same pages."""
+        with self._mutex:
+            if pages not in self._held:
+                return  # the node was closed in the meantime
+            self._held.remove(pages)
+            with contextlib.suppress(FileNotFoundError):  # the region was closed in the meantime
+                for page, count in self._uncovered(pages):
+                    _native.region_apply(pages.region, page, count, False)
+                for held in list(self._held):  # a signal handler may have pinned some of them again
+                    if (
+                        held.region == pages.region
+                        and held.page < pages.page + pages.pages
+                        and (pages.page < held.page + held.pages)
+                    ):
+                        _native.region_apply(*held, True)
+        calls.ask(Op.UNPIN, *pages, int(write), what=f"unpinning {_label(pages)}", brief=True)
+
+    def _uncovered(self, pages: PageRange) -> list[tuple[int, int]]:
+        """Return the parts of `pages` that no other pin covers, as (first page, number of pages)."""
+        runs, page, end = [], pages.page, pages.page + pages.pages
+        for other in sorted(held for held in self._held if held.region == pages.region):
+            if other.page > page:
+                runs.append((page, min(other.page, end) - page))
+            page = max(page, other.page + other.pages)
+            if page >= end:
+                return runs
+        return [*runs, (page, end - page)]
+
+
+class Pin:
+    """Keeps pages on this node during a ``with`` block; `Node.pin` returns it."""
+
+    def __init__(
+        self, table: PinTable, array: Any, pages: PageRange | None, write: bool, forbids_acquire: bool
+    ) -> None:
+        self._table = table
+        #: True if the region has ``consistency="release"``.  An acquire would have to invalidate the pinned
+        #: pages.
+        self._forbids_acquire = forbids_acquire
+        self._array = array
+        self._pages = pages
+        self._write = write
+        self._holding = False
+        #: The pins of the thread that entered the block.  Another thread may exit it by resuming a generator.
+        self._thread_pins: set[object] = set()
+
+    def __enter__(self) -> Any:
+        if self._holding:
+            raise UsageError("cannot enter the same pin twice. Call node.pin() again to create another one")
+        self._thread_pins = calls.pins.held
+        if self._pages is not None:
+            self._table.hold(self._pages, self._write)
+        if self._forbids_acquire:
+            self._thread_pins |= {self}  # no call, so Ctrl-C cannot interrupt it
+        self._holding = True
+        return self._array
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._holding = False
+        self._thread_pins.discard(self)
+        if self._pages is not None:
+            self._table.release(self._pages, self._write)

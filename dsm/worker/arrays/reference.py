@@ -1,0 +1,249 @@
+"""Small, picklable references to shared arrays, which let any attached worker access the same memory.
+
+This module contains `ArrayRef`, and the reducer that makes pools and queues send shared arrays and tensors as
+references (see `dsm.worker.compat.picklers`).  Plain `pickle` does not use the reducer; it copies the values,
+which is the right choice for files.
+"""
+
+from __future__ import annotations
+
+import sys
+import uuid
+import warnings
+from dataclasses import dataclass
+from typing import Any, overload
+
+import numpy as np
+
+from dsm import _native
+from dsm.errors import ClosedError, UsageError
+from dsm.protocol.wire.store.objects import HEAP_PREFIX
+from dsm.worker.arrays.paging import expired, region_of
+from dsm.worker.arrays.readonly import ReadOnlyArray
+from dsm.worker.arrays.regions import Region, array_in
+from dsm.worker.compat import numpy_allocator
+from dsm.worker.heaps.block import Block, BlockRef
+from dsm.worker.leases.held import HeldLease
+from dsm.worker.leases.lease import Lease, LeaseRef
+from dsm.worker.node import Node
+from dsm.worker.runtime.current import attach_to, current_node
+from dsm.worker.runtime.region_labels import label
+
+#: The subclasses of ndarray that this process has warned about.
+_copied_classes: set[type] = set()
+
+
+@dataclass(frozen=True)
+class ArrayRef:
+    """A reference to an array in the cluster's memory; `ref` creates it.
+
+    Attributes
+    ----------
+    cluster
+        Unique id of the cluster.  Region numbers are valid only within it.
+    region
+        Number of the region that contains the array.
+    offset
+        Offset of the array's first element (index 0 on every axis) within the region, in bytes.
+    shape, strides, dtype
+        The same as in the array.
+    writeable
+        False if the view is read-only for every receiver.  True does not override the array's `writer`.
+    lease
+        A reference to the lease that contains the array; None if it is not in a lease.
+    """
+
+    cluster: str
+    region: int
+    offset: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    dtype: np.dtype[Any]
+    writeable: bool = True
+    lease: LeaseRef | None = None
+
+    def array(self) -> np.ndarray[Any, Any]:
+        """Open the array in this process, which attaches to its node first if necessary.
+
+        Raises
+        ------
+        UsageError
+            This process is attached to another cluster.
+        UnknownNameError
+            The region was destroyed.
+        LeaseExpiredError
+            The array is in a lease that has ended.
+        """
+        node: Node = attach_to(self.cluster, "this array")
+        if self.lease is not None:
+            lease = self.lease.lease()
+            region, memory = lease._region, lease._memory
+        else:
+            region = node._regions.get(self.region) or node._regions.open(self.region)
+            memory = np.asarray(region)
+        array = array_in(memory, self.shape, self.dtype, self.offset, strides=self.strides)
+        array.flags.writeable = self.writeable and memory.flags.writeable
+        return region._guard(array)
+
+
+@overload
+def ref(what: Lease) -> LeaseRef: ...
+@overload
+def ref(what: Block) -> BlockRef: ...
+@overload
+def ref(what: np.ndarray[Any, Any]) -> ArrayRef: ...
+def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | BlockRef:
+    """Return a small picklable reference to a shared array, a lease or a block.
+
+    Parameters
+    ----------
+    what
+        A lease, a block, or an array or view whose memory is in an open region.
+
+    Returns
+    -------
+    ArrayRef, LeaseRef or BlockRef
+        A reference that works in any attached worker.  ``.array()`` returns an array that uses the same
+        memory and has the same shape and strides.  ``.lease()`` returns the lease, opened with the same key.
+        ``.block()`` returns the block.
+
+    Raises
+    ------
+    UsageError
+        `what` is none of these, or is not in an open region.
+
+    Examples
+    --------
+    >>> pool.map(work, [dsm.ref(block) for block in blocks])  # doctest: +SKIP
+    """
+    if isinstance(what, Lease):
+        return what._reference()
+    if isinstance(what, Block):
+        return what.ref()
+    array = what
+    if not isinstance(array, np.ndarray):
+        raise UsageError(
+            f"{type(array).__name__} is not an array; pass an array in a dsm region, or a view of one"
+        )
+    found = _reference(array)
+    if found is None:
+        over = expired(array)
+        if over is not None:
+            raise over
+        raise UsageError(
+            f"the array of shape {array.shape} and dtype {array.dtype} is not in an open dsm region; "
+            "create it with node.array() or node.from_array()"
+        )
+    return found
+
+
+def _reference(array: np.ndarray[Any, Any]) -> ArrayRef | None:
+    node: Node | None = current_node()
+    found = region_of(array, node._regions) if node is not None else None
+    if node is None or found is None:
+        return None
+    region, _ = found
+    numpy_allocator.keep(array)
+    held = used.leases.find(region.number) if (used := node._used_features) else None
+    lease = None if held is None else _lease_of(node, held, array.flags.writeable)
+    offset = array.__array_interface__["data"][0] - region.address
+    return ArrayRef(
+        node.cluster,
+        region.number,
+        offset,
+        array.shape,
+        array.strides,
+        array.dtype,
+        array.flags.writeable or isinstance(array, ReadOnlyArray),
+        lease,
+    )
+
+
+def _lease_of(node: Node, held: HeldLease, write: bool) -> LeaseRef:
+    """Return a reference to the lease that contains an array.
+
+    For a read-only array, the reference contains the read key if this process knows it.
+    """
+    key = (held.write_key or held.read_key) if write else (held.read_key or held.write_key)
+    assert key is not None
+    return LeaseRef(node.cluster, uuid.UUID(held.lease), key)
+
+
+def reduce(what: Any) -> Any:
+    """Pickle a shared array or the storage of a shared tensor as a reference; see `libraries.Reducer`."""
+    cls = type(what)
+    # Other subclasses have their own state.
+    if cls is np.ndarray or cls is ReadOnlyArray or cls is np.recarray or cls is np.matrix:
+        return _reduce_array(what)
+    if cls.__name__ in ("UntypedStorage", "TypedStorage") and cls.__module__ == "torch.storage":
+        return _reduce_storage(what)
+    if issubclass(cls, np.ndarray) and cls not in _copied_classes:
+        _warn_if_shared(what)
+    return NotImplemented
+
+
+def _warn_if_shared(array: np.ndarray[Any, Any]) -> None:
+    node: Node | None = current_node()
+    found = region_of(np.asarray(array), node._regions) if node is not None else None
+    if found is None or _holds_objects(found[0]):
+        return
+    warnings.warn(
+        f"this {type(array).__name__} is sent as a copy, so the receiver's writes will not reach "
+        f"{label(found[0].number)}. Send np.asarray(a) and wrap it again in the task, or send a.copy() "
+        "if the task only reads",
+        RuntimeWarning,
+        stacklevel=1,  # the caller is a pickler, often in a thread of the pool
+    )
+    _copied_classes.add(type(array))
+
+
+def _reduce_array(array: np.ndarray[Any, Any]) -> Any:
+    found = None if array.dtype.hasobject else _reference(array)
+    node: Node | None = current_node()
+    if found is None:
+        _refuse_closed(array)
+        return NotImplemented
+    if node is not None and _holds_objects(node._regions.get(found.region)):
+        return NotImplemented
+    # Send the name, because cloudpickle clones the class recarray unless numpy.rec has been imported.
+    return _rebuild, (found, "ndarray" if isinstance(array, ReadOnlyArray) else type(array).__name__)
+
+
+def _refuse_closed(array: np.ndarray[Any, Any]) -> None:
+    """Raise the error that a library would otherwise get later, while it writes the array to a socket."""
+    address = array.__array_interface__["data"][0]
+    if array.size and _native.region_closed_end(address) and (found := _native.region_find(address)):
+        raise expired(array) or ClosedError(
+            f"cannot send an array of {label(found[0])}: the region was destroyed, or this process has "
+            "closed its node. Open or create it again"
+        )
+
+
+def _holds_objects(region: Region | None) -> bool:
+    """Return whether a region holds data objects.  An array reference would not keep them alive."""
+    return region is not None and (region.options.heap or "").startswith(HEAP_PREFIX)
+
+
+def _rebuild(reference: ArrayRef, class_name: str) -> np.ndarray[Any, Any]:
+    array = reference.array()
+    return array if class_name == "ndarray" else array.view(getattr(np, class_name))
+
+
+def _reduce_storage(storage: Any) -> Any:
+    """Pickle a tensor's storage as a reference.  PyTorch itself pickles the shape, strides and flags."""
+    untyped = getattr(storage, "_untyped_storage", storage)
+    node: Node | None = current_node()
+    if node is None or untyped.device.type != "cpu" or not untyped.nbytes():
+        return NotImplemented
+    found = _native.region_find(untyped.data_ptr())
+    region = node._regions.get(found[0]) if found else None
+    if found is None or region is None or _holds_objects(region):
+        return NotImplemented
+    memory = region.array(untyped.nbytes(), "u1", found[1])
+    return _rebuild_storage, (type(storage), ref(memory), None if untyped is storage else storage.dtype)
+
+
+def _rebuild_storage(cls: type, reference: ArrayRef, dtype: Any) -> Any:
+    torch = sys.modules["torch"]  # unpickling `cls` has imported it
+    untyped = torch.from_numpy(reference.array()).untyped_storage()
+    return untyped if dtype is None else cls(wrap_storage=untyped, dtype=dtype, _internal=True)

@@ -1,0 +1,624 @@
+"""The regions that this process has mapped: the public class `Region`, and `RegionTable`.
+
+Each region is mapped only once, at the same address as in every other worker.  Arrays are views of this
+memory.
+
+This module uses no lock, because a signal handler can interrupt any step and map or close regions itself.
+Instead, the thread that receives the manager's answers is the only one that maps regions, counts the `Lease`
+objects that use them, and closes regions that might be opened again.  Any thread can close a region that has
+been destroyed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
+from pickle import PickleBuffer
+from typing import Any, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+from msgspec.structs import replace
+
+from dsm import _native
+from dsm.base import dtypes, types
+from dsm.base.limits import EXPIRY_GUARD_PART
+from dsm.base.settings import single_writer
+from dsm.base.types import RegionOptions
+from dsm.errors import (
+    AddressRangeError,
+    ClosedError,
+    InternalError,
+    LeaseExpiredError,
+    LimitError,
+    NodeLostError,
+    NotPermittedError,
+    Status,
+    UsageError,
+)
+from dsm.protocol.wire import control
+from dsm.protocol.wire.memory import mapped_leases
+from dsm.system.processes import proc
+from dsm.worker.arrays import layouts
+from dsm.worker.arrays.readonly import ReadOnlyArray
+from dsm.worker.runtime import current, os_limits, region_labels, threads
+from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.region_labels import LEASE_IS_OVER, label, lease_over
+from dsm.worker.runtime.session import Descriptors, ManagerSession
+
+R = TypeVar("R", control.Opened, mapped_leases.LeaseOpened)
+
+
+class Region:
+    """A range of shared memory with the same address in every worker.  `Node.region` returns it.
+
+    The region's addresses stay reserved after it is closed, so that accessing an old array raises
+    `ClosedError`.
+    """
+
+    def __init__(self, table: RegionTable, info: types.RegionInfo) -> None:
+        self._table = table
+        self._info = info
+        #: The request that a child sends to open the region after a fork.
+        self._opening: control.OpenRegion | mapped_leases.OpenLease = control.OpenRegion(info.region)
+        #: If the region is a lease, the number of `Lease` objects that use it.  The region is closed with the
+        #: last of them.  Only the thread that receives the manager's answers changes this number.
+        self._handles = 0
+        self._writable = True
+
+    @property
+    def number(self) -> int:
+        """Number of the region, which is unique within the cluster."""
+        return self._info.region
+
+    @property
+    def name(self) -> str | None:
+        """Name of the region; None if it is anonymous."""
+        return self._info.options.name
+
+    @property
+    def address(self) -> int:
+        """Address of the region's first byte, which is the same in every worker."""
+        return self._info.address
+
+    @property
+    def size(self) -> int:
+        """Size in bytes that was requested when the region was created."""
+        return self._info.options.nbytes
+
+    @property
+    def page_size(self) -> int:
+        """Size of the region's pages in bytes.  A page always moves between nodes as a whole."""
+        return self._info.options.page_size
+
+    @property
+    def options(self) -> RegionOptions:
+        """The options that the region was created with."""
+        return self._info.options
+
+    @property
+    def closed(self) -> bool:
+        """Whether the region has been destroyed or the node has been closed."""
+        return self._table.get(self.number) is not self
+
+    @property
+    def writable(self) -> bool:
+        """Whether this process may write to the region; see `writer` in `Node.array`."""
+        return self._writable
+
+    def _set_writable(self, writable: bool, accessed: bool = False) -> None:
+        self._writable = writable
+        with contextlib.suppress(FileNotFoundError):  # the region was closed in the meantime
+            _native.region_refuse_stores(
+                self.number, Status.OK if writable else Status.NOT_PERMITTED, accessed
+            )
+
+    @contextlib.contextmanager
+    def _filling(self) -> Iterator[None]:
+        """Let dsm store the initial contents, even if another process is the writer."""
+        if self._writable:
+            yield
+            return
+        try:
+            self._set_writable(True)
+            yield
+        finally:
+            self._set_writable(False, accessed=True)
+
+    def _guard(self, array: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+        """Return an array from `array_in` as a `ReadOnlyArray`, unless this process may write to it."""
+        return array if self._writable else array.view(ReadOnlyArray)
+
+    @property
+    def __array_interface__(self) -> dict[str, Any]:
+        """Lets numpy use the region as an array of bytes.  The array keeps this object alive."""
+        data = self.address, not self._writable
+        return {"version": 3, "shape": (self.size,), "typestr": "|u1", "data": data}
+
+    @property
+    def buffer(self) -> memoryview:
+        """The region as a memoryview of bytes, which is read-only unless the region is `writable`."""
+        everything: Any = np.asarray(self)
+        return memoryview(everything)
+
+    def array(
+        self, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", offset: int = 0, order: str = "C"
+    ) -> np.ndarray[Any, Any]:
+        """Return a part of the region as an array.
+
+        Parameters
+        ----------
+        shape
+            An integer or a tuple of integers.
+        dtype
+            Any dtype that has a fixed size and contains no Python objects.
+        offset
+            Offset in bytes from the start of the region.
+        order
+            ``"C"`` (row-major) or ``"F"`` (column-major).
+
+        Returns
+        -------
+        numpy.ndarray
+            An array that uses the region's memory, not a copy.
+
+        Raises
+        ------
+        UsageError
+            The array does not fit into the region.
+        ClosedError
+            The region was destroyed, or the node was closed.
+        """
+        self._check_open()
+        return self._cut(np.asarray(self), shape, dtype, offset, order)
+
+    def _cut(
+        self,
+        memory: np.ndarray[Any, Any],
+        shape: dtypes.ShapeLike,
+        dtype: npt.DTypeLike,
+        offset: int,
+        order: str,
+    ) -> np.ndarray[Any, Any]:
+        """Return a part of `memory` as an array.  `memory` contains the bytes of this region."""
+        options = layouts.array_options(
+            None, shape, dtype, consistency="sequential", page_size=4096, home=0, fill=0, order=order
+        )
+        if (
+            isinstance(offset, bool)
+            or not isinstance(offset, int)
+            or offset < 0
+            or offset + options.nbytes > self.size
+        ):
+            raise UsageError(
+                f"an array of {options.nbytes} bytes at offset {offset!r} does not fit into {self!r}. Use a "
+                "smaller shape or offset"
+            )
+        assert options.layout is not None
+        return self._guard(_view(memory, options.layout, offset))
+
+    def whole_array(self) -> np.ndarray[Any, Any]:
+        """Return the array that this region was created for."""
+        layout = self.options.layout
+        if layout is None:
+            raise UsageError(
+                f"region {self.name!r} has no shape or dtype, because node.region() created it. "
+                f"Use node.region({self.name!r}).array(shape, dtype)"
+            )
+        return self._guard(_view(np.asarray(self), layout, 0))
+
+    def _check_open(self) -> None:
+        if self.closed:
+            raise ClosedError(f"{self!r} was destroyed, or its node was closed. Open or create it again")
+
+    @threads.finishes_elsewhere
+    def destroy(self, *, force: bool = False) -> None:
+        """Destroy the region for all workers.  Later accesses raise `ClosedError`.
+
+        Parameters
+        ----------
+        force
+            True to destroy the region even if another process is its `writer`.
+
+        Raises
+        ------
+        NotPermittedError
+            The region is read-only for this process, and `force` is false.
+        """
+        self._check_open()
+        if not self._writable and not force:
+            raise region_labels.store_refused(self.number, "destroy", "Destroy it there, or pass force=True")
+        self._table.destroy(self.number)
+
+    def __repr__(self) -> str:
+        return f"<dsm.Region {self.name or self.number!r}: {self.size} bytes at {self.address:#x}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._check_open()
+        return _open_region, (self._table._attachment.cluster, self.number)
+
+
+class _ArrayBase(np.ndarray[Any, Any]):
+    """The ``base`` of a shared array, with the same shape and dtype."""
+
+
+def array_in(
+    memory: Any, shape: tuple[int, ...], dtype: np.dtype[Any], offset: int, **layout: Any
+) -> np.ndarray[Any, Any]:
+    """Return an array backed by `memory`.  Like a new numpy array, it is the ``base`` of its own views.
+
+    Libraries such as scipy.sparse copy an array that is much smaller than its base.  To find the base of a
+    view, numpy follows the chain of bases until the type changes.  `_ArrayBase` ends this search for the
+    array's views, and `PickleBuffer` ends it for the array itself.  `layout` passes ``order`` or ``strides``
+    on to numpy.
+    """
+    buffer: Any = PickleBuffer(memory)
+    return _ArrayBase(shape, dtype, buffer, offset, **layout).view(np.ndarray)
+
+
+def _view(memory: np.ndarray[Any, Any], layout: types.ArrayLayout, offset: int) -> np.ndarray[Any, Any]:
+    return array_in(
+        memory, tuple(layout.shape), dtypes.decode_dtype(layout.dtype), offset, order=layout.order
+    )
+
+
+def _open_region(cluster: str, number: int) -> Region:
+    region: Region = current.attach_to(cluster, "this region")._regions.open(number)
+    return region
+
+
+class _StaleAnswerError(Exception):
+    """The manager answered an open request before it learned that this process had closed the region."""
+
+
+class RegionTable:
+    """The open regions of this process, by number."""
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._attachment = attachment
+        self._open: dict[int, Region] = {}
+
+    @property
+    def _session(self) -> ManagerSession:
+        return self._attachment.session
+
+    def get(self, number: int) -> Region | None:
+        """Return the open region with that number, or None."""
+        return self._open.get(number)
+
+    def create(self, requested: RegionOptions, ready: bool = True, address: int = 0) -> tuple[Region, bool]:
+        """Create a region, or open the existing region with that name.
+
+        Parameters
+        ----------
+        requested
+            The region's options, including its name.
+        ready
+            False if other workers must not open the region until `mark_ready` has been called.
+        address
+            Where a new region must start; 0 for anywhere.
+
+        Returns
+        -------
+        Region
+            The region.
+        bool
+            True if the region was created, False if it already existed.
+        """
+        self._check_writer(requested.writer)
+        if requested.consistency == "release":
+            requested = replace(requested, starts_single=single_writer(os.environ))
+        try:
+            undo = None if ready else self._undo_create
+            opened = self._ask(
+                control.CreateRegion(requested, ready, address), control.Opened, self._arrived, undo
+            )
+        except UsageError:
+            self._check_listed(requested, ready)  # raises an error that shows the dtype and the fill value
+            raise
+        if not opened.created:
+            layouts.check_same(requested, opened.region.options, contents=ready)
+        return self._found(opened), opened.created
+
+    def _check_writer(self, writer: int | None) -> None:
+        size = self._attachment.job_size
+        if writer is not None and size is not None and size <= writer != self._attachment.rank:
+            raise UsageError(f"writer is {writer}, but the job has ranks 0 to {size - 1}. Pass one of them")
+
+    def _restrict(self, region: Region, created: bool) -> None:
+        """Make a newly mapped region read-only if another process is its writer.
+
+        A child can have the same rank as its parent.  It may write only if it has `created` the region.
+        """
+        writer, attached = region.options.writer, self._attachment.attached
+        if writer is not None:
+            region_labels.note_writer(region.number, writer)
+            region._set_writable(writer == attached.rank and (created or not attached.shares_rank))
+
+    def mark_ready(self, region: Region) -> None:
+        """Let other workers open a region that was created with ``ready=False``."""
+        self._session.call(control.RegionReady(region.number), control.Done)
+
+    def listed(self) -> list[types.RegionInfo]:
+        """Return descriptions of all named regions in the cluster."""
+        found: list[types.RegionInfo] = []
+        while True:
+            after = found[-1].region if found else 0
+            part, _ = self._session.call(control.ListRegions(after), control.RegionList)
+            found += part.regions
+            if not part.more:
+                return found
+
+    def _check_listed(self, requested: RegionOptions, ready: bool) -> None:
+        for info in self.listed():
+            if info.options.name == requested.name:
+                layouts.check_same(requested, info.options, contents=ready)
+
+    def open(self, key: str | int) -> Region:
+        """Open an existing region by name or number."""
+        return self._found(self._ask(control.OpenRegion(key), control.Opened, self._arrived))
+
+    def _ask(
+        self,
+        request: Any,
+        expect: type[R],
+        arrived: Callable[[R, Descriptors], None],
+        undo: Callable[[R], Any] | None = None,
+    ) -> R:
+        """Request a region from the manager.  `arrived` maps the region when the answer arrives."""
+        while True:
+            with contextlib.suppress(_StaleAnswerError):  # the manager now knows that the region was closed
+                return self._session.call(request, expect, arrived=arrived, undo=undo)[0]
+
+    def lease(
+        self,
+        request: mapped_leases.CreateLease | mapped_leases.OpenLease,
+        opening: mapped_leases.OpenLease,
+        lease: str,
+        arrived: Callable[[mapped_leases.LeaseOpened], None],
+        undo: mapped_leases.ReleaseLease | None = None,
+    ) -> tuple[Region, mapped_leases.LeaseOpened]:
+        """Create or open a lease.
+
+        Parameters
+        ----------
+        request
+            The request that creates or opens the lease.
+        opening
+            The request that a child sends to open the lease after a fork.
+        lease
+            The lease's id, for messages.
+        arrived
+            Called when the lease has been mapped, before the manager's next message is handled.
+        undo
+            A request that undoes `request` if this call is interrupted.
+        """
+        counted: list[Region] = []
+        given_up = False
+
+        def mapped(opened: mapped_leases.LeaseOpened, received: Descriptors) -> None:
+            self._lease_arrived(lease, opened, received)
+            region = self._open.get(opened.region.region)
+            if region is not None:
+                if opened.writable or isinstance(region._opening, control.OpenRegion):
+                    region._opening = opening
+                if not given_up:
+                    region._handles += 1
+                    counted.append(region)
+            arrived(opened)
+
+        def drop_handle() -> None:
+            for region in counted:
+                region._handles -= 1
+
+        try:
+            opened = self._ask(request, mapped_leases.LeaseOpened, mapped, lambda _: undo)
+            return self._found(opened), opened
+        except BaseException:
+            given_up = True
+            with contextlib.suppress(NodeLostError):
+                self._session.in_turn(drop_handle)
+            raise
+
+    def remove_handle(self, number: int, closed: Callable[[], object]) -> None:
+        """Record that a `Lease` object no longer uses a region.
+
+        Soon after the last object is removed, this process closes the region.  The region can be opened
+        again.
+        """
+
+        def drop_handle() -> None:
+            region = self._open.get(number)
+            if region is None:
+                return
+            region._handles -= 1
+            if region._handles == 0:
+                self.close(number)
+                closed()
+
+        self._session.in_turn(drop_handle)
+
+    def create_for_lease(self, request: mapped_leases.CreateLease, lease: str) -> Region:
+        """Create the region for a lease that no process can open yet.  `lease` is its id, for messages."""
+        return self._found(
+            self._ask(
+                request,
+                mapped_leases.LeaseOpened,
+                partial(self._lease_arrived, lease),
+                lambda opened: control.DestroyRegion(opened.region.region),
+            )
+        )
+
+    def close(self, number: int) -> None:
+        """Close a region that this process might open again later.
+
+        Only the thread that receives the manager's answers may call this method.  This ensures that the
+        region is not being opened at the same time.
+        """
+        self.drop(number)
+        self._session.post(control.CloseRegion(number))
+
+    def _undo_create(self, opened: control.Opened) -> control.DestroyRegion | None:
+        return control.DestroyRegion(opened.region.region) if opened.created else None
+
+    def _found(self, opened: control.Opened | mapped_leases.LeaseOpened) -> Region:
+        region = self._open.get(opened.region.region)
+        if region is None:
+            over = lease_over(opened.region.region)
+            if over is not None:
+                raise over
+            raise ClosedError(
+                f"{label(opened.region.region)} was destroyed while it was being opened. Try again"
+            )
+        return region
+
+    def _arrived(self, opened: control.Opened | mapped_leases.LeaseOpened, received: Descriptors) -> None:
+        """Map a region.  If there are several answers for the same region, only the first has descriptors."""
+        info = opened.region
+        if info.region in self._open:
+            if received:
+                raise InternalError(f"the manager sent descriptors for {label(info.region)} twice")
+            return
+        first = bool(received) or received.cut
+        if not first and region_labels.was_closed(info.region):
+            raise _StaleAnswerError
+        region_labels.note_opened(info.region, info.options.name)
+        if info.options.source:
+            region_labels.note_source(info.region, os.fsdecode(info.options.source.path))
+        try:
+            map_region(info, received)
+        except BaseException:
+            if first:  # answers that are already in flight must be treated as stale
+                region_labels.note_closed(info.region)
+                self._session.post(control.CloseRegion(info.region))
+            raise
+        region = Region(self, info)
+        self._restrict(region, isinstance(opened, control.Opened) and opened.created)
+        self._open[info.region] = region
+
+    def _lease_arrived(self, lease: str, opened: mapped_leases.LeaseOpened, received: Descriptors) -> None:
+        """Map a lease's region and label it, so that any use after its end raises `LeaseExpiredError`."""
+        try:
+            self._arrived(opened, received)
+        except ClosedError:  # the lease ended before it was mapped
+            raise LeaseExpiredError(f"lease {lease} {LEASE_IS_OVER}") from None
+        region_labels.note_lease(opened.region.region, lease)
+
+    def destroy(self, number: int) -> None:
+        """Destroy a region for all workers."""
+        self._session.call(
+            control.DestroyRegion(number), control.Done, arrived=lambda done, received: self.drop(number)
+        )
+
+    def destroy_named(self, name: str, force: bool = False) -> None:
+        """Destroy the region with that name for all workers."""
+        known = [number for number, region in list(self._open.items()) if region.name == name]
+
+        def ended(done: control.Done, received: Descriptors) -> None:
+            for number in known:
+                self.drop(number)
+
+        with contextlib.suppress(NotPermittedError):
+            self._session.call(control.DestroyRegion(name, not force), control.Done, arrived=ended)
+            return
+        self.open(name).destroy()  # only this process knows whether it is the writer
+
+    def drop(self, number: int) -> None:
+        """Close a region in this process after it was destroyed.  The manager does not need to be told."""
+        if number in self._open:
+            with contextlib.suppress(FileNotFoundError):  # another thread has already closed it
+                _native.region_close(number)
+            region_labels.note_closed(number)  # `_arrived` needs this before the table forgets the region
+            self._open.pop(number, None)
+
+    def remap(self) -> None:
+        """After a fork, map all of the parent's regions at the same addresses in the child."""
+        session = self._session
+        for number, region in list(self._open.items()):
+            try:
+                opened, received = _open_again(session, region._opening)
+                map_region(opened.region, received)
+            except (ClosedError, UsageError):  # it was destroyed, so its arrays must raise ClosedError
+                del self._open[number]
+                _native.region_close(number)
+                region_labels.note_closed(number)
+            else:
+                region._info = opened.region
+                self._restrict(region, created=False)
+
+    def abandon(self) -> None:
+        """Close and forget all regions after `remap` has failed, including those that it did not reach."""
+        for number in self._open:
+            _native.region_close(number)
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all regions, which the shim has already closed."""
+        for number in list(self._open):
+            region_labels.forget_lease(number)
+            region_labels.note_closed(number)
+        self._open.clear()
+
+
+def _open_again(
+    session: ManagerSession, request: control.OpenRegion | mapped_leases.OpenLease
+) -> tuple[control.Opened | mapped_leases.LeaseOpened, Descriptors]:
+    if isinstance(request, mapped_leases.OpenLease):
+        return session.call(request, mapped_leases.LeaseOpened)
+    return session.call(request, control.Opened)
+
+
+def _occupant(info: types.RegionInfo) -> str:
+    """Describe the memory that already occupies a region's addresses in this process, for an error message.
+
+    Closed regions are ignored, because a new region can replace them.
+    """
+    first, end = info.address, info.address + info.size
+    try:
+        for low, high, name in proc.mappings():
+            at = max(low, first)  # the kernel may merge a closed region with the memory after it
+            while at < min(high, end) and (behind := _native.region_closed_end(at)):
+                at = behind
+            if at < min(high, end):
+                ours = _native.region_find(at)
+                if ours is not None:
+                    return f"{label(ours[0])}, which is open, at {at:#x}"
+                begins = low if at == max(low, first) else at
+                return f"{name or 'anonymous memory'} at {begins:#x} to {high:#x}"
+    except (OSError, ValueError):
+        pass
+    return "other memory"
+
+
+def map_region(info: types.RegionInfo, received: Descriptors) -> None:
+    """Map a region at its address, and close the descriptors that were received for it."""
+    frames, wanted, applied = descriptors = received.take(3)
+    shift = info.options.page_size.bit_length() - 1
+    try:
+        _native.region_map(
+            info.region, info.address, info.pages, shift,
+            frames_fd=frames, wanted_fd=wanted, applied_fd=applied,
+            expiry_guard_ns=info.options.max_staleness_ns // EXPIRY_GUARD_PART,
+        )  # fmt: skip
+    except OSError as error:
+        what = f"cannot map {label(info.region)} ({info.size} bytes at {info.address:#x})"
+        if error.errno == errno.EEXIST:
+            raise AddressRangeError(
+                f"{what}: its addresses are in use in this process by {_occupant(info)}. Attach and open the "
+                "region before you load the library that maps memory there, or set DSM_ADDRESS_LOW and "
+                "DSM_ADDRESS_HIGH to another range for the first node"
+            ) from None
+        if error.errno == errno.ESRCH:
+            raise ClosedError(f"{what}: this process has closed its node. Call dsm.attach()") from None
+        if error.errno == errno.ENOMEM:
+            needed = 2 * (info.size + info.pages)
+            raise LimitError(f"{what}: {os_limits.explain_memory(needed)}") from None
+        if os.fstat(frames).st_size < info.size:  # the manager truncates the files of destroyed regions
+            raise ClosedError(f"{what}: it was destroyed while it was being opened. Try again") from None
+        raise InternalError(f"{what}: {error}") from error
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)

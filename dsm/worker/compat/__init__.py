@@ -1,0 +1,1 @@
+"""Code that depends on the internals of CPython, numpy or another library."""

@@ -1,0 +1,90 @@
+"""Connects the hook in ``dsm/_native/interpose/numpy.c`` to the binary interface of numpy 1 and 2."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import importlib
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from dsm._native import ffi, lib
+from dsm.errors import UsageError
+from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES
+
+_MAJOR = int(np.__version__.partition(".")[0])
+#: Index of PyDataMem_SetHandler in numpy's table of C functions.
+_SET_HANDLER = 304
+#: Offset of a dtype's flags after its object header, by numpy's major version.
+_FLAGS_AT = {1: 11, 2: 16}
+#: Positions of tp_dealloc and tp_alloc after the object header of a type, in words.
+_TP_DEALLOC, _TP_ALLOC = 4, 36
+#: Their numbers for PyType_GetSlot.
+_SLOT_NUMBERS = {_TP_DEALLOC: 52, _TP_ALLOC: 47}
+_GIL_FUNCTIONS = ("PyGILState_Ensure", "PyGILState_Release", "PyEval_SaveThread", "PyEval_RestoreThread")
+
+
+@contextlib.contextmanager
+def allocating(handler: object) -> Iterator[None]:
+    """Set numpy's memory handler for the current context; None selects the default handler."""
+    previous = _setter()(ctypes.py_object() if handler is None else handler)
+    try:
+        yield
+    finally:
+        _setter()(previous)
+
+
+def private() -> contextlib.AbstractContextManager[None]:
+    """Return a context manager in which new arrays are private.  dsm uses it for temporary arrays."""
+    return allocating(None) if shared_handler.cache_info().currsize else contextlib.nullcontext()
+
+
+def keep(array: np.ndarray[Any, Any]) -> None:
+    """If the hook allocated the memory of `array`, never free it: other processes may be using it."""
+    lib.dsm_numpy_keep(array.__array_interface__["data"][0])
+
+
+def knows_numpy() -> bool:
+    """Return whether the fields that the hook uses are in their expected places."""
+    if _MAJOR not in _FLAGS_AT:
+        return False
+    header, dtype = object.__basicsize__, np.dtype(object)
+    if ffi.cast("uint8_t *", id(dtype) + header)[_FLAGS_AT[_MAJOR]] != dtype.flags & 0xFF:
+        return False
+    signature = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_int)
+    get_slot = signature(("PyType_GetSlot", ctypes.pythonapi))
+    slots = ffi.cast("uintptr_t *", id(np.ndarray) + header)
+    return all(slots[at] == get_slot(np.ndarray, number) for at, number in _SLOT_NUMBERS.items())
+
+
+@functools.cache
+def shared_handler() -> object:
+    """Install the hook, and return the capsule that numpy accepts as a handler."""
+    if not knows_numpy():
+        raise UsageError(
+            f"cannot place new arrays in shared memory: numpy {np.__version__} has an unknown binary "
+            "interface. Use numpy 1.26 or 2.x, or node.from_array()"
+        )
+    header, name = object.__basicsize__, b"mem_handler"
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object((name, BY_STEP)))  # arrays can outlive this module
+    addresses = (ctypes.cast(ctypes.pythonapi[each], ctypes.c_void_p).value for each in _GIL_FUNCTIONS)
+    functions = (ffi.cast("void *", address) for address in addresses)
+    classes = ffi.from_buffer("uint8_t[]", BY_STEP)
+    abi = ffi.new(
+        "struct dsm_numpy_abi *", (*functions, header, header + _FLAGS_AT[_MAJOR], MAX_SMALL_BYTES, classes)
+    )
+    slots = ffi.cast("void **", id(np.ndarray) + header)
+    handler = lib.dsm_numpy_install(abi, slots + _TP_ALLOC, slots + _TP_DEALLOC)
+    new = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
+    return new(("PyCapsule_New", ctypes.pythonapi))(int(ffi.cast("uintptr_t", handler)), name, None)
+
+
+@functools.cache
+def _setter() -> Any:
+    core = importlib.import_module(f"numpy.{'core' if _MAJOR == 1 else '_core'}._multiarray_umath")
+    get = ctypes.PYFUNCTYPE(ctypes.POINTER(ctypes.c_void_p), ctypes.py_object, ctypes.c_char_p)
+    table = get(("PyCapsule_GetPointer", ctypes.pythonapi))(core._ARRAY_API, None)
+    return ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object)(table[_SET_HANDLER])

@@ -1,0 +1,128 @@
+"""Makes sure that a pending exception is raised before the function that caused it returns.
+
+Python raises a pending exception at a *safe point*: the start or end of a call, or the end of a loop
+iteration.  ``dsm/_native/fault/errors/pending.c`` adds a safe point to every return while an exception is
+pending, and this module gives it the parts of the interpreter that it needs.
+
+If their self-check fails, a function's exception may be raised in its caller.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import opcode
+import sys
+import threading
+from collections.abc import Callable
+from types import BuiltinFunctionType
+from typing import Any
+
+from dsm import _native
+
+_api = ctypes.pythonapi
+
+#: The tool identifiers that `sys.monitoring` does not reserve for debuggers, profilers and the like.
+_TOOLS = (3, 4)
+#: The calling convention that the shim uses for `sys.monitoring.set_events`.
+_METH_FASTCALL = 0x80
+#: Offset of `ident`, the last field of ``struct thread_state`` in ``pending.c``.
+_IDENT_AT = 152
+
+
+def _holding_lock(name: str, *signature: Any) -> Callable[..., Any]:
+    """Return a function of the shim that keeps the interpreter's lock, which cffi would release."""
+    address = _native.ffi.cast("uintptr_t", _native.ffi.addressof(_native.lib, name))
+    return ctypes.PYFUNCTYPE(*signature)(int(address))
+
+
+#: Makes the installed exception class pending in the thread with the given `Thread.ident`.
+make_pending = _holding_lock("dsm_make_pending", ctypes.c_int, ctypes.c_ulong)
+#: Makes the main thread call the installed `check` at its next safe point.
+check_in_main_thread = _holding_lock("dsm_check_in_main_thread", None)
+#: Removes the safe points from returns, unless a thread still has an error.
+remove_if_unused = _holding_lock("dsm_errors_settle", None)
+
+
+def _raise_failed_access(*event: object) -> None:
+    """Do nothing: the start of a function is a safe point."""
+
+
+def can_watch_returns() -> bool:
+    """Return whether the internals with which the shim adds safe points have the expected form."""
+    if not hasattr(sys, "monitoring"):
+        state = ctypes.PYFUNCTYPE(ctypes.c_size_t)(("PyThreadState_Get", _api))()
+        return ctypes.c_ulong.from_address(state + _IDENT_AT).value == threading.get_ident()
+    function = sys.monitoring.set_events
+    flags_of = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object)(("PyCFunction_GetFlags", _api))
+    return isinstance(function, BuiltinFunctionType) and flags_of(function) == _METH_FASTCALL
+
+
+def install(exception: type[BaseException], check: Callable[[], None]) -> None:
+    """Enable the shim to make `exception` pending, or to call `check`.  The class must define ``__new__``."""
+    renamed = sys.version_info >= (3, 13)
+    functions = {
+        "own_state": "PyGILState_GetThisThreadState",
+        "running_state": "PyThreadState_GetUnchecked" if renamed else "_PyThreadState_UncheckedGet",
+        "is_finalizing": "Py_IsFinalizing" if renamed else "_Py_IsFinalizing",
+        "take_lock": "PyGILState_Ensure",
+        "drop_lock": "PyGILState_Release",
+        "make_pending": "PyThreadState_SetAsyncExc",
+        "call_soon": "Py_AddPendingCall",
+        "clear_error": "PyErr_Clear",
+        "pause_tracing": "PyThreadState_EnterTracing",
+        "resume_tracing": "PyThreadState_LeaveTracing",
+        "call_object": "PyObject_CallNoArgs",
+        "drop_reference": "Py_DecRef",
+        "add_traceback": "PyTraceBack_Here",
+    }
+    addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
+    addresses.update(exception=_keep(exception), check=_keep(check), **_prepare_returns(exception))
+    pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
+    _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
+
+
+def _prepare_returns(exception: type[BaseException]) -> dict[str, int]:
+    """Return the fields with which the shim adds safe points to returns, if it can."""
+    if not can_watch_returns():
+        return {}
+    if hasattr(sys, "monitoring"):
+        return _register_tool(sys.monitoring)
+    _skip_first_safe_point(exception.__new__)
+    return {"safe_point": _keep(_raise_failed_access)}
+
+
+def _keep(value: object) -> int:
+    """Return the address of an object, with a reference for the shim that outlives this module."""
+    _api.Py_IncRef(ctypes.py_object(value))
+    return id(value)
+
+
+def _register_tool(monitoring: Any) -> dict[str, int]:
+    """Register callbacks for returns, and return the fields with which the shim turns them on."""
+    tool = next((each for each in _TOOLS if monitoring.get_tool(each) is None), None)
+    if tool is None:
+        return {}
+    monitoring.use_tool_id(tool, "dsm")
+    events = (monitoring.events.PY_RETURN, monitoring.events.PY_YIELD, monitoring.events.PY_UNWIND)
+    for event in events:
+        monitoring.register_callback(tool, event, _raise_failed_access)
+    # A normal call would check the stack's depth, which fails on a signal handler's alternate stack.
+    c_function = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCFunction_GetFunction", _api))
+    return {
+        "set_events": c_function(monitoring.set_events),
+        "monitoring": _keep(monitoring.set_events.__self__),
+        "tool": _keep(tool),
+        "return_events": _keep(sum(events)),
+        "no_events": _keep(0),
+    }
+
+
+def _skip_first_safe_point(function: Any) -> None:
+    """Start a function as Python 3.11 resumes a generator after ``yield from``: without a safe point.
+
+    A profiled thread spins at the start of a function while an exception is pending in another thread, which
+    may be waiting for it.  The constructor of the exception is the only function that starts after the
+    exception was raised and before the shim's profile function has removed itself.
+    """
+    resume, code = opcode.opmap["RESUME"], function.__code__
+    function.__code__ = code.replace(co_code=code.co_code.replace(bytes([resume, 0]), bytes([resume, 2]), 1))

@@ -1,0 +1,297 @@
+"""Attaches a rank of a job that a launcher such as srun runs on several hosts.
+
+On each host, the first rank to bind the node's address starts the node.  The host of rank 0 starts the first
+node.  Its invitation reaches the other hosts by a broadcast if the program has initialized mpi4py, and
+otherwise through a file or, if that fails, through the launcher (`couriers`).  `dsm.manager.workers.job_host`
+takes over from there.
+
+Only the ranks that start a node or broadcast import the modules for invitations, so the others start faster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import socket
+import sys
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from dsm import _native
+from dsm.base import settings
+from dsm.base.limits import MAX_CONTROL_BYTES
+from dsm.errors import DSMError, NodeLostError, UsageError, error_for, status_of
+from dsm.protocol.wire import control
+from dsm.system.processes.manager_process import HostPlan, ManagerStart, claim_address, peer_of
+from dsm.worker.discovery import launchers
+from dsm.worker.discovery.process_tree import Place
+from dsm.worker.runtime.attachment import Attachment
+from dsm.worker.runtime.fault_errors import Raiser
+
+if TYPE_CHECKING:
+    from dsm.system.join_token import Invitation
+    from dsm.worker.discovery.bootstrap import Courier
+
+#: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
+#: before the other hosts fail and the launcher kills the job.
+_REACH_SHARE = 0.8
+#: Under Slurm, the hosts rely on the home directory alone for this part of the timeout, up to these seconds.
+_FILE_SHARE, _FILE_S = 0.4, 10.0
+_BROADCAST_BYTES = 1 << 14
+#: The prefix of a broadcast that carries rank 0's error instead of an invitation.
+_FAILED = b"!"
+_SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
+#: Seconds for one attempt to reach the addresses in a file, which may be stale.
+_ATTEMPT_S = 4.0
+#: Seconds that one step may take even after the deadline.
+_GRACE_S = 1.0
+#: Seconds after the deadline for which a rank waits for its node's answer, which explains a failure best.
+_ANSWER_GRACE_S = 3.0
+
+
+class Rendezvous:
+    """One rank's search for the other hosts of its job."""
+
+    def __init__(self, job: launchers.LaunchedJob, place: Place) -> None:
+        self._job = job
+        self._place = place
+        self._began, timeout_s = time.monotonic(), settings.join_timeout(os.environ)
+        self._deadline = self._began + timeout_s
+        self._reach_deadline = self._began + timeout_s * _REACH_SHARE
+        channel = os.environ.get("DSM_RENDEZVOUS")
+        self._uses_file = channel != "launcher"
+        #: When to start using the launcher's channel.
+        self._courier_time = self._began + self._courier_delay(channel, timeout_s)
+        #: Deletes the copies of the invitation after a failure, when there may be no node to delete them.
+        self._cleanup = contextlib.ExitStack()
+        #: Why a channel has failed, to explain a timeout.
+        self._problems: dict[str, str] = {}
+
+    def _courier_delay(self, channel: str | None, timeout_s: float) -> float:
+        if not self._job.has_courier:
+            return math.inf
+        if self._place.guest and self._job.command != "srun":  # only the rank itself may use PMI or PMIx
+            return math.inf
+        if channel:
+            return math.inf if self._uses_file else 0
+        if self._job.command == "srun":
+            return min(timeout_s * _FILE_SHARE, _FILE_S)
+        # PMI and PMIx restrict later use of MPI, and a late host looks like one with its own home directory.
+        # So use them only when the job would otherwise fail.
+        return timeout_s * _REACH_SHARE
+
+    def attach(self, raiser: Raiser) -> Attachment:
+        """Attach to this host's node, once all hosts have joined."""
+        job = self._job
+        try:
+            if settings.metadata(os.environ) == "etcd":
+                raise UsageError(
+                    "DSM_METADATA=etcd asks for a private etcd, which other hosts cannot reach. Set it to "
+                    "etcd://HOST:PORT, or unset it"
+                )
+            world = self._mpi_world()
+            found = self._meet(raiser, None if world is None else self._broadcast(world))
+        except DSMError as error:
+            self._cleanup.close()
+            who = f"rank {job.rank} of this {job.command} job on host {socket.gethostname()}"
+            reasons = "\n".join([str(error), *self._problems.values()])
+            raise error_for(status_of(error), f"cannot attach {who}: {reasons}") from None
+        if launchers.may_kill_idle_hosts(job) and not self._place.guest:
+            try:
+                _native.linger_at_exit(*found.session.call(control.Linger(), control.Done)[1].take(1))
+            except BaseException:
+                found.close(failed=True)
+                raise
+        return found
+
+    def _meet(self, raiser: Raiser, invitation: Invitation | None) -> Attachment:
+        for _ in self._attempts(self._deadline):
+            if listener := claim_address(self._place.address):
+                with _sharing_errors(listener):
+                    self._start_node(listener, invitation)
+            # A connection is refused while the address is bound, but not listening yet.
+            with contextlib.suppress(ConnectionRefusedError, TimeoutError):
+                return Attachment(self._place, raiser, _left(self._deadline + _ANSWER_GRACE_S))
+        raise NodeLostError(
+            f"no manager answered at {self._place.address} in time. Check whether the manager, or the rank "
+            "that starts it, is stopped or has failed. To wait longer, set DSM_JOIN_TIMEOUT"
+        )
+
+    def _attempts(self, deadline: float) -> Iterator[None]:
+        """Yield at least once, and then after growing pauses until `deadline`."""
+        yield
+        while (now := time.monotonic()) < deadline:
+            time.sleep(min(_SHORTEST_PAUSE_S + (now - self._began) / 50, _LONGEST_PAUSE_S))
+            yield
+
+    def _start_node(self, listener: socket.socket, received: Invitation | None) -> None:
+        from dsm.system.join_token import start_first, start_invited
+        from dsm.system.network.interfaces import find_route
+        from dsm.worker.discovery import token_file
+
+        if not self._uses_file and not self._job.has_courier:
+            raise UsageError(f"this launcher cannot use DSM_RENDEZVOUS=launcher. {token_file.ADVICE}")
+        if not self._uses_file and self._courier_time == math.inf:
+            raise UsageError(
+                "a child process cannot use DSM_RENDEZVOUS=launcher. Call dsm.attach() before you start "
+                "child processes, or set DSM_RENDEZVOUS to a directory that all hosts share"
+            )
+        name = "" if received else launchers.cluster_wide_name(self._job)
+        path = token_file.path_for(name)
+        copies = [token_file.local_copy(name)] if name and self._job.command == "srun" else []
+        self._cleanup.callback(token_file.remove, copies)
+        if received is None and launchers.is_first_host(self._job):
+            self._cleanup.callback(token_file.remove, [path])
+            with self._manager(listener, [path, *copies]) as start:
+                self._invite(start_first(start), path)
+            return
+        failure: DSMError = NodeLostError(
+            f"no invitation from the host of rank 0 arrived {f'at {path} ' if self._uses_file else ''}in "
+            f"time. Check rank 0 for errors. {token_file.ADVICE}. If the hosts attach at very different "
+            "times, raise DSM_JOIN_TIMEOUT"
+        )
+        for _ in self._attempts(self._deadline):
+            if invitation := received or self._look_up(path):
+                seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
+                try:
+                    route = find_route(list(invitation.addresses), os.environ, seconds)
+                except NodeLostError as error:
+                    failure = NodeLostError(f"{error} (the first node is on {invitation.host})")
+                    if time.monotonic() >= self._reach_deadline:
+                        break
+                    continue
+                with self._manager(listener, copies) as start:
+                    start_invited(invitation, route, start)
+                return
+        raise failure
+
+    def _invite(self, invitation: Invitation, path: str) -> None:
+        from dsm.worker.discovery import token_file
+
+        self._use_file(lambda: token_file.write(path, invitation))
+        if self._courier_time < math.inf:
+            for _ in self._attempts(self._courier_time):
+                if self._uses_file and not os.path.exists(path):  # all hosts have joined
+                    return
+            self._ask_launcher(lambda courier: courier.send(invitation, self._cleanup))
+
+    def _look_up(self, path: str) -> Invitation | None:
+        from dsm.worker.discovery import token_file
+
+        found = self._use_file(lambda: token_file.read(path))
+        if found is None and time.monotonic() >= self._courier_time:
+            return self._ask_launcher(lambda courier: courier.receive())
+        return found
+
+    def _use_file(self, action: Callable[[], Invitation | None]) -> Invitation | None:
+        try:
+            return action() if self._uses_file else None
+        except UsageError as error:
+            if self._courier_time == math.inf:
+                raise
+            self._uses_file, self._courier_time, self._problems["file"] = False, self._began, str(error)
+            return None
+
+    def _ask_launcher(self, action: Callable[[Courier], Invitation | None]) -> Invitation | None:
+        from dsm.worker.discovery.bootstrap import courier_of
+
+        if self._job.command == "mpirun" and not os.environ.get("DSM_RENDEZVOUS"):
+            warnings.warn(
+                "the job's hosts did not meet through the home directory, so dsm uses PMIx, which rules out "
+                "a later MPI_Init. Initialize MPI before attaching, or set DSM_RENDEZVOUS to a shared "
+                "directory. If the program does not use MPI, set DSM_RENDEZVOUS=launcher",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        try:
+            return action(courier_of(self._job))
+        except OSError as error:
+            self._problems["launcher"] = f"{self._job.command} cannot pass the invitation on: {error}"
+            return None
+
+    @contextlib.contextmanager
+    def _manager(self, listener: socket.socket, files: Sequence[str] = ()) -> Iterator[ManagerStart]:
+        job = self._job
+        assert job.daemon is not None
+        # Only Open MPI's daemon outlives the ranks of all hosts, so only there can the node wait for it.
+        variable = "" if job.command == "mpirun" else job.rank_variable
+        plan = HostPlan(job.daemon, variable, launchers.local_size(job), self._deadline, files)
+        options = ["--ranks", str(job.size), "--host-plan", msgspec.json.encode(plan).decode()]
+        options += ["--rank-variable", job.rank_variable]
+        with listener.dup() as copy:
+            yield ManagerStart(options, copy, timeout_s=_left(self._deadline))
+
+    def _mpi_world(self) -> Any:
+        """Return mpi4py's communicator of all ranks if the invitation travels through it, otherwise None."""
+        mpi = sys.modules.get("mpi4py.MPI")
+        if mpi is None or self._place.guest or os.environ.get("DSM_RENDEZVOUS"):
+            return None
+        if not mpi.Is_initialized() or mpi.Is_finalized():
+            return None
+        may_call = mpi.Is_thread_main() or mpi.Query_thread() == mpi.THREAD_MULTIPLE
+        return mpi.COMM_WORLD if may_call and mpi.COMM_WORLD.Get_size() == self._job.size else None
+
+    def _broadcast(self, world: Any) -> Invitation | None:
+        """Let rank 0 start the first node and invite the others; return None if the node already runs."""
+        from dsm.system.join_token import Invitation, start_first
+
+        buffer = bytearray(_BROADCAST_BYTES)
+        failure = None
+        if self._job.rank == 0 and (listener := claim_address(self._place.address)):
+            try:
+                with _sharing_errors(listener), self._manager(listener) as start:
+                    text = start_first(start).encode().encode()
+            except DSMError as error:
+                failure, text = error, (_FAILED + os.fsencode(str(error)))[:_BROADCAST_BYTES]
+            memoryview(buffer)[: len(text)] = text
+        request = world.Ibcast(buffer, root=0)
+        _broadcasts.append((request, buffer))
+        while not request.Test():  # MPI makes progress only inside its calls
+            if time.monotonic() > self._deadline:
+                raise failure or NodeLostError(
+                    "the MPI broadcast from rank 0 did not complete in time. With mpi4py, all ranks must "
+                    "call dsm.attach() together. Otherwise, set DSM_RENDEZVOUS to a directory that all hosts "
+                    "share. To wait longer, set DSM_JOIN_TIMEOUT"
+                )
+            time.sleep(_SHORTEST_PAUSE_S)
+        _broadcasts.pop()
+        text = bytes(buffer).rstrip(b"\0")
+        if text.startswith(_FAILED):
+            raise failure or NodeLostError(f"rank 0 cannot start the first node: {os.fsdecode(text[1:])}")
+        return Invitation.decode(text) if text else None
+
+
+#: Unfinished broadcasts.  MPI cannot cancel them, and may still write to their buffers.
+_broadcasts: list[tuple[object, bytearray]] = []
+
+
+def _left(deadline: float) -> float:
+    return max(round(deadline - time.monotonic(), 1), _GRACE_S)
+
+
+@contextlib.contextmanager
+def _sharing_errors(listener: socket.socket) -> Iterator[None]:
+    """Close `listener` after the block.  If the block fails, send its error to the ranks that wait there."""
+    with listener:
+        try:
+            yield
+        except DSMError as error:
+            listener.setblocking(False)
+            with contextlib.suppress(OSError):
+                while True:
+                    _refuse(listener.accept()[0], error)
+            raise
+
+
+def _refuse(connection: socket.socket, error: DSMError) -> None:
+    with connection, contextlib.suppress(OSError):
+        if peer_of(connection)[1] == os.geteuid():
+            connection.settimeout(_GRACE_S)
+            if (number := control.number_of(connection.recv(MAX_CONTROL_BYTES))) is not None:
+                failed = control.Failed(status_of(error), str(error))
+                connection.send(control.encode(control.Answer(number, failed)))

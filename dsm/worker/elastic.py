@@ -1,0 +1,329 @@
+"""Clusters whose workers come and go: the part that `dsm.dask` and `dsm.ray` share.
+
+The engine's client calls `found`, which starts the first node on its host.  The engine carries the resulting
+`ClusterPass` to every other process, which calls `join`.  The first process on each host starts that host's
+node.  Nodes are not children of workers and outlive them.  They all end with the first node, which ends when
+the client calls `leave` or dies.
+
+One process can play several *roles*, such as client, scheduler and worker.  It stays in the cluster until its
+last role has left.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+import os
+import pkgutil
+import re
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from dsm.base import settings as config
+from dsm.errors import ClosedError, DSMError, NodeLostError, PageTimeoutError, UsageError
+from dsm.inspection import ManagerConnection
+from dsm.protocol.wire import control
+from dsm.protocol.wire.monitoring.administration import Administer, DrainNode
+from dsm.protocol.wire.secret import admin_key
+from dsm.system.join_token import Invitation, start_first, start_invited
+from dsm.system.network.interfaces import find_route
+from dsm.system.processes.manager_process import ManagerStart, claim_address, cluster_address
+from dsm.worker.attach import attach
+from dsm.worker.discovery import find_node
+from dsm.worker.discovery.process_tree import Place
+from dsm.worker.runtime import current
+from dsm.worker.runtime.current import current_node
+
+#: The client's variables that the other processes use as defaults.  The invitation covers TLS.
+_FORWARDED = re.compile(r"DSM_(?!SECRET|TLS|CHECKPOINT|(NODE|RANK|SIZE|PRIVATE|RESUME)$)")
+#: The share of DSM_JOIN_TIMEOUT within which the first node must accept a connection.
+_ROUTE_SHARE = 0.6
+#: Seconds between attempts while another process is starting this host's node.
+_PAUSE_S = 0.05
+#: Seconds for which a retiring worker waits for its node to be drained.
+_DRAIN_S = 300.0
+
+
+class ClusterPass(NamedTuple):
+    """Everything that a process needs to join.  Its pickle contains the secret, but its repr does not."""
+
+    cluster: str
+    #: None if the client was already attached.  Only hosts that have a node can then take part.
+    invitation: Invitation | None
+    settings: dict[str, str]
+
+
+class _Enrollment:
+    """This process's part in one cluster."""
+
+    def __init__(self, cluster_pass: ClusterPass, daemon: int | None = None) -> None:
+        self.cluster_pass = cluster_pass
+        self._node_options = ["--drain-after", str(daemon)] if daemon else []
+        self.roles: set[str] = set()
+        #: Undoes all changes to this process.
+        self.undo = contextlib.ExitStack()
+        #: Why this host could not join, and the time until which attempts fail without waiting again.
+        self._failure = ("", 0.0)
+
+    def direct_attach(self, afterwards: Callable[[], Place | None] | None) -> None:
+        """Make `dsm.attach` use this cluster until the process leaves, and `afterwards` from then on."""
+        find_node.locate = self._locate
+        self.undo.callback(_close_node)
+        self.undo.callback(setattr, find_node, "locate", afterwards)
+
+    @property
+    def address(self) -> str:
+        """The socket of this host's node."""
+        cluster, invitation, _ = self.cluster_pass
+        return invitation.local_address() if invitation else cluster_address(cluster)
+
+    def _locate(self) -> Place:
+        reason, until = self._failure
+        if time.monotonic() < until:
+            raise NodeLostError(reason)
+        timeout_s = config.join_timeout(os.environ)
+        try:
+            _ensure_node(self.address, self.cluster_pass.invitation, self._node_options, timeout_s)
+        except NodeLostError as error:
+            self._failure = str(error), time.monotonic() + timeout_s
+            raise
+        return Place(self.address, guest=True, elastic=True)
+
+
+_lock = threading.RLock()
+_enrollment: _Enrollment | None = None
+
+
+def found(role: str, loopback: bool = False) -> ClusterPass:
+    """Start a cluster and attach to it, unless this process already has one.
+
+    With `loopback`, the cluster accepts no other hosts unless DSM_INTERFACE is set.
+    """
+    global _enrollment
+    with _lock:
+        if _enrollment is None:
+            settings = {name: value for name, value in os.environ.items() if value and _FORWARDED.match(name)}
+            node = current_node()
+            if (node and not node.lost) or os.environ.get("DSM_NODE", "").startswith("@"):
+                _enrollment = _Enrollment(ClusterPass(attach().cluster, None, settings))
+            else:
+                _enrollment = _start_cluster(settings, loopback)
+        _enrollment.roles.add(role)
+        return _enrollment.cluster_pass
+
+
+def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
+    if config.checkpoints(os.environ):
+        raise UsageError(
+            "cannot save checkpoints under Dask or Ray: they need a fixed set of ranks. Unset "
+            "DSM_CHECKPOINT, and use node.save()"
+        )
+    if config.metadata(os.environ) != "embedded":
+        raise UsageError(
+            "cannot use etcd under Dask or Ray: the cluster must end with its client. Unset DSM_METADATA"
+        )
+    enrollment = _Enrollment(ClusterPass("", None, settings))
+    with enrollment.undo as undo, contextlib.ExitStack() as temporary:
+        guard, lifeline = socket.socketpair()
+        temporary.enter_context(guard)
+        undo.enter_context(lifeline)
+        os.register_at_fork(after_in_child=lifeline.close)  # a child must not keep the cluster alive
+        if loopback:
+            _set_defaults({"DSM_INTERFACE": "127.0.0.1"}, temporary)
+        invitation = start_first(ManagerStart(["--guard-fd", str(guard.fileno())], None, [guard.fileno()]))
+        enrollment.cluster_pass = ClusterPass("", invitation, settings)
+        enrollment.direct_attach(None)
+        node = attach()
+        node.acquire()  # creates the fence while the only possible home is the first node, which never leaves
+        enrollment.cluster_pass = ClusterPass(node.cluster, invitation, settings)
+        enrollment.undo = undo.pop_all()
+    return enrollment
+
+
+def join(role: str, cluster_pass: ClusterPass, is_client: bool = False, daemon: int | None = None) -> None:
+    """Attach to a cluster.  Even if this fails, `dsm.attach` uses no other cluster until `leave`.
+
+    A worker or scheduler drops any other node that it has.  A client gets `UsageError` instead.
+    If this process starts a node, that node drains itself once the process `daemon` has exited.
+    """
+    global _enrollment
+    with _lock:
+        node = current_node()
+        if _enrollment is not None:
+            is_taken = _enrollment.cluster_pass.cluster != cluster_pass.cluster
+        else:
+            is_taken = is_client and node is not None and node.cluster != cluster_pass.cluster
+        if is_taken:
+            raise UsageError(
+                f"cannot join cluster {cluster_pass.cluster}: process {os.getpid()} on host "
+                f"{socket.gethostname()} belongs to another one. Close its node and its other clients first"
+            )
+        if _enrollment is None:
+            if node is not None and node.cluster != cluster_pass.cluster:
+                node.close()
+            _enrollment = _Enrollment(cluster_pass, daemon)
+            _set_defaults({**cluster_pass.settings, "DSM_NODE": _enrollment.address}, _enrollment.undo)
+            _enrollment.direct_attach(None if is_client else _refuse_new_cluster)
+        _enrollment.roles.add(role)
+        attach()
+
+
+def leave(role: str, drain: bool = False) -> None:
+    """Give up a role, if this process has it.
+
+    With `drain`, this host's node hands over its data and exits, unless it has other workers or pages without
+    replicas.
+    """
+    global _enrollment
+    with _lock:
+        enrollment = _enrollment
+        if enrollment is None:
+            return
+        enrollment.roles.discard(role)
+        if enrollment.roles:
+            return
+        _enrollment, node = None, current_node()
+        enrollment.undo.close()
+    cluster, invitation, _ = enrollment.cluster_pass
+    if drain and node and invitation:
+        request = Administer(DrainNode(node.node_id), admin_key(invitation.secret.encode(), cluster))
+        with (
+            contextlib.suppress(DSMError, OSError),
+            ManagerConnection(enrollment.address, _DRAIN_S) as manager,
+        ):
+            manager.call(request)
+
+
+def is_enrolled() -> bool:
+    """Return whether this process has a role."""
+    return _enrollment is not None
+
+
+def _close_node() -> None:
+    if node := current_node():
+        node.close()
+
+
+def _refuse_new_cluster() -> None:
+    """Keep a task that outlives its client from continuing alone.  It can still open references."""
+    if not current.opening.get()[0]:
+        raise NodeLostError(
+            f"cannot attach on host {socket.gethostname()}: this worker's cluster has ended. Register the "
+            "plugin again, and keep its client open"
+        )
+
+
+def _set_defaults(variables: dict[str, str], undo: contextlib.ExitStack) -> None:
+    for name, value in variables.items():
+        if not os.environ.get(name):
+            os.environ[name] = value
+            undo.callback(os.environ.pop, name, None)
+
+
+def _ensure_node(address: str, invitation: Invitation | None, options: list[str], timeout_s: float) -> None:
+    """Wait until this host's node answers.  Start it if no other process is doing so."""
+    deadline, host = time.monotonic() + timeout_s, socket.gethostname()
+
+    def left_s() -> float:
+        return max(round(deadline - time.monotonic(), 1), 1.0)
+
+    while not _answers(address, left_s()):
+        if invitation is None:
+            raise UsageError(
+                f"host {host} cannot join: the client attached to a cluster that has no node here. Set up "
+                "dsm.dask.Plugin or dsm.ray.Hook before the first dsm.attach(), or run `dsm node` here"
+            )
+        if time.monotonic() + _PAUSE_S > deadline:
+            raise NodeLostError(
+                f"host {host} did not join the first node at {' or '.join(invitation.addresses)} within "
+                f"{timeout_s:g} s. Run `dsm status` here and on {invitation.host}, or raise DSM_JOIN_TIMEOUT"
+            )
+        # Finding the route first lets all workers of a cut-off host fail together instead of in turn.
+        route = find_route(invitation.addresses, os.environ, left_s() * _ROUTE_SHARE)
+        if listener := claim_address(address):
+            start_invited(invitation, route, ManagerStart(options, listener, timeout_s=left_s()))
+        else:
+            time.sleep(_PAUSE_S)
+
+
+def _answers(address: str, timeout_s: float) -> bool:
+    try:
+        with ManagerConnection(address, timeout_s) as manager:
+            manager.call(control.FindAncestor())  # the cheapest request that needs no attachment
+    except (ConnectionError, TimeoutError, NodeLostError, PageTimeoutError):
+        return False
+    return True
+
+
+# -- ordering at the boundaries of tasks -----------------------------------------------------------------
+
+
+def begin_task() -> None:
+    """Make earlier tasks' writes visible, or raise the reason why this worker has no node."""
+    if _enrollment is not None:
+        attach().acquire()
+
+
+def before_sending() -> None:
+    """Publish and back up this node's writes, before this process submits a task or returns a result."""
+    node = current.node
+    if _enrollment is None or node is None:
+        return
+    if node.closed:  # the program closed it, so its regions are unknown
+        attach().release()
+    elif any(
+        region.options.consistency == "release" or region._info.options.replicas
+        for region in list(node._regions._open.values())
+    ):
+        node.release()
+
+
+def after_receiving() -> None:
+    """Make a finished task's writes visible."""
+    if _enrollment is not None:
+        with contextlib.suppress(ClosedError, NodeLostError):  # the arrays raise these errors themselves
+            attach().acquire()
+
+
+# -- patching an engine ----------------------------------------------------------------------------------
+
+_TESTED_VERSIONS = {"dask": "2026.11", "ray": "2.61"}
+
+
+def check_engine(extra: str, internals: Iterable[str]) -> None:
+    """Raise an error unless an engine is installed and has all `internals`, given as ``module:attribute``.
+
+    Call this before patching, because tasks could read stale data if only some patches were applied.
+    """
+    for name in internals:
+        try:
+            package = importlib.import_module(name.partition(".")[0])
+        except ModuleNotFoundError as error:
+            raise ModuleNotFoundError(
+                f"cannot import dsm.{extra}: {error}. Install it with `pip install 'dsm[{extra}]'`",
+                name=error.name,
+            ) from None
+        try:
+            pkgutil.resolve_name(name)
+        except (ImportError, AttributeError):
+            raise UsageError(
+                f"cannot use dsm.{extra} on host {socket.gethostname()}: it needs {name}, which version "
+                f"{package.__version__} does not have. Upgrade dsm, or install {extra.title()} "
+                f"{_TESTED_VERSIONS[extra]}"
+            ) from None
+
+
+def run_before(owner: Any, name: str, action: Callable[[], None]) -> None:
+    """Make an engine's function or method call `action` first."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **options: Any) -> Any:
+        action()
+        return original(*args, **options)
+
+    setattr(owner, name, wrapper)

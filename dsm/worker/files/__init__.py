@@ -1,0 +1,1 @@
+"""`Node.save` and `Node.load`."""

@@ -1,0 +1,44 @@
+"""A progress bar for long transfers, shown only if standard error is a terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+
+from dsm.base.units import show_bytes
+
+_DELAY_S = 1.0
+_INTERVAL_S = 0.1
+_WIDTH = 20
+
+
+class ProgressBar:
+    """Shows how many of `total` bytes are done."""
+
+    def __init__(self, verb: str, path: str, total: int) -> None:
+        self._title = f"{verb} {os.path.basename(path)[-24:]}"
+        self._total = total
+        self._done = 0
+        self._due = time.monotonic() + _DELAY_S
+        self._is_visible = False
+        setting = os.environ.get("DSM_PROGRESS")  # under `dsm run`, standard error is a pipe
+        self._is_enabled = setting not in ("0", "off") if setting else os.isatty(2)
+
+    def advance(self, nbytes: int) -> None:
+        """Count more bytes as done."""
+        self._done += nbytes
+        if self._is_enabled and self._total and time.monotonic() >= self._due:
+            self._due, self._is_visible = time.monotonic() + _INTERVAL_S, True
+            bar = "#" * (_WIDTH * self._done // self._total)
+            _draw(f"{self._title} [{bar:{_WIDTH}}] {show_bytes(self._done)} of {show_bytes(self._total)}")
+
+    def close(self) -> None:
+        """Erase the bar."""
+        if self._is_visible:
+            _draw("")
+
+
+def _draw(line: str) -> None:
+    with contextlib.suppress(OSError):
+        os.write(2, os.fsencode(f"\x1b[K{line}\r"))

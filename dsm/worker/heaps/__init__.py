@@ -1,0 +1,1 @@
+"""Heaps and their blocks."""

@@ -1,0 +1,94 @@
+"""The programs of `dsm bench kernels` compute correct results, and the benchmark notices if they do not."""
+
+import argparse
+import signal
+
+import msgspec
+import pytest
+
+from dsm.cli import bench
+from dsm.cli.bench.harness.rows import combine
+from dsm.cli.bench.kernels import rows
+from dsm.cli.bench.kernels.programs import KERNELS
+from dsm.cli.bench.kernels.running import run_shared
+from dsm.errors import DSMError, NodeLostError
+from dsm.testing import Cluster
+from helpers.kernels import SMALL
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(nodes=2, workers=2) as cluster:
+        yield cluster
+
+
+def interrupt(_):
+    raise KeyboardInterrupt
+
+
+def run_with_hook(node, name, consistency):
+    steps = []
+    return run_shared(node, name, consistency, *SMALL[name], steps.append), steps
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+@pytest.mark.parametrize("name", KERNELS)
+def test_a_kernel_is_correct_with_four_workers_and_reports_each_step(cluster, name, consistency):
+    runs, steps = zip(*cluster.all(run_with_hook, name, consistency), strict=True)
+    runs[0].check()
+    ranks_per_step = 1 if name == "tasks" else 4
+    assert sorted(step for each in steps for step in each) == sorted(
+        [*range(SMALL[name][1])] * ranks_per_step
+    )
+
+
+@pytest.mark.parametrize("name", sorted(set(KERNELS) - {"buckets"}))
+def test_the_check_notices_a_missing_step(cluster, name):
+    size, steps = SMALL[name]
+    run = cluster.all(run_shared, name, "sequential", size, steps, None, "short")[0]
+    with pytest.raises(DSMError, match=f"{name} computed a wrong result"):
+        msgspec.structs.replace(run, steps=steps + 1).check()
+
+
+def test_without_mpi_the_rows_have_no_floor_and_name_the_command_that_installs_it(monkeypatch):
+    monkeypatch.setattr(rows.importlib.util, "find_spec", lambda name: None)
+    monkeypatch.setattr("dsm.cli.bench.harness.rows.ROUNDS", 1)
+    monkeypatch.setitem(KERNELS, "stencil", KERNELS["stencil"]._replace(size=64, steps=3))
+    measured = list(rows.ROWS["stencil"](lambda text: None))
+    assert [row.row for row in measured] == ["stencil, sequential", "stencil, release"]
+    for row in measured:
+        assert row.value > 0 and (row.ratio, row.reached) == (None, None)
+        assert "mpi4py is not installed; pip install 'dsm[bench]'" in row.note
+
+
+def test_ctrl_c_ends_the_benchmark_and_keeps_the_finished_rows(monkeypatch, capsys, tmp_path):
+    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress: [combine("finished", "ms", [2.0], [1.0])])
+    monkeypatch.setitem(rows.ROWS, "cg", interrupt)
+    monkeypatch.setitem(rows.ROWS, "pagerank", lambda progress: pytest.fail("the benchmark went on"))
+    file = tmp_path / "rows.json"
+    assert bench.run(argparse.Namespace(rows=["kernels"], write=False, json=file)) == 130
+    output, errors = capsys.readouterr()
+    assert "finished" in output and "finished" in file.read_text()
+    assert errors.endswith("dsm bench: interrupted during cg\n")
+
+
+def test_ctrl_c_ends_a_worker_without_a_traceback(capfd):
+    with Cluster(nodes=1) as cluster:
+        with pytest.raises(NodeLostError):
+            cluster.workers[0].call(interrupt)
+        assert cluster.workers[0].process.wait(30) == -signal.SIGINT
+    assert "Traceback" not in capfd.readouterr().err
+
+
+def test_the_group_has_every_kernel():
+    assert bench.GROUPS["kernels"] == list(KERNELS)
+
+
+def test_jacobi_is_another_name_for_stencil(monkeypatch):
+    measured = []
+    monkeypatch.setitem(rows.ROWS, "stencil", lambda progress: measured.append("stencil") or [])
+    parser = argparse.ArgumentParser()
+    bench.add_arguments(parser)
+    assert bench.run(parser.parse_args(["jacobi", "stencil"])) == 0
+    assert bench.run(parser.parse_args(["jacobi"])) == 0
+    assert measured == ["stencil", "stencil"]

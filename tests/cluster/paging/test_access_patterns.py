@@ -1,0 +1,122 @@
+"""Generated access patterns give exact results, and move at most three times the pages that they need."""
+
+from __future__ import annotations
+
+import os
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+from dsm.base.settings import fast_path
+from dsm.testing import Cluster
+from helpers.access_patterns import PAGE, PATTERNS, Program, draw_program, expect, run
+
+#: For each node, the messages of barriers and heartbeats.
+BARRIER_BYTES = 4096
+
+
+@pytest.fixture(scope="module", params=[2, 3, 4])
+def cluster(request):
+    with Cluster(nodes=request.param, direct_copy=False) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+@pytest.mark.parametrize("writes", PATTERNS)
+def test_a_program_is_exact_and_moves_few_needless_bytes(cluster, writes, consistency):
+    program = draw_program(f"{len(cluster.workers)} {writes}", writes, consistency)
+    check(cluster, program)
+
+
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+@pytest.mark.parametrize(
+    ("writes", "reads", "first_steps"), [("cyclic_rows", "cyclic_rows", 8), ("blocks", "columns", 4)]
+)
+def test_interleaved_pages_stay_with_their_users(cluster, writes, reads, first_steps, consistency):
+    """Cyclic rows need no page at all.  On a busy machine, wrong guesses take up to six steps to die out."""
+    check(cluster, Program((292, 2048), writes, reads, consistency, 0, first_steps))
+
+
+@pytest.mark.parametrize("width", [5000, 6500])
+def test_a_relay_of_columns_leaves_the_pages_between_their_borders(cluster, width):
+    check(cluster, Program((120, width), "columns", "columns", "sequential", 0))
+
+
+def check(cluster, program):
+    sums, received = zip(*cluster.all(run, program, timeout=120), strict=True)
+    expected, needed = expect(program, len(sums))
+    assert list(sums) == expected, program
+    if fast_path(os.environ):
+        # A heartbeat can interrupt a relay in any one step, and the run then moves once more.
+        assert np.median(sum(received) - 3 * needed) <= BARRIER_BYTES * len(sums), program
+
+
+ROWS, FIRST_ROWS = 120, 40
+
+
+def _eliminate(node, row_pages):
+    """Subtract each row from those below it.  Return the sum, and the pages received after `FIRST_ROWS`."""
+    matrix = node.array("rows", (ROWS, row_pages * PAGE // 8), "i8")
+    matrix[node.rank :: node.size] = np.arange(ROWS)[node.rank :: node.size, None]
+    received = []
+    for k in range(ROWS):
+        node.barrier()
+        received.append(node.statistics().pages_in)
+        matrix[k + 1 + (node.rank - k - 1) % node.size :: node.size] -= matrix[k].copy()
+    received = node.statistics().pages_in - received[FIRST_ROWS]
+    total = matrix[node.rank :: node.size].sum()
+    node.barrier()
+    if node.rank == 0:
+        node.destroy("rows")
+    return total, received
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path distinguishes steps")
+@pytest.mark.parametrize("row_pages", [1, 2, 8])
+def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
+    totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
+    assert sum(totals) == (ROWS - 1) * row_pages * PAGE // 8
+    assert sum(received) <= 1.25 * (ROWS - FIRST_ROWS) * row_pages * (len(totals) - 1)
+
+
+def _read_slowly(node, step_pages):
+    """Read a page of another node after each barrier, and return the number of faults."""
+    matrix = node.array("input", (ROWS, step_pages * PAGE // 8), "i8")
+    if node.rank == 0:
+        matrix[:] = 1
+    node.barrier()
+    before = node.statistics().faults
+    for row in matrix[1:]:
+        assert row[0] == 1
+        node.barrier()
+    return node.statistics().faults - before
+
+
+@pytest.mark.parametrize("step_pages", [1, 4, 10, 20])
+def test_a_slow_walk_over_unchanged_pages_keeps_its_read_ahead(step_pages):
+    with Cluster(nodes=2, direct_copy=False) as cluster:
+        assert cluster.all(_read_slowly, step_pages)[1] < ROWS // 4
+
+
+def _exchange_columns(node, consistency):
+    """Return the node's statistics after each step."""
+    grid, history = node.array("grid", (1500, 2, 1024), consistency=consistency), []
+    for step in range(16):
+        grid[:, node.rank] = step
+        node.barrier()
+        assert (grid[:, 1 - node.rank, 0] == step).all()
+        history.append(node.statistics())
+        node.barrier()
+    return history
+
+
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path runs plans")
+@pytest.mark.parametrize("consistency", ["sequential", "release"])
+def test_thousands_of_planned_single_pages_need_few_signals(consistency):
+    with Cluster(nodes=2, direct_copy=False) as cluster:
+        for history in cluster.all(_exchange_columns, consistency):
+            assert 2000 < history[7].pages_planned - history[6].pages_planned < 4000  # 3000 are needed
+            assert (
+                min(after.faults_local - before.faults_local for before, after in pairwise(history[7:])) < 500
+            )

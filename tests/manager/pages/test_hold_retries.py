@@ -1,0 +1,16 @@
+"""The manager leaves its processor to a woken thread whose page it wants to revoke."""
+
+import time
+from unittest import mock
+
+import pytest
+
+from dsm.manager.pages.driver import PageDriver
+
+
+@pytest.mark.parametrize("unapplied", [{}, {1: 0}])
+def test_an_overdue_retry_waits_only_while_a_page_is_not_mapped(unapplied):
+    now = time.monotonic_ns()
+    engine = mock.Mock(deadline=now, unapplied=unapplied)
+    driver = mock.Mock(engine=engine, _disk=None, _reclaim=(), _closing=(), backups=mock.Mock(deleted=()))
+    assert (PageDriver.tick(driver, now) > now) == bool(unapplied)

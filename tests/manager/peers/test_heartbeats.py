@@ -1,0 +1,40 @@
+"""When a silent node is dropped."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dsm.manager.peers.heartbeats import TICKS, Heartbeats
+from dsm.manager.peers.link import Traffic
+from dsm.protocol.wire.companies import Company, Roster
+
+RING = Roster(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
+
+
+def dropped_by_node_1(silent, ticks, timeout_s=1.0):
+    dropped = set()
+    links = {
+        node: SimpleNamespace(sending=True, traffic=Traffic(), lose=lambda _, node=node: dropped.add(node))
+        for node in (0, 2, 3)
+    }
+    members = SimpleNamespace(node=1, nodes=[0, 1, 2, 3], links=links, roster=RING, on=lambda *_: None)
+    heartbeats = Heartbeats(members, lambda *_: None, timeout_s, is_essential=lambda node: node == 0)
+    for _ in range(1 + ticks):
+        for node in links.keys() - silent:
+            links[node].traffic.bytes_in += 1
+        heartbeats.tick()
+    return dropped
+
+
+def test_a_node_is_dropped_after_the_timeout_and_not_earlier():
+    assert dropped_by_node_1({2}, TICKS - 1) == set()
+    assert dropped_by_node_1({2}, TICKS) == {2}
+
+
+@pytest.mark.parametrize("silent", [{0}, {2, 3}], ids=["the only coordinator", "a leader and its backup"])
+def test_nodes_that_cannot_be_replaced_are_awaited(silent):
+    assert dropped_by_node_1(silent, 5 * TICKS) == set()
+
+
+def test_a_timeout_of_zero_drops_no_node():
+    assert dropped_by_node_1({2}, 5 * TICKS, timeout_s=0) == set()
