@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from dsm.base.public import public
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -213,6 +214,7 @@ def _copy_of(error: Exception) -> Exception:
     return type(error)(*error.args)
 
 
+@public
 class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
     """A persistent connection to a lease server, as returned by `connect_async`.
 
@@ -491,6 +493,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
             logger.exception("the expiry callback of %r raised", lease)
 
 
+@public
 class AsyncRemoteLease(ClientLease):
     """A lease on a lease server, as returned by `AsyncLeaseClient.lease` and `AsyncLeaseClient.open`.
 
@@ -548,6 +551,7 @@ class AsyncRemoteLease(ClientLease):
                 raise
 
 
+@public
 async def connect_async(
     address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
 ) -> AsyncLeaseClient:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
+from dsm.base.public import public
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -174,6 +175,7 @@ def _after_fork() -> None:
 os.register_at_fork(after_in_child=_after_fork)
 
 
+@public
 class RemoteLease(ClientLease):
     """A lease on a lease server, as returned by `LeaseClient.lease` and `LeaseClient.open`.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dsm.base.public import public
 from dsm.client.blocking import LeaseCalls
 from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
@@ -10,6 +11,7 @@ from dsm.store.pages.blocking import PageCalls
 from dsm.store.session import DepotClient
 
 
+@public
 def connect(
     address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
 ) -> LeaseClient:
@@ -52,6 +54,7 @@ def connect(
     return LeaseClient(ServerConnection.from_options(address, secret, timeout))
 
 
+@public
 class LeaseClient(LeaseCalls, PageCalls, ObjectCalls):
     """A persistent connection to a lease server, as returned by `connect`.
 

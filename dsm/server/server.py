@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import OS_PAGE_BYTES
+from dsm.base.public import public
 from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, DSMError, LimitError, UsageError
 from dsm.protocol.wire.address import is_loopback, parse_address, show_address
@@ -34,6 +35,7 @@ _BACKLOG = 1024
 _NO_SUCH_FAMILY = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
+@public
 class Server:
     """Leases memory over TCP.  Clients can use `dsm.connect` or ``dsm lease``, or be written in any language.
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm.base import settings as config
+from dsm.base.public import public
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.worker.compat import exit_status, numpy_subscripts, picklers
 from dsm.worker.discovery import find_node, process_tree
@@ -35,6 +36,7 @@ _prepared = False
 _on_step: Callable[[int], None] | None = None
 
 
+@public
 def attach() -> Node:
     """Attach this process to its node and return the node.
 

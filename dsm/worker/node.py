@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
+from dsm.base.public import public
 from dsm.base.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
 from dsm.errors import UsageError
 from dsm.protocol.wire import control
@@ -71,6 +72,7 @@ else:
     )
 
 
+@public
 class Node(DepotCalls):
     """This process's connection to its node.  `dsm.attach` creates it.
 

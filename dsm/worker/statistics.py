@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 
+from dsm.base.public import public
 
+
+@public
 @dataclass(frozen=True)
 class Statistics:
     """A node's counters, which cover all its workers and start at zero when its manager starts.

@@ -45,3 +45,8 @@ def test_references_open_the_same_memory(current):
 def test_a_lease_is_looked_up_by_its_id(current):
     with pytest.raises(dsm.UnknownLeaseError, match=str(_load("lease reference", current).id)):
         _load("lease", current)
+
+
+def test_public_names_pickle_with_a_public_module():
+    exported = [getattr(dsm, name) for name in dsm.__all__]
+    assert {each.__module__ for each in exported if callable(each)} == {"dsm", "dsm.errors"}

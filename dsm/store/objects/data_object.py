@@ -26,6 +26,7 @@ from dsm.base.limits import (
     MAX_REGION_BYTES,
     OBJECT_PIECE_BYTES,
 )
+from dsm.base.public import public
 from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, UnknownNameError, UsageError
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store import objects as wire
@@ -45,6 +46,7 @@ _SECTIONS = ("header", "metadata", "data")
 printers: dict[str, Callable[[DataObject], str] | None] = {}
 
 
+@public
 class ObjectDifference(NamedTuple):
     """The first difference between two objects."""
 
@@ -105,6 +107,7 @@ class _ViewAnchor:
         self.__array_interface__ = np.asarray(view).__array_interface__
 
 
+@public
 class DataObject:
     """A header, metadata and data in reference-counted memory; see `Node.new_object`.
 

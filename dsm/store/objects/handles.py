@@ -6,11 +6,13 @@ import re
 from dataclasses import dataclass, replace
 
 from dsm.base.arguments import as_integer, check_count, short_repr
+from dsm.base.public import public
 from dsm.errors import UsageError
 
 _TEXT = re.compile(r"dsm-object:([0-9a-f]{1,16}):(\d{1,9}|-):(\d{1,19}|-):(\d{1,19})\+(\d{1,19})")
 
 
+@public
 @dataclass(frozen=True)
 class ObjectHandle:
     """A range of bytes in an object, for one-sided operations.  It does not keep the object alive.

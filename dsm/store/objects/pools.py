@@ -9,6 +9,7 @@ import msgspec
 
 from dsm.base.arguments import check_name
 from dsm.base.heap_properties import heap_options
+from dsm.base.public import public
 from dsm.errors import UsageError
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.monitoring.status import ObjectPoolInfo
@@ -26,6 +27,7 @@ def required_name(name: str, what: str) -> str:
     return name
 
 
+@public
 class ObjectPool:
     """A named allocator for data objects; see `Node.pool`.  With an asyncio client, await its methods."""
 

@@ -9,6 +9,7 @@ from typing import Any, Generic, Self, TypeVar
 from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
 from dsm.base.limits import TRANSACTION_ATTEMPTS
+from dsm.base.public import public
 from dsm.errors import ConflictError
 from dsm.protocol.store.cache import PageCache
 from dsm.store.asynchronous import AsyncDepotClient
@@ -55,6 +56,7 @@ class AsyncPageCalls:
                 await asyncio.sleep(pause)
 
 
+@public
 class AsyncVersionedPages(TableSteps):
     """A `dsm.VersionedPages` for asyncio."""
 
@@ -109,6 +111,7 @@ class AsyncVersionedPages(TableSteps):
         await self._depot.run(self._destroy())
 
 
+@public
 class AsyncPageLock(LockSteps, Generic[T]):
     """A `dsm.PageLock` for ``async with``."""
 
@@ -127,6 +130,7 @@ class AsyncPageLock(LockSteps, Generic[T]):
             await connection.run(self._release(failed=kind is not None))
 
 
+@public
 class AsyncTransaction(TransactionSteps):
     """A `dsm.Transaction` for ``async with``.  `write` is not a coroutine, because it sends nothing."""
 

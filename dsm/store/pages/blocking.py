@@ -10,6 +10,7 @@ from typing import Any, Generic, Self, TypeVar
 from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
 from dsm.base.limits import TRANSACTION_ATTEMPTS
+from dsm.base.public import public
 from dsm.errors import ConflictError, UsageError
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
 from dsm.store.session import DepotClient, this_thread
@@ -94,6 +95,7 @@ class PageCalls:
                 sleep(pause)
 
 
+@public
 class VersionedPages(TableSteps):
     """A table of fixed-length pages.  Each page has a version, which every write increments.
 
@@ -201,6 +203,7 @@ class VersionedPages(TableSteps):
         self._client.run(self._destroy())
 
 
+@public
 class PageLock(LockSteps, Generic[T]):
     """A context manager that locks a page; see `VersionedPages.edit`.
 
@@ -242,6 +245,7 @@ class PageLock(LockSteps, Generic[T]):
             connection.give_back()
 
 
+@public
 class Transaction(TransactionSteps):
     """A context manager whose writes become visible together at the end of its ``with`` block, or not at all.
 

@@ -15,6 +15,7 @@ from typing import Any
 from dsm.base import limits
 from dsm.base.arguments import check_count, check_name, check_timeout
 from dsm.base.masks import check_unmasked
+from dsm.base.public import public
 from dsm.base.units import bytes_of, milliseconds_of, show_bytes
 from dsm.errors import ConflictError, DSMError, NotOwnerError, TooLargeError, UsageError, WaitTimeoutError
 from dsm.protocol.store.cache import PageCache, Steps, Versioned, commit, lock_expired
@@ -28,6 +29,7 @@ _MAX_U64 = 2**64 - 1
 _FIRST_BACKOFF_S, _LAST_BACKOFF_S = 0.0005, 0.1
 
 
+@public
 @dataclass(frozen=True)
 class TableInfo:
     """The size and the counters of a table of versioned pages.  The counters cover all clients.

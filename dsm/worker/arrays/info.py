@@ -8,9 +8,11 @@ from typing import Any
 import numpy as np
 
 from dsm.base.dtypes import decode_dtype
+from dsm.base.public import public
 from dsm.base.types import RegionInfo
 
 
+@public
 @dataclass(frozen=True)
 class ArrayInfo:
     """Describes a named array.  `Node.arrays` returns these objects.

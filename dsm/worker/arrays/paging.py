@@ -17,6 +17,7 @@ import numpy as np
 
 from dsm import _native
 from dsm.base import limits
+from dsm.base.public import public
 from dsm.errors import ClosedError, DSMError, LeaseExpiredError, LimitError, PeerError, Status, UsageError
 from dsm.protocol.wire.calls import Op
 from dsm.worker.arrays.regions import Region, RegionTable
@@ -280,6 +281,7 @@ class PinTable:
         return [*runs, (page, end - page)]
 
 
+@public
 class Pin:
     """Keeps pages on this node during a ``with`` block; `Node.pin` returns it."""
 

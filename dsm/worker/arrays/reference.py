@@ -16,6 +16,7 @@ from typing import Any, overload
 import numpy as np
 
 from dsm import _native
+from dsm.base.public import public
 from dsm.errors import ClosedError, UsageError
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
 from dsm.worker.arrays.paging import expired, region_of
@@ -33,6 +34,7 @@ from dsm.worker.runtime.region_labels import label
 _copied_classes: set[type] = set()
 
 
+@public
 @dataclass(frozen=True)
 class ArrayRef:
     """A reference to an array in the cluster's memory; `ref` creates it.
@@ -92,6 +94,7 @@ def ref(what: Lease) -> LeaseRef: ...
 def ref(what: Block) -> BlockRef: ...
 @overload
 def ref(what: np.ndarray[Any, Any]) -> ArrayRef: ...
+@public
 def ref(what: np.ndarray[Any, Any] | Lease | Block) -> ArrayRef | LeaseRef | BlockRef:
     """Return a small picklable reference to a shared array, a lease or a block.
 

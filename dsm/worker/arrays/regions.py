@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from dsm import _native
 from dsm.base import dtypes, types
 from dsm.base.limits import EXPIRY_GUARD_PART
+from dsm.base.public import public
 from dsm.base.settings import single_writer
 from dsm.base.types import RegionOptions
 from dsm.errors import (
@@ -52,6 +53,7 @@ from dsm.worker.runtime.session import Descriptors, ManagerSession
 R = TypeVar("R", control.Opened, mapped_leases.LeaseOpened)
 
 
+@public
 class Region:
     """A range of shared memory with the same address in every worker.  `Node.region` returns it.
 

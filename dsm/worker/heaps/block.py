@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dsm.base import arguments, dtypes
+from dsm.base.public import public
 from dsm.errors import UsageError
 from dsm.protocol.memory.size_classes import SIZES
 from dsm.worker.arrays.regions import Region, array_in
@@ -33,6 +34,7 @@ class BlockOwner(Protocol):
         """See `Heap.free`."""
 
 
+@public
 class Block(msgspec.Struct, eq=False):
     """A block of heap memory.  `Heap.alloc` returns it, and other processes open it from a reference.
 
@@ -204,6 +206,7 @@ class PoolBlock(Block, eq=False):
         return True
 
 
+@public
 @dataclass(frozen=True)
 class BlockRef:
     """A reference to a block, which `Block.ref` and `dsm.ref` create.

@@ -23,6 +23,7 @@ import numpy.typing as npt
 from dsm import _native
 from dsm.base import arguments, dtypes
 from dsm.base.limits import ADDRESS_ALIGNMENT, MAX_REGION_BYTES
+from dsm.base.public import public
 from dsm.base.types import HEAP_MANAGERS, HeapOptions
 from dsm.base.units import bytes_of
 from dsm.errors import (
@@ -53,6 +54,7 @@ def _empty(cache: object, nbytes: int, zero: bool) -> int:
     return 0
 
 
+@public
 class Heap:
     """A heap, which allocates blocks of any size in the cluster's memory.  `Node.heap` creates it.
 

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 
 import msgspec
 
+from dsm.base.public import public
 from dsm.protocol.wire.memory import heaps
 
 
+@public
 class PoolStatistics(heaps.PoolFigures, frozen=True):
     __doc__ = heaps.PoolFigures.__doc__
 
@@ -22,6 +24,7 @@ class PoolStatistics(heaps.PoolFigures, frozen=True):
         return 1 - self.largest_free / self.free if self.free else 0.0
 
 
+@public
 @dataclass(frozen=True)
 class HeapStatistics:
     """Memory use of a heap on all nodes.

@@ -25,6 +25,7 @@ import numpy.typing as npt
 
 from dsm.base import arguments, dtypes, masks, units
 from dsm.base.limits import MAX_REGION_BYTES
+from dsm.base.public import public
 from dsm.errors import ClosedError, LeaseExpiredError, TooLargeError, UsageError
 from dsm.protocol.memory.lease_handle import LeaseHandle
 from dsm.protocol.memory.lease_table import digest
@@ -56,6 +57,7 @@ class _ReadOnly:
         return {**self._region.__array_interface__, "data": (address, True)}
 
 
+@public
 class Lease(LeaseHandle):
     """Memory in the cluster that is leased for a limited time.  `Node.lease` and `Node.open_lease` return it.
 
@@ -366,6 +368,7 @@ class Lease(LeaseHandle):
         return LeaseRef(self._attachment.cluster, self.id, self._best_key)
 
 
+@public
 @dataclass(frozen=True)
 class LeaseRef:
     """A reference to a lease, with a key; `dsm.ref` creates it.
@@ -402,6 +405,7 @@ def _open_reference(reference: LeaseRef) -> Lease:
     return reference.lease()
 
 
+@public
 @dataclass(frozen=True)
 class LeaseInfo:
     """Describes a mapped lease without revealing its keys.  `Node.leases` returns these objects.

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, SupportsIndex, TypeVar
 
 from dsm import _native
 from dsm.base import arguments
+from dsm.base.public import public
 from dsm.base.types import SyncObject
 from dsm.errors import (
     ClosedError,
@@ -314,6 +315,7 @@ class RobustLock(SyncHandle):
             self._exit(error)
 
 
+@public
 class Lock(RobustLock):
     """A cluster-wide mutual exclusion lock, owned by one thread at a time; `Node.lock` returns it.
 
@@ -441,6 +443,7 @@ class Lock(RobustLock):
         return self._reference(self._timeout)
 
 
+@public
 class RWLock(RobustLock):
     """A cluster-wide lock that allows many readers or one writer; `Node.rwlock` returns it.
 
@@ -569,6 +572,7 @@ class RWLockSection:
         await self._lock._exit_async(error)
 
 
+@public
 class Condition(SyncHandle):
     """Lets threads on any node wait for a change to lock-protected data; `Node.condition` returns it.
 

@@ -13,6 +13,7 @@ from typing import Any, SupportsIndex
 
 from dsm import _native
 from dsm.base import arguments
+from dsm.base.public import public
 from dsm.base.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
 from dsm.errors import DSMError, UsageError, WaitTimeoutError
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
@@ -55,6 +56,7 @@ def _unfinished(outcome: list[int]) -> list[int] | None:
     return outcome if outcome and 0 < outcome[0] <= _LAST_CALL else None
 
 
+@public
 class Semaphore(SyncHandle):
     """A cluster-wide semaphore from which threads acquire units; `Node.semaphore` returns it.
 
@@ -225,6 +227,7 @@ class Semaphore(SyncHandle):
         return self._reference(self._info.value, self.bounded, self._timeout)
 
 
+@public
 class Event(SyncHandle):
     """A flag that threads on any node can wait for, like `threading.Event`; `Node.event` returns it.
 
@@ -294,6 +297,7 @@ class Event(SyncHandle):
         return self._reference()
 
 
+@public
 class Atomic(SyncHandle):
     """A cluster-wide signed 64-bit integer with atomic operations; `Node.atomic` returns it.
 

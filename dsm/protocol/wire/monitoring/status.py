@@ -7,6 +7,7 @@ different hosts are never compared.
 
 import msgspec
 
+from dsm.base.public import public
 from dsm.protocol.wire.companies import Company, Roster
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
@@ -185,6 +186,7 @@ class ObjectStatus(msgspec.Struct, frozen=True):
     lent: int = -1
 
 
+@public
 class ObjectPoolInfo(msgspec.Struct):
     """The totals for a pool of data objects, summed over all nodes.
 
@@ -210,6 +212,7 @@ class ObjectPoolInfo(msgspec.Struct):
     managed: int = 0
 
 
+@public
 class ObjectTypeInfo(msgspec.Struct, frozen=True):
     """A type tag, whether it is registered, and the count and size (with headers) of its live objects."""
 
