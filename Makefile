@@ -111,10 +111,11 @@ $(VENV)/.engines: $(VENV)/.packages
 matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
 	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
 
-lint: setup  ## check the style, the format and the types of the code
+lint: setup  ## check the style, the format, the types and the layers of the code
 	@$(BIN)/ruff check $(LINTED)
 	@$(BIN)/ruff format --check --quiet $(LINTED)
 	@$(BIN)/mypy
+	@report=$$($(BIN)/lint-imports --no-cache) || { echo "$$report"; exit 1; }
 
 scale: setup  ## measure 1,000 simulated nodes, and test 70 real ones
 	@PYTHONPATH=tests $(BIN)/python -m helpers.scale

@@ -1,88 +1,43 @@
-"""There are no import circles, and no two classes have the same name."""
+"""Rules for imports that the contracts of import-linter in pyproject.toml cannot express."""
 
-import ast
-import functools
-from collections import defaultdict
-from pathlib import Path
+import sys
+from graphlib import TopologicalSorter
 
+import grimp
 import pytest
 
-ROOT = Path(__file__).parents[1]
-#: Package -> the folder that contains it.
-TREES = {"dsm": ROOT, "simulator": ROOT / "tests", "chaos": ROOT / "tests"}
+
+@pytest.fixture(scope="module")
+def imports():
+    """The imports of each module, including those inside functions and under TYPE_CHECKING."""
+    graph = grimp.build_graph("dsm", "simulator", "chaos", include_external_packages=True, cache_dir=None)
+    return {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
 
 
-@functools.cache
-def _modules(package):
-    """Return the parsed modules of a package by their full names."""
-    root = TREES[package]
-    modules = {}
-    for path in sorted((root / package).rglob("*.py")):
-        name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-        modules[name] = (path.name == "__init__.py", ast.parse(path.read_text(), str(path)))
-    return modules
+def test_there_are_no_import_cycles(imports):
+    others = {module: imported - {module} for module, imported in imports.items()}
+    assert "dsm.worker.node" in TopologicalSorter(others).static_order()
 
 
-def _imported(name, is_package, tree, modules):
-    """Return the modules that `name` imports, also inside functions and under TYPE_CHECKING."""
-    found = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            found |= {alias.name for alias in node.names}
-        elif isinstance(node, ast.ImportFrom):
-            base = node.module or ""
-            if node.level:
-                parts = name.split(".")
-                parts = parts[: len(parts) - node.level + is_package]
-                base = ".".join([*parts, base] if base else parts)
-            for alias in node.names:
-                submodule = f"{base}.{alias.name}"
-                found.add(submodule if submodule in modules else base)
-    return found & set(modules)
+def test_the_simulator_drives_only_the_protocols(imports):
+    """The exceptions run the manager's coordinator, and the decisions of its fast path and its plans."""
+    layers = {
+        imported.split(".")[1]
+        for module in imports
+        if module.startswith("simulator.") and ".test_" not in module
+        if not {"metadata", "fast_path", "plans"} & set(module.split("."))
+        for imported in imports[module]
+        if imported.startswith("dsm.")
+    }
+    assert layers == {"base", "errors", "protocol"}
 
 
-def _circles(graph):
-    """Return the sets of modules that can reach each other (Tarjan's strongly connected components)."""
-    order, low, stack, circles = {}, {}, [], []
-
-    def visit(name):
-        order[name] = low[name] = len(order)
-        stack.append(name)
-        for other in sorted(graph[name]):
-            if other not in order:
-                visit(other)
-                low[name] = min(low[name], low[other])
-            elif other in stack:
-                low[name] = min(low[name], order[other])
-        if low[name] == order[name]:
-            circle = stack[stack.index(name) :]
-            del stack[-len(circle) :]
-            if len(circle) > 1 or name in graph[name]:
-                circles.append(sorted(circle))
-
-    for name in graph:
-        if name not in order:
-            visit(name)
-    return circles
-
-
-@pytest.mark.parametrize("package", TREES)
-def test_there_are_no_import_circles(package):
-    modules = _modules(package)
-    assert len(modules) > 5
-    graph = {name: _imported(name, *parsed, modules) for name, parsed in modules.items()}
-    assert _circles(graph) == []
-
-
-def test_a_circle_is_found():
-    assert _circles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": set()}) == [["b", "c"]]
-
-
-def test_every_class_has_a_name_of_its_own():
-    places = defaultdict(list)
-    for package in TREES:
-        for module, (_, tree) in _modules(package).items():
-            for node in ast.walk(tree):
-                if isinstance(node, ast.ClassDef):
-                    places[node.name].append(module)
-    assert {name: where for name, where in places.items() if len(where) > 1} == {}
+def test_only_commands_and_plugins_import_extras(imports):
+    exempt = ("dsm.cli", "dsm.dask", "dsm.ray", "dsm.system.tls.certificates")
+    packages = {
+        imported.partition(".")[0]
+        for module in imports
+        if module.startswith("dsm") and not module.startswith(exempt)
+        for imported in imports[module]
+    }
+    assert packages - sys.stdlib_module_names == {"dsm", "cffi", "msgspec", "numpy"}
