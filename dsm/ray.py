@@ -68,11 +68,11 @@ class Hook:
             raise UsageError(f"cannot create the hook: Ray is already running. In the driver, call {_USAGE}")
         _adapt_ray()
         self.__name__ = "dsm.ray.Hook"
-        self._cluster_pass = elastic.found(_ROLE)
+        self._client_token = elastic.found(_ROLE)
 
     def __getstate__(self) -> dict[str, Any]:
         """Start a new cluster if ``ray.init`` receives this hook again after ``ray.shutdown()``."""
-        self._cluster_pass = elastic.found(_ROLE)
+        self._client_token = elastic.found(_ROLE)
         return vars(self)
 
     def __call__(self) -> None:
@@ -84,7 +84,7 @@ class Hook:
         _adapt_ray()
         raylet = next((each.pid for each in proc.lineage("self") if each.name == "raylet"), None)
         try:
-            elastic.join(_ROLE, self._cluster_pass, daemon=raylet)
+            elastic.join(_ROLE, self._client_token, daemon=raylet)
         except DSMError as error:  # otherwise Ray would start one worker after another, and each would wait
             print(f"dsm: {error}", file=sys.stderr)
 

@@ -4,11 +4,11 @@ To read the C code, start with ``shared.h``: it explains the data structures and
 use them.  ``worker.h`` lists the C files of the worker's side, ``handler.c`` has the signal handler, and
 ``shim.h`` documents each function that Python calls.
 
-The manager uses two classes, `Board` and `Tables`.  A process has at most one worker, so the worker's side
-is a set of functions.  `diffs` and `caches` wrap the functions for diffs and for block caches.
+The manager uses two classes, `ControlBlock` and `Tables`.  A process has at most one worker, so the worker's
+side is a set of functions.  `diffs` and `caches` wrap the functions for diffs and for block caches.
 
-Some methods run for every page fault: `Board.wait`, `Board.complete`, `Board.unapplied`, `Tables.raise_` and
-`Tables.lower`.  They allocate nothing but their result, and leave all checks to C.
+Some methods run for every page fault: `ControlBlock.wait`, `ControlBlock.complete`, `ControlBlock.unapplied`,
+`Tables.raise_` and `Tables.lower`.  They allocate nothing but their result, and leave all checks to C.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ OP_REMOTE_LOAD, OP_REMOTE_STORE = 6, 7
 #: Flag of a call that gets no answer.
 OP_NO_REPLY = 0x40000000
 
-#: Number of words in each event from `Board.wait`: worker, slot, op, object, a, b, c, ip.
+#: Number of words in each event from `ControlBlock.wait`: worker, slot, op, object, a, b, c, ip.
 EVENT_WORDS = 8
 #: Number of words in a `SlotWait`, and number of slots per worker.
 WAIT_WORDS, SLOTS = 8, SLOTS_PER_WORKER
 #: Buckets of the latency histogram.  Bucket i counts faults that took 2^i to 2^(i+1) ns.
 BUCKETS = 40
-#: A worker's counters, in the order in which they are stored on its board.
+#: A worker's counters, in the order in which they are stored on its control block.
 COUNTERS = (
     "faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns",
     "fault_ns", "latency_sum_ns",
 )  # fmt: skip
 
-#: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's board.
+#: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's control block.
 _SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16
 _NO_MARK = (1 << 64) - 1
 _NOTHING: list[Any] = []
@@ -95,9 +95,9 @@ def words(array: npt.NDArray[np.int64]) -> Any:
     return ffi.from_buffer("uint64_t[]", array)
 
 
-def node_board_bytes() -> int:
-    """Return the size of a node board's file."""
-    return int(lib.dsm_node_board_bytes())
+def node_control_block_bytes() -> int:
+    """Return the size of a node control block's file."""
+    return int(lib.dsm_node_control_block_bytes())
 
 
 def wanted_bytes(pages: int, expires: bool) -> int:
@@ -105,9 +105,9 @@ def wanted_bytes(pages: int, expires: bool) -> int:
     return int(lib.dsm_wanted_bytes(pages, expires))
 
 
-def worker_board_bytes() -> int:
-    """Return the size of a worker board's file."""
-    return int(lib.dsm_worker_board_bytes())
+def worker_control_block_bytes() -> int:
+    """Return the size of a worker control block's file."""
+    return int(lib.dsm_worker_control_block_bytes())
 
 
 # ---- the manager -----------------------------------------------------------------------------------
@@ -126,23 +126,23 @@ class SlotWait(NamedTuple):
     since: int
 
 
-class Board:
-    """The boards of a node, through which its manager talks to the workers.
+class ControlBlock:
+    """The control blocks of a node, through which its manager talks to the workers.
 
     Parameters
     ----------
-    node_fd, bell_fd : int
-        The node board's file, of `node_board_bytes` bytes, and the eventfd with which workers wake the
-        manager.  The caller closes both.
+    node_fd, doorbell_fd : int
+        The node control block's file, of `node_control_block_bytes` bytes, and the eventfd with which workers
+        wake the manager.  The caller closes both.
     max_events, max_ready : int
         Maximum number of events and descriptors that one `wait` returns.  The next call returns the rest.
     """
 
     __slots__ = (
-        "_board",
         "_c_complete",
         "_c_unapplied",
         "_c_wait",
+        "_control_block",
         "_events",
         "_ready",
         "_wait",
@@ -150,48 +150,51 @@ class Board:
         "take_back",
     )
 
-    def __init__(self, node_fd: int, bell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
-        self._board = lib.dsm_board_new(node_fd, bell_fd)
-        if not self._board:
-            check(-ffi.errno or -errno.EINVAL, "set up the node board")
+    def __init__(self, node_fd: int, doorbell_fd: int, max_events: int = 256, max_ready: int = 63) -> None:
+        self._control_block = lib.dsm_control_block_new(node_fd, doorbell_fd)
+        if not self._control_block:
+            check(-ffi.errno or -errno.EINVAL, "set up the node control block")
         self._events = ffi.new("uint64_t[]", EVENT_WORDS * max_events)
         self._ready = ffi.new("uint32_t[]", 2 * max_ready)
         self._wait = ffi.new("struct dsm_wait *", (self._events, self._ready, max_events, max_ready))
-        #: Called before `wait` returns, if a short path has recorded work.
+        #: Called before `wait` returns, if a fast path has recorded work.
         self.take_back: Callable[[], None]
-        #: Called when a short path asks for advice.  The wait continues if this returns True.
+        #: Called when a fast path asks for advice.  The wait continues if this returns True.
         self.advise: Callable[[], bool]
         # Looked up once, because a lookup in `lib` takes almost as long as a call.
-        self._c_wait = lib.dsm_board_wait
+        self._c_wait = lib.dsm_control_block_wait
         self._c_complete = lib.dsm_complete
         self._c_unapplied = lib.dsm_unapplied
 
     def close(self) -> None:
-        """Unmap the boards.  Do not use the `Tables` of this board afterwards."""
-        if self._board:
-            lib.dsm_board_free(self._board)
-            self._board = ffi.NULL
+        """Unmap the control blocks.  Do not use the `Tables` of this control block afterwards."""
+        if self._control_block:
+            lib.dsm_control_block_free(self._control_block)
+            self._control_block = ffi.NULL
 
     def set_replicated(self) -> None:
         """Tell all workers that the cluster has replicas."""
-        lib.dsm_board_set_replicated(self._board)
+        lib.dsm_control_block_set_replicated(self._control_block)
 
     def set_multiple_writers(self, exist: bool) -> None:
         """Tell all workers whether a region has multiple writers."""
-        lib.dsm_board_set_multiple_writers(self._board, exist)
+        lib.dsm_control_block_set_multiple_writers(self._control_block, exist)
 
     def add(self, worker: int, worker_fd: int, nudge_fd: int) -> None:
-        """Attach a worker, given the file of its board and the eventfd that wakes its service thread."""
-        check(lib.dsm_board_add(self._board, worker, worker_fd, nudge_fd), f"attach worker {worker}")
+        """Attach a worker, given the file of its control block and its service thread's eventfd."""
+        check(
+            lib.dsm_control_block_add(self._control_block, worker, worker_fd, nudge_fd),
+            f"attach worker {worker}",
+        )
 
     def remove(self, worker: int) -> None:
         """Detach a worker."""
-        check(lib.dsm_board_remove(self._board, worker), f"detach worker {worker}")
+        check(lib.dsm_control_block_remove(self._control_block, worker), f"detach worker {worker}")
 
     def wait(self, epoll_fd: int, spin_ns: int, timeout_ns: int) -> tuple[list[int], list[tuple[int, int]]]:
         """Wait until a worker posts a request or finishes a command, or `epoll_fd` has a ready descriptor.
 
-        Serves links and short paths meanwhile.  Polls for `spin_ns` after the last work, then sleeps for up
+        Serves links and fast paths meanwhile.  Polls for `spin_ns` after the last work, then sleeps for up
         to `timeout_ns` (-1: without limit).  If `epoll_fd` is -1, only collects what has been posted.
 
         Returns
@@ -203,9 +206,9 @@ class Board:
             modify an empty list: all calls share it.
         """
         wait = self._wait
-        found = self._c_wait(self._board, wait, epoll_fd, spin_ns, timeout_ns)
+        found = self._c_wait(self._control_block, wait, epoll_fd, spin_ns, timeout_ns)
         while wait.wants_advice and self.advise():
-            found = lib.dsm_board_continue(self._board, wait)
+            found = lib.dsm_control_block_continue(self._control_block, wait)
         if found < 0:
             check(found, "wait for workers")
         events: list[int] = _unpack(self._events, EVENT_WORDS * found) if found else _NOTHING
@@ -220,43 +223,45 @@ class Board:
     @property
     def links(self) -> Any:
         """The `struct dsm_links` that `wait` serves."""
-        return lib.dsm_board_links(self._board)
+        return lib.dsm_control_block_links(self._control_block)
 
     @property
     def interval(self) -> memoryview:
         """A view of one number: the synchronization calls that `wait` has collected, modulo 2**32."""
-        return memoryview(ffi.buffer(lib.dsm_board_interval(self._board))).cast("I")
+        return memoryview(ffi.buffer(lib.dsm_control_block_interval(self._control_block))).cast("I")
 
     def complete(self, worker: int, slot: int, status: int = 0, result: int = 0) -> None:
         """Reply to the request in a slot; `result` is an unsigned 64-bit number."""
-        self._c_complete(self._board, worker, slot, status, result)
+        self._c_complete(self._control_block, worker, slot, status, result)
 
     def set_refusal(self, number: int, text: str) -> None:
         """Store why an access got no memory, for `worker_refusal`."""
-        lib.dsm_set_refusal(self._board, number, text.encode(errors="replace"))
+        lib.dsm_set_refusal(self._control_block, number, text.encode(errors="replace"))
 
     def unapplied(self, worker: int, slot: int) -> bool:
         """Return True until the thread at `slot` has mapped the page that it was granted."""
-        return bool(self._c_unapplied(self._board, worker, slot))
+        return bool(self._c_unapplied(self._control_block, worker, slot))
 
     def statistics(self, worker: int) -> tuple[dict[str, int], list[int]]:
         """Return the counters of a worker by name, and its histogram of fault latencies."""
         values = ffi.new("uint64_t[]", len(COUNTERS) + BUCKETS)
         check(
-            lib.dsm_worker_statistics(self._board, worker, values, len(values)),
-            f"read board {worker}",
+            lib.dsm_worker_statistics(self._control_block, worker, values, len(values)),
+            f"read control block {worker}",
         )
         numbers = _unpack(values, len(values))
         return dict(zip(COUNTERS, numbers, strict=False)), numbers[len(COUNTERS) :]
 
     def remote_area(self, worker: int) -> Any:
         """Return a pointer to a worker's rows for remote access, which is valid until `remove`, or NULL."""
-        return lib.dsm_remote_area(self._board, worker)
+        return lib.dsm_remote_area(self._control_block, worker)
 
     def waits(self, worker: int) -> list[SlotWait]:
         """Return the threads of a worker that are waiting for an answer."""
         words = ffi.new("uint64_t[]", WAIT_WORDS * SLOTS)
-        count = check(lib.dsm_worker_waits(self._board, worker, words, SLOTS), f"read board {worker}")
+        count = check(
+            lib.dsm_worker_waits(self._control_block, worker, words, SLOTS), f"read control block {worker}"
+        )
         numbers = _unpack(words, WAIT_WORDS * count) if count else []
         return [SlotWait(*numbers[at : at + WAIT_WORDS]) for at in range(0, len(numbers), WAIT_WORDS)]
 
@@ -266,7 +271,9 @@ class Board:
         Each sample consists of the region, the page, whether it was a write, and a stack for `stack_lines`.
         """
         out = ffi.new("char[]", _SAMPLES * _SAMPLE_BYTES)
-        count = check(lib.dsm_worker_samples(self._board, worker, until_ns, out, _SAMPLES), "read samples")
+        count = check(
+            lib.dsm_worker_samples(self._control_block, worker, until_ns, out, _SAMPLES), "read samples"
+        )
         data, samples = ffi.buffer(out), []
         for at in range(0, count * _SAMPLE_BYTES, _SAMPLE_BYTES):
             page, region, write, words = _SAMPLE_HEAD.unpack_from(data, at)
@@ -290,8 +297,10 @@ class Tables:
 
     __slots__ = ("_awaited", "_c_lower", "_c_lower_runs", "_c_raise", "_tables", "pages", "region")
 
-    def __init__(self, board: Board, region: int, pages: int, wanted_fd: int, expires: bool = False) -> None:
-        self._tables = lib.dsm_tables_new(board._board, region, pages, wanted_fd, expires)
+    def __init__(
+        self, control_block: ControlBlock, region: int, pages: int, wanted_fd: int, expires: bool = False
+    ) -> None:
+        self._tables = lib.dsm_tables_new(control_block._control_block, region, pages, wanted_fd, expires)
         if not self._tables:
             check(-ffi.errno or -errno.EINVAL, f"map the wanted table of region {region}")
         self.region = region
@@ -423,7 +432,7 @@ def worker_start(
     *,
     node_fd: int,
     worker_fd: int,
-    bell_fd: int,
+    doorbell_fd: int,
     nudge_fd: int,
     manager_pidfd: int,
     error_fd: int,
@@ -431,7 +440,7 @@ def worker_start(
     map_limit: int,
     error_pause_ns: int,
 ) -> None:
-    """Map the boards, install the SIGSEGV handler and start the service thread.
+    """Map the control blocks, install the SIGSEGV handler and start the service thread.
 
     The caller may close `node_fd` and `worker_fd` afterwards.  `error_fd` must stay open as long as the
     program may access arrays.  The other descriptors must stay open until `worker_stop` returns.
@@ -439,7 +448,7 @@ def worker_start(
     options = ffi.new("struct dsm_worker_options *")
     options.node_fd = node_fd
     options.worker_fd = worker_fd
-    options.bell_fd = bell_fd
+    options.doorbell_fd = doorbell_fd
     options.nudge_fd = nudge_fd
     options.manager_pidfd = manager_pidfd
     options.error_fd = error_fd

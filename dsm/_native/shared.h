@@ -3,8 +3,8 @@
  * A node's manager and its workers are processes of one machine.  They share memory files, which each side maps:
  *
  *                    one per            written by the manager          written by the worker
- *   node board       node               sleeping                        doorbell
- *   worker board     worker             commands, commands_posted,      commands_done, statistics;
+ *   node control block       node               sleeping                        doorbell
+ *   worker control block     worker             commands, commands_posted,      commands_done, statistics;
  *                                       sweep; answers in slots         questions in slots; pollers, uses
  *   wanted table     region and node    the access wanted for each      clears marks, probes and hints
  *                                       page; expiries; the gate
@@ -17,12 +17,13 @@
  *   worker     struct dsm_worker, its state; struct dsm_region for each region (both in worker.h)
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
  *              program's signal handlers (signal_chain.c); spare buffers for system calls (bounce.c)
- *   manager    its maps of the files: struct dsm_board (manager.c) and struct dsm_tables (tables.c); twins (twin.c)
+ *   manager    its maps of the files: struct dsm_control_block (manager.c) and struct dsm_tables (tables.c); twins
+ * (twin.c)
  *
- * To ask for something, a thread posts a question in a slot of its worker's board and increments the doorbell.  The
- * manager answers in the slot.  To grant access to a page, the manager raises the page's wanted level and answers; then
- * the thread maps the page.  To revoke access, it lowers the wanted level and posts a command; the worker's service
- * thread changes the maps and increments commands_done.
+ * To ask for something, a thread posts a question in a slot of its worker's control block and increments the doorbell.
+ * The manager answers in the slot.  To grant access to a page, the manager raises the page's wanted level and answers;
+ * then the thread maps the page.  To revoke access, it lowers the wanted level and posts a command; the worker's
+ * service thread changes the maps and increments commands_done.
  *
  * Only the worker changes its maps.  The two sides follow these orders:
  *
@@ -106,12 +107,14 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
-#define DSM_OP_TOUCHED 3u     /* a page with DSM_MARK was used; the manager frees the slot without an answer */
-#define DSM_OP_GATHERED 4u    /* a meeting is full (local_barrier.h); the manager frees the slot without an answer */
-#define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
+#define DSM_OP_TOUCHED 3u /* a page with DSM_MARK was used; the manager frees the slot without an answer */
+#define DSM_OP_GATHERED                                                                                               \
+  4u                       /* a local barrier is full (local_barrier.h); the manager frees the slot without an answer \
+                            */
+#define DSM_OP_ANNOUNCE 5u /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
 #define DSM_OP_REMOTE_STORE 7u
-#define DSM_OP_DONE 15u             /* never in a slot: dsm_board_wait reports commands_done */
+#define DSM_OP_DONE 15u             /* never in a slot: dsm_control_block_wait reports commands_done */
 #define DSM_OP_CALL 16u             /* this and above: calls from Python, which defines their meaning */
 #define DSM_OP_SYNC 32u             /* this and above: calls of synchronization objects */
 #define DSM_OP_NO_REPLY 0x40000000u /* flag of a call: the manager frees the slot without an answer */
@@ -167,14 +170,14 @@ struct dsm_page_run {
   uint64_t page, end;
 };
 
-/* ---- meetings: arrivals at lent barriers (local_barrier.h) ---- */
+/* ---- local barriers: arrivals at tree barriers (local_barrier.h) ---- */
 
-#define DSM_MEETINGS 256 /* a barrier uses the meeting with its number modulo this */
+#define DSM_LOCAL_BARRIERS 256 /* a barrier uses the local barrier with its number modulo this */
 
-struct dsm_meeting {
+struct dsm_local_barrier {
   _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */
   _Atomic uint32_t sleepers;
-  /* The manager changes the rest only while the meeting is closed. */
+  /* The manager changes the rest only while the local barrier is closed. */
   _Atomic uint32_t object, quota, is_local;
   _Atomic uint8_t kinds[DSM_WORKERS]; /* 1 + operand b of the calls that a worker may make here; 0: none */
 };
@@ -186,8 +189,8 @@ struct dsm_seat {
   _Atomic uint32_t is_local;   /* the thread waits for the end of the round, not for an answer */
 };
 
-struct dsm_meetings {
-  struct dsm_meeting meetings[DSM_MEETINGS];
+struct dsm_local_barriers {
+  struct dsm_local_barrier local_barriers[DSM_LOCAL_BARRIERS];
   struct dsm_seat seats[DSM_SLOTS][DSM_WORKERS]; /* low slots are used first, so few pages are ever touched */
 };
 
@@ -205,7 +208,7 @@ struct dsm_sample {
 };
 _Static_assert(sizeof(struct dsm_sample) == 4096, "Python reads samples of this size");
 
-/* ---- cells: lent locks (cell.h) ---- */
+/* ---- cells: cached locks (cell.h) ---- */
 
 #define DSM_CELLS 4096
 
@@ -214,11 +217,11 @@ struct dsm_cell {
   _Atomic uint64_t since; /* when the owner got the lock, for `dsm status` */
 };
 
-/* ---- boards ---- */
+/* ---- control blocks ---- */
 
 #define DSM_REFUSALS 16
 
-struct dsm_node_board {
+struct dsm_node_control_block {
   uint32_t magic;
   _Atomic uint32_t replicated;            /* the cluster has replicas */
   _Atomic uint32_t has_multiple_writers;  /* in any region */
@@ -227,12 +230,12 @@ struct dsm_node_board {
   _Alignas(64) _Atomic uint32_t doorbell; /* counts the questions and finished commands of all workers */
   _Atomic uint32_t sleeping;              /* the manager sleeps or is about to: also write to its eventfd */
   struct dsm_cell cells[DSM_CELLS];
-  struct dsm_meetings meetings;
+  struct dsm_local_barriers local_barriers;
   struct dsm_forecasts forecasts;
   char refusals[DSM_REFUSALS][1024]; /* a ring: why the latest accesses got no memory */
 };
 
-struct dsm_worker_board {
+struct dsm_worker_control_block {
   uint32_t magic;
   _Atomic uint32_t identity; /* the worker's number plus one; 0 once the manager has removed it */
   _Alignas(64) _Atomic uint64_t pending[DSM_SLOTS / 64]; /* slots that the manager has yet to collect */
@@ -269,8 +272,9 @@ struct dsm_worker_board {
 };
 
 /* Make the service thread look for commands. */
-SIGNAL_SAFE static inline void dsm_nudge(struct dsm_worker_board *board, int nudge_fd) {
-  if (load_ordered(&board->service_sleeping) && atomic_exchange(&board->service_sleeping, 0)) dsm_notify(nudge_fd);
+SIGNAL_SAFE static inline void dsm_nudge(struct dsm_worker_control_block *control_block, int nudge_fd) {
+  if (load_ordered(&control_block->service_sleeping) && atomic_exchange(&control_block->service_sleeping, 0))
+    dsm_notify(nudge_fd);
 }
 
 #endif

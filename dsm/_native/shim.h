@@ -9,22 +9,22 @@
 
 #include <stdint.h>
 
-/* ---- the manager: boards (manager.c) ---------------------------------------------------------------- */
+/* ---- the manager: control blocks (manager.c) ---------------------------------------------------------------- */
 
-struct dsm_board; /* a node board with the boards of its workers */
+struct dsm_control_block; /* a node control block with the control blocks of its workers */
 
-uint64_t dsm_node_board_bytes(void);
-uint64_t dsm_worker_board_bytes(void);
-/* The caller may close `node_fd` afterwards and keeps `bell_fd` open.  NULL with errno on failure. */
-struct dsm_board *dsm_board_new(int node_fd, int bell_fd);
-void dsm_board_free(struct dsm_board *board);
+uint64_t dsm_node_control_block_bytes(void);
+uint64_t dsm_worker_control_block_bytes(void);
+/* The caller may close `node_fd` afterwards and keeps `doorbell_fd` open.  NULL with errno on failure. */
+struct dsm_control_block *dsm_control_block_new(int node_fd, int doorbell_fd);
+void dsm_control_block_free(struct dsm_control_block *control_block);
 /* Tell all workers that the cluster has replicas. */
-void dsm_board_set_replicated(struct dsm_board *board);
+void dsm_control_block_set_replicated(struct dsm_control_block *control_block);
 /* Tell all workers whether a region has multiple writers. */
-void dsm_board_set_multiple_writers(struct dsm_board *board, int exist);
+void dsm_control_block_set_multiple_writers(struct dsm_control_block *control_block, int exist);
 /* The caller chooses the worker's number, below DSM_WORKERS. */
-int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd);
-int dsm_board_remove(struct dsm_board *board, uint32_t worker);
+int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd);
+int dsm_control_block_remove(struct dsm_control_block *control_block, uint32_t worker);
 
 /* The arguments and results of a wait. */
 struct dsm_wait {
@@ -32,43 +32,47 @@ struct dsm_wait {
   uint32_t *ready;  /* for each: a descriptor, and its epoll events or, for a link, the DSM_LINK_ bits of links.h */
   uint32_t max_events, max_ready;
   uint32_t ready_count;
-  uint32_t has_records;  /* Python must take the pages back from the short path */
-  uint32_t wants_advice; /* but only if it does not call dsm_board_continue instead */
+  uint32_t has_records;  /* Python must take the pages back from the fast path */
+  uint32_t wants_advice; /* but only if it does not call dsm_control_block_continue instead */
 };
 
-/* Serve the links and the short paths until there is work for Python: posted slots, finished commands, descriptors of
+/* Serve the links and the fast paths until there is work for Python: posted slots, finished commands, descriptors of
  * `epoll_fd`, or an alert of a path.  Polls for `spin_ns` after the last work, then sleeps.  Also returns after a
  * signal or `timeout_ns` (-1: without limit).  Returns the number of events.  If `epoll_fd` is -1, this only collects
  * events, and may be called while Python is still handling the results of a wait. */
-int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns);
+int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll_fd,
+                           int64_t spin_ns, int64_t timeout_ns);
 /* Continue a wait that returned with `wants_advice`. */
-int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait);
+int dsm_control_block_continue(struct dsm_control_block *control_block, struct dsm_wait *wait);
 /* Add a struct dsm_path (paths.h). */
-int dsm_board_add_path(struct dsm_board *board, void *path);
-/* The links that the wait serves.  Close them before freeing the board. */
-struct dsm_links *dsm_board_links(struct dsm_board *board);
+int dsm_control_block_add_path(struct dsm_control_block *control_block, void *path);
+/* The links that the wait serves.  Close them before freeing the control block. */
+struct dsm_links *dsm_control_block_links(struct dsm_control_block *control_block);
 /* A counter that increases whenever the wait collects a worker's synchronization call. */
-uint32_t *dsm_board_interval(struct dsm_board *board);
-/* Answer the question in a slot and wake its thread, unless a short path withholds the answer until dsm_resume. */
-void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result);
-void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot);
+uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block);
+/* Answer the question in a slot and wake its thread, unless a fast path withholds the answer until dsm_resume. */
+void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
+                  uint64_t result);
+void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* Store why an access got no memory.  The answer to its thread carries `number`. */
-void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text);
+void dsm_set_refusal(struct dsm_control_block *control_block, uint32_t number, const char *text);
 /* 1 while the thread has not yet mapped the page that this answer granted. */
-int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot);
+int dsm_unapplied(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 /* When it did so, or a later time; 0 until then. */
-uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot);
+uint64_t dsm_mapped_at(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot);
 
 /* Pass on what the workers have reported with dsm_report_use: found(context, region, page, count, write). */
-void dsm_take_uses(struct dsm_board *board, void (*found)(void *, uint32_t, uint64_t, uint32_t, _Bool), void *context);
+void dsm_take_uses(struct dsm_control_block *control_block, void (*found)(void *, uint32_t, uint64_t, uint32_t, _Bool),
+                   void *context);
 
-/* The counters of a worker, in the order of struct dsm_worker_board, then the latency histogram. */
-int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max);
+/* The counters of a worker, in the order of struct dsm_worker_control_block, then the latency histogram. */
+int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max);
 /* The threads that are waiting: slot, op, object, a, b, c, kernel thread id, and since when.  Returns their number.
  * Use this only for display: slots may change while they are copied. */
-int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max_slots);
+int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max_slots);
 /* Move a worker's samples to `out`, and have it sample its faults until the given time.  Returns their number. */
-int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until, void *out, uint32_t max_samples);
+int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
+                       uint32_t max_samples);
 
 /* ---- the manager: links to other nodes (links.c) ---------------------------------------------------- */
 
@@ -86,7 +90,7 @@ struct dsm_link {
   char *sink;               /* where that payload begins; NULL: it is dropped */
   int sink_fd;              /* the file to write the payload to instead of `sink`; -1: none */
   uint64_t sink_offset;     /* where the payload begins in that file */
-  void *receiver;           /* the short path that named the sink; Python clears this to adopt the payload */
+  void *receiver;           /* the fast path that named the sink; Python clears this to adopt the payload */
   char arriving[48];        /* the header that this path got */
   _Bool ended;
   int receive_error;
@@ -107,12 +111,12 @@ struct dsm_link {
 int dsm_links_configure(struct dsm_links *links, uint32_t version, uint32_t nodes, uint64_t max_unread);
 /* Accept messages of this kind. */
 int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint32_t max_length);
-/* Set the epoch for the messages of short paths. */
+/* Set the epoch for the messages of fast paths. */
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch);
-/* A stray is a short path's message to a node without a link.  Returns the node of the oldest one, or -1. */
-int dsm_links_stray_node(const struct dsm_links *links);
-/* Move a node's strays to its link, or drop them if it has none. */
-void dsm_links_settle_strays(struct dsm_links *links, int node);
+/* A pending message is a fast path's message to a node without a link.  Returns the node of the oldest one, or -1. */
+int dsm_links_pending_message_node(const struct dsm_links *links);
+/* Move a node's pending messages to its link, or drop them if it has none. */
+void dsm_links_settle_pending_messages(struct dsm_links *links, int node);
 
 /* The caller registers the non-blocking socket `fd` with `epoll_fd`, and closes it after dsm_link_close.
  * If `fd` is -1, the link queues its output until dsm_link_attach. */
@@ -145,7 +149,8 @@ struct dsm_tables; /* the wanted table of a region, and the applied tables of it
 
 /* The size of a wanted table's file, which includes expiries if the region's copies expire. */
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires);
-struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint64_t pages, int wanted_fd, int expires);
+struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
+                                  int wanted_fd, int expires);
 void dsm_tables_free(struct dsm_tables *tables);
 int dsm_tables_add(struct dsm_tables *tables, uint32_t worker, int applied_fd);
 int dsm_tables_remove(struct dsm_tables *tables, uint32_t worker);
@@ -248,11 +253,11 @@ void dsm_cache_counters(struct dsm_cache *cache, uint64_t *out);
 int dsm_cache_stack(struct dsm_cache *cache, uint32_t cls, uint64_t *out);
 int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out);
 
-/* ---- lent barriers (local_barrier.c, tree_barrier.c); see also dsm/manager/sync/local_barriers.py
+/* ---- tree barriers (local_barrier.c, tree_barrier.c); see also dsm/manager/sync/local_barriers.py
  * ------------------------- */
 
-struct dsm_meetings;
-struct dsm_barriers; /* the short path */
+struct dsm_local_barriers;
+struct dsm_barriers; /* the fast path */
 
 struct dsm_seated {
   uint64_t token, since;
@@ -263,7 +268,7 @@ struct dsm_seated {
 enum dsm_tree_stage { DSM_GATHERING, DSM_RELEASING, DSM_RELEASED, DSM_REPORTED, DSM_ACQUIRING };
 
 struct dsm_tree {
-  struct dsm_meetings *meetings;
+  struct dsm_local_barriers *local_barriers;
   uint32_t object, parties;
   uint64_t loan, round;
   enum dsm_tree_stage stage;
@@ -278,10 +283,10 @@ struct dsm_tree {
 };
 
 /* Returns 1 if the thread must post DSM_OP_GATHERED, and -ENOENT if it must make an ordinary call instead. */
-int dsm_meeting_arrive(struct dsm_meetings *all, uint16_t waiter, uint32_t object, uint64_t token, uint64_t kind,
-                       uint64_t now);
+int dsm_local_barrier_arrive(struct dsm_local_barriers *all, uint16_t waiter, uint32_t object, uint64_t token,
+                             uint64_t kind, uint64_t now);
 /* The arrival index of a thread whose local round is complete; otherwise -EAGAIN. */
-int dsm_seat_index(struct dsm_meetings *all, uint16_t waiter);
+int dsm_seat_index(struct dsm_local_barriers *all, uint16_t waiter);
 
 /* The operands with which one thread keeps calling BARRIER_WAIT (slots.c). */
 struct dsm_party {
@@ -296,9 +301,11 @@ int dsm_party_meet(struct dsm_party *party);
 /* Return and forget the unfinished call. */
 int dsm_party_take(struct dsm_party *party);
 
-void dsm_meeting_open(struct dsm_meetings *all, uint32_t object, uint32_t quota, const uint8_t *kinds, int is_local);
-uint32_t dsm_meeting_list(struct dsm_meetings *all, uint32_t object, struct dsm_seated *out, uint32_t room);
-uint32_t dsm_meeting_close(struct dsm_meetings *all, uint32_t object, struct dsm_seated *out, uint32_t room);
+void dsm_local_barrier_open(struct dsm_local_barriers *all, uint32_t object, uint32_t quota, const uint8_t *kinds,
+                            int is_local);
+uint32_t dsm_local_barrier_list(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out, uint32_t room);
+uint32_t dsm_local_barrier_close(struct dsm_local_barriers *all, uint32_t object, struct dsm_seated *out,
+                                 uint32_t room);
 int dsm_tree_gather(struct dsm_tree *tree);
 int dsm_tree_arrive(struct dsm_tree *tree, uint32_t sender, uint64_t round, uint32_t count, const void *ages,
                     uint64_t now);
@@ -307,17 +314,17 @@ int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uin
 void dsm_tree_restart(struct dsm_tree *tree);
 struct dsm_barriers *dsm_barriers_new(int node_fd); /* NULL with errno on failure */
 void dsm_barriers_free(struct dsm_barriers *barriers);
-struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers);
+struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers);
 struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers);
-/* Let the short path serve a tree; NULL takes it back. */
+/* Let the fast path serve a tree; NULL takes it back. */
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree);
 
 /* ---- the worker: start and stop (worker.c) ---------------------------------------------------------- */
 
 struct dsm_worker_options {
-  int node_fd;             /* node board */
-  int worker_fd;           /* worker board */
-  int bell_fd;             /* eventfd that wakes the manager */
+  int node_fd;             /* node control block */
+  int worker_fd;           /* worker control block */
+  int doorbell_fd;         /* eventfd that wakes the manager */
   int nudge_fd;            /* eventfd that wakes the service thread */
   int manager_pidfd;       /* readable when the manager has died */
   int error_fd;            /* eventfd that is written to when Python must raise an error */
@@ -326,8 +333,8 @@ struct dsm_worker_options {
   uint64_t error_pause_ns; /* how long a failed thread that is unknown to Python waits for its exception */
 };
 
-/* Map the boards, install the SIGSEGV handler and start the service thread.  The caller keeps the descriptors open.
- * -EBUSY if a worker runs already. */
+/* Map the control blocks, install the SIGSEGV handler and start the service thread.  The caller keeps the descriptors
+ * open. -EBUSY if a worker runs already. */
 int dsm_worker_start(const struct dsm_worker_options *options);
 /* Close every region and end the service thread.  The handler stays installed. */
 int dsm_worker_stop(void);
@@ -505,11 +512,11 @@ struct dsm_record {
   struct dsm_callers shares;  /* the workers that hold units of a bounded semaphore */
 };
 
-/* The manager's side, which is a short path.  NULL with errno on failure. */
+/* The manager's side, which is a fast path.  NULL with errno on failure. */
 struct dsm_records *dsm_records_new(int node_fd, uint32_t node);
 void dsm_records_free(struct dsm_records *records);
 uint32_t dsm_records_capacity(void);
-/* Let the short path use a record, until this is called with NULL. */
+/* Let the fast path use a record, until this is called with NULL. */
 void dsm_records_set(struct dsm_records *records, uint32_t number, struct dsm_record *record);
 /* Replace a cell's state and owner.  Returns the old state, and stores the old owner. */
 uint32_t dsm_records_swap_cell(struct dsm_records *records, uint32_t number, uint32_t state, struct dsm_caller *owner);
@@ -578,7 +585,7 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
 
 /* ---- remote access (remote.c) ------------------------------------------------------------------------ */
 
-/* The part of a worker's board through which the rows pass. */
+/* The part of a worker's control block through which the rows pass. */
 struct dsm_remote_area {
   uint8_t rows[1048576];
   uint64_t offsets[16384];   /* in the region */
@@ -587,7 +594,7 @@ struct dsm_remote_area {
 };
 
 /* For the manager.  NULL if the worker has left. */
-struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker);
+struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block, uint32_t worker);
 /* True if accessing these rows remotely is probably faster than fetching their pages.  `starts` must ascend. */
 int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, int is_update);
 /* Let other nodes load or store as many of the `rows` as possible, and mark these in `served`.

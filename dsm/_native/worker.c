@@ -14,35 +14,37 @@ struct dsm_worker dsm_worker = {
 };
 
 #define LEAST_MAP_LIMIT 32  /* an instruction may need several pages at the same time */
-#define LEAVE_NS 300000000u /* how long a stop waits for threads to leave the boards */
+#define LEAVE_NS 300000000u /* how long a stop waits for threads to leave the control blocks */
 
-/* ---- boards ---- */
+/* ---- control blocks ---- */
 
-/* Map a board's file, or empty memory if `fd` is -1.  The first call chooses the address, later ones reuse it. */
-static int place_board(void **board, uint64_t bytes, int fd) {
+/* Map a control block's file, or empty memory if `fd` is -1.  The first call chooses the address, later ones reuse it.
+ */
+static int place_control_block(void **control_block, uint64_t bytes, int fd) {
   int flags = fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED;
   struct stat file;
   if (fd >= 0) {
     if (fstat(fd, &file) != 0) return -errno;
     if ((uint64_t)file.st_size < bytes) return -EINVAL;
   }
-  void *map = mmap(*board, bytes, PROT_READ | PROT_WRITE, flags | (*board ? MAP_FIXED : 0), fd, 0);
+  void *map = mmap(*control_block, bytes, PROT_READ | PROT_WRITE, flags | (*control_block ? MAP_FIXED : 0), fd, 0);
   if (map == MAP_FAILED) return -errno;
-  *board = map;
+  *control_block = map;
   if (fd >= 0) madvise(map, bytes, MADV_DONTFORK);
   return 0;
 }
 
-static void empty_boards(void) {
-  if (dsm_worker.node) place_board((void **)&dsm_worker.node, sizeof(struct dsm_node_board), -1);
-  if (dsm_worker.board) place_board((void **)&dsm_worker.board, sizeof(struct dsm_worker_board), -1);
+static void empty_control_blocks(void) {
+  if (dsm_worker.node) place_control_block((void **)&dsm_worker.node, sizeof(struct dsm_node_control_block), -1);
+  if (dsm_worker.control_block)
+    place_control_block((void **)&dsm_worker.control_block, sizeof(struct dsm_worker_control_block), -1);
 }
 
 /* ---- fork ---- */
 
-/* A forked child must not access shared pages without faults.  So it does not inherit the maps of boards, tables and
- * frames (MADV_DONTFORK), and all its regions are closed.  Their addresses stay reserved: the child may start its own
- * worker and map the regions again, and then existing arrays work again. */
+/* A forked child must not access shared pages without faults.  So it does not inherit the maps of control blocks,
+ * tables and frames (MADV_DONTFORK), and all its regions are closed.  Their addresses stay reserved: the child may
+ * start its own worker and map the regions again, and then existing arrays work again. */
 
 static void before_fork(void) { pthread_mutex_lock(&dsm_worker.mutex); }
 static void after_fork(void) { pthread_mutex_unlock(&dsm_worker.mutex); }
@@ -64,7 +66,7 @@ static void close_in_child(struct dsm_region *region) {
 static void in_child(void) {
   pthread_mutex_init(&dsm_worker.mutex, NULL);
   dsm_chain_reset();
-  if (!dsm_worker.board) return;
+  if (!dsm_worker.control_block) return;
   store_ordered(&dsm_worker.forked, 1);
   store_ordered(&dsm_worker.ended, 1);
   store_ordered(&dsm_worker.started, 0);
@@ -72,11 +74,11 @@ static void in_child(void) {
   store_ordered(&dsm_worker.merging, 0);
   store_ordered(&dsm_worker.passing_count, 0);
   store_ordered(&dsm_worker.passing_locked, 0);
-  dsm_worker.options.bell_fd = dsm_worker.options.nudge_fd = -1; /* they belong to the parent */
+  dsm_worker.options.doorbell_fd = dsm_worker.options.nudge_fd = -1; /* they belong to the parent */
   dsm_worker.options.error_fd = dsm_worker.options.manager_pidfd = -1;
   dsm_worker.service_runs = false;
   dsm_marks_close();
-  empty_boards();
+  empty_control_blocks();
   dsm_poison_reset();
   for (struct dsm_region *region = dsm_registry_next(0); region; region = dsm_registry_next(region->end)) {
     close_in_child(region);
@@ -96,14 +98,15 @@ static int prepare_fork(void) {
 static int start_locked(const struct dsm_worker_options *options) {
   if (load_ordered(&dsm_worker.started)) return -EBUSY;
   dsm_worker.os_page = (uint64_t)sysconf(_SC_PAGESIZE);
-  int result = place_board((void **)&dsm_worker.node, sizeof(struct dsm_node_board), options->node_fd);
+  int result = place_control_block((void **)&dsm_worker.node, sizeof(struct dsm_node_control_block), options->node_fd);
   if (result == 0) {
-    result = place_board((void **)&dsm_worker.board, sizeof(struct dsm_worker_board), options->worker_fd);
+    result = place_control_block((void **)&dsm_worker.control_block, sizeof(struct dsm_worker_control_block),
+                                 options->worker_fd);
   }
   if (result == 0) result = dsm_maps_reserve();
   if (result == 0) result = prepare_fork();
   if (result < 0) {
-    empty_boards();
+    empty_control_blocks();
     return result;
   }
   dsm_worker.options = *options;
@@ -115,7 +118,7 @@ static int start_locked(const struct dsm_worker_options *options) {
   result = dsm_service_start();
   if (result < 0) {
     store_ordered(&dsm_worker.ended, 1);
-    empty_boards();
+    empty_control_blocks();
     return result;
   }
   store_ordered(&dsm_worker.forked, 0);
@@ -148,10 +151,10 @@ int dsm_worker_start(const struct dsm_worker_options *options) {
 
 /* Return whether a thread uses a slot.  Slots of questions without an answer do not count: the manager frees them. */
 static bool slots_in_use(void) {
-  struct dsm_worker_board *board = dsm_worker.board;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   for (uint32_t i = 0; i < DSM_SLOTS; i++) {
-    bool used = load_ordered(&board->used[i / 64]) >> i % 64 & 1;
-    uint32_t op = board->slots[i].op;
+    bool used = load_ordered(&control_block->used[i / 64]) >> i % 64 & 1;
+    uint32_t op = control_block->slots[i].op;
     if (used && op != DSM_OP_TOUCHED && op != DSM_OP_GATHERED && !(op & DSM_OP_NO_REPLY)) return true;
   }
   return false;
@@ -179,9 +182,9 @@ int dsm_worker_stop(void) {
   dsm_service_stop(); /* without the mutex, because the service thread takes it */
   dsm_lock(&old);
   wait_until_slots_free();
-  empty_boards();
+  empty_control_blocks();
   /* The caller will close them.  A thread still in the handler must not write to a new file with the same number. */
-  dsm_worker.options.bell_fd = dsm_worker.options.nudge_fd = dsm_worker.options.manager_pidfd = -1;
+  dsm_worker.options.doorbell_fd = dsm_worker.options.nudge_fd = dsm_worker.options.manager_pidfd = -1;
   store_ordered(&dsm_worker.started, 0);
   dsm_unlock(&old);
   return 0;

@@ -20,7 +20,7 @@
  *   interpose/signal_chain.c  the program's own handlers for SIGSEGV and SIGSYS
  *   interpose/unblock.c       unblocking these signals in existing threads
  *   fault/commands.c          revoking access at the manager's command
- *   sync/local_barrier.c      arrivals at lent barriers
+ *   sync/local_barrier.c      arrivals at tree barriers
  *   fault/slots.c             questions to the manager
  *   prefetch/marks.c          reporting the mark of a page after its next read
  *   fault/errors/interrupt.c  Ctrl-C during a fault
@@ -147,11 +147,12 @@ struct dsm_passing {
 /* The state of this process's worker.  There is one, because signal handlers belong to the whole process.  shared.h
  * lists the tables that are kept outside, each private to its file. */
 struct dsm_worker {
-  /* worker.c.  The boards keep their addresses as long as the process lives.  After a stop, and in a forked child, they
-   * are replaced by empty private memory, so that a thread still in the handler reads zeros instead of faulting. */
+  /* worker.c.  The control blocks keep their addresses as long as the process lives.  After a stop, and in a forked
+   * child, they are replaced by empty private memory, so that a thread still in the handler reads zeros instead of
+   * faulting. */
   struct dsm_worker_options options;
-  struct dsm_node_board *node;
-  struct dsm_worker_board *board;
+  struct dsm_node_control_block *node;
+  struct dsm_worker_control_block *control_block;
   uint64_t os_page;
   pthread_mutex_t mutex; /* dsm_lock */
   _Atomic int started;
@@ -454,7 +455,7 @@ SIGNAL_SAFE int dsm_slot_wait(uint32_t slot, uint32_t generation, int64_t timeou
 SIGNAL_SAFE void dsm_slot_free(uint32_t slot);
 SIGNAL_SAFE void dsm_slots_wake(void);                               /* wake every thread that waits */
 SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page); /* report the first use of a marked page */
-SIGNAL_SAFE void dsm_ring(void);                                     /* make the manager look at the board */
+SIGNAL_SAFE void dsm_ring(void);                                     /* make the manager look at the control block */
 SIGNAL_SAFE void dsm_check_manager(void);                            /* sets `lost` if the manager has died */
 
 /* ---- handler.c ---- */

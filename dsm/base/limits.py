@@ -76,8 +76,8 @@ MAX_UPDATE_BYTES = 32 * 1024 * 1024
 MAX_NOTICE_BYTES = 4 * 1024 * 1024
 #: A barrier is lent once the same workers have met this many times in a row, unless it has too many parties.
 #: The job's barrier gets its first loan after one round.
-BARRIER_STREAK, MAX_LENT_PARTIES = 3, 32767
-#: Maximum number of children of a node in the tree of a lent barrier (`struct dsm_tree` has room for 8).
+BARRIER_STREAK, MAX_TREE_PARTIES = 3, 32767
+#: Maximum number of children of a node in the tree of a tree barrier (`struct dsm_tree` has room for 8).
 BARRIER_FANOUT = 8
 #: Maximum size in bytes of a control message on a node's local socket.
 MAX_CONTROL_BYTES = 128 * 1024
@@ -131,7 +131,7 @@ VMA_RESERVE = 4096
 
 #: The default of DSM_JOIN_TIMEOUT: how many seconds a rank waits for the other hosts of its job.
 RENDEZVOUS_TIMEOUT_S = 25.0
-#: The maximum of DSM_JOIN_TIMEOUT.  Other jobs delete invitation files that are older.
+#: The maximum of DSM_JOIN_TIMEOUT.  Other jobs delete join token files that are older.
 MAX_RENDEZVOUS_S = 24 * 3600.0
 #: How many seconds all workers may be blocked while some assign `Node.step` (DSM_DEADLOCK_TIMEOUT).
 DEADLOCK_TIMEOUT_S = 30.0
@@ -210,14 +210,14 @@ PAGE_LOCK_DURATION_S = 10.0
 MAX_TRANSACTION_PAGES = 4096
 MAX_TRANSACTION_BYTES = 16 * 1024 * 1024
 TRANSACTION_ATTEMPTS = 64
-#: The depot: its largest message, its number of connections, how often it checks deadlines, and how long a
+#: The store: its largest message, its number of connections, how often it checks deadlines, and how long a
 #: worker waits while it is silent.
-MAX_DEPOT_FRAME_BYTES = MAX_TRANSACTION_BYTES + 64 * MAX_TRANSACTION_PAGES
-MAX_DEPOT_CONNECTIONS = 16384
-DEPOT_TICK_S = 0.01
-DEPOT_TIMEOUT_S = 30.0
-#: With etcd: how many requests of one connection can be on their way to the depot's leader.
-DEPOT_FORWARDED_REQUESTS = 16
+MAX_STORE_FRAME_BYTES = MAX_TRANSACTION_BYTES + 64 * MAX_TRANSACTION_PAGES
+MAX_STORE_CONNECTIONS = 16384
+STORE_TICK_S = 0.01
+STORE_TIMEOUT_S = 30.0
+#: With etcd: how many requests of one connection can be on their way to the store's leader.
+STORE_FORWARDED_REQUESTS = 16
 
 #: Data objects: the size of the metadata, and of the description of the fields.
 MAX_OBJECT_META_BYTES = 64 * 1024 - 1
@@ -228,7 +228,7 @@ MAX_OBJECT_POOLS = 256
 MAX_OBJECT_TAGS = 1024
 #: How many names or released references fit into one message.
 OBJECT_BATCH = 8192
-#: The depot relays objects in pieces of this size, and limits the bytes in flight to each process.
+#: The store relays objects in pieces of this size, and limits the bytes in flight to each process.
 OBJECT_PIECE_BYTES = 1024 * 1024
 MAX_RELAYED_BYTES = 256 * OBJECT_PIECE_BYTES
 #: The most pieces that the tasks of an asyncio client have in flight.
@@ -248,7 +248,7 @@ assert BULK_WINDOW_BYTES >= 2 * DIRECTORY_BLOCK_BYTES, "one request is in progre
 assert DIRECTORY_BLOCK_BYTES % CLAIM_BYTES == 0, "a block has one arbiter"
 assert READ_AHEAD_MIN_BYTES <= READ_AHEAD_MAX_BYTES
 assert MAX_NODES < 1 << 14, "an owner and its mark for lost pages fit into a signed 16-bit number"
-assert MAX_REPLICATED_NODES <= 64, "the writers of a page with savepoints are one 64-bit word"
+assert MAX_REPLICATED_NODES <= 64, "the writers of a page with backup batches are one 64-bit word"
 assert ADDRESS_LOW % ADDRESS_ALIGNMENT == 0 and ADDRESS_HIGH % ADDRESS_ALIGNMENT == 0
 assert PAGE_TIMEOUT_S > PEER_SILENCE_S
 assert HANDSHAKE_TIMEOUT_S <= JOIN_TIMEOUT_S < JOIN_WAIT_S
@@ -273,5 +273,5 @@ MAX_CHANGE_BYTES = 2 * MAX_TRANSACTION_BYTES
 CHAIN_WINDOW_BYTES = 4 * 1024 * 1024
 #: A leader sends this many bytes of a snapshot at a time.
 FILL_STEP_BYTES = 1024 * 1024
-#: After saving this much that came from other nodes, a node tells them to free their older savepoints.
+#: After saving this much that came from other nodes, a node tells them to free their older backup batches.
 SUPERSEDED_BYTES = 1024 * 1024

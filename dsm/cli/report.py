@@ -136,7 +136,8 @@ def _pager() -> Iterator[str]:
     yield f"shim {path.name}, {path.stat().st_size} bytes, sha256 {digest}"
     compiled = re.search(rb"GCC: \([^)\0]*\) [\d.]+|clang version [\d.]+", path.read_bytes())
     yield f"shim compiled by {compiled[0].decode('ascii', 'replace') if compiled else 'an unknown compiler'}"
-    yield f"shim boards {_native.node_board_bytes()} and {_native.worker_board_bytes()} bytes"
+    node, worker = _native.node_control_block_bytes(), _native.worker_control_block_bytes()
+    yield f"shim control blocks {node} and {worker} bytes"
 
 
 def _variables() -> Iterator[str]:

@@ -38,10 +38,10 @@ from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, Usag
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
 from dsm.protocol.wire.memory.lease_service import LeaseOp, unpack_figures
-from dsm.store.asynchronous import AsyncDepotClient
+from dsm.store.asynchronous import AsyncStoreClient
 from dsm.store.objects.async_calls import AsyncObjectCalls
 from dsm.store.pages.asynchronous import AsyncPageCalls
-from dsm.store.session import DepotClient
+from dsm.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
 from dsm.system.tls.settings import lease_identity
@@ -233,8 +233,8 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         self._tls = tls
         self._secret = secret
         self._timeout = timeout
-        self._depot = AsyncDepotClient(
-            DepotClient(ServerConnection(address, secret, timeout, tls).dial_depot, timeout)
+        self._store = AsyncStoreClient(
+            StoreClient(ServerConnection(address, secret, timeout, tls).dial_store, timeout)
         )
         self._transport: Transport | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -295,13 +295,13 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
         """Return a client of the same server with its own connection."""
         client = AsyncLeaseClient(self._address, self._secret, self._timeout, self._tls)
         await client._connected()
-        client._depot = AsyncDepotClient(self._depot.client)
+        client._store = AsyncStoreClient(self._store.client)
         return client
 
     async def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
         self._closed = True
-        self._depot.close()
+        self._store.close()
         self._expiries.clear()
         for task in {self._watcher, *self._callbacks} - {None, asyncio.current_task()}:
             assert task is not None

@@ -8,7 +8,7 @@ from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
 from dsm.store.objects.calls import ObjectCalls
 from dsm.store.pages.blocking import PageCalls
-from dsm.store.session import DepotClient
+from dsm.store.session import StoreClient
 
 
 @public
@@ -68,15 +68,15 @@ class LeaseClient(LeaseCalls, PageCalls, ObjectCalls):
     effect.
     """
 
-    def __init__(self, connection: ServerConnection, depot: DepotClient | None = None) -> None:
+    def __init__(self, connection: ServerConnection, store: StoreClient | None = None) -> None:
         super().__init__(connection)
-        self._depot = (depot or DepotClient(connection.dial_depot, connection.timeout)).used_by(self)
+        self._store = (store or StoreClient(connection.dial_store, connection.timeout)).used_by(self)
 
     def clone(self) -> LeaseClient:
         """Return a client of the same server with its own connection, for another thread."""
-        return LeaseClient(self._connection.clone(), self._depot)
+        return LeaseClient(self._connection.clone(), self._store)
 
     def close(self) -> None:
         """Close the connection.  Leases remain until they expire.  Calling this again has no effect."""
-        self._depot.close(self)
+        self._store.close(self)
         super().close()

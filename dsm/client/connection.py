@@ -284,11 +284,11 @@ class ServerConnection:
         authenticate(outer, LeaseHandshake(secret, os.urandom(NONCE_BYTES)))
         return bridge_in_thread(outer.bridge)
 
-    def dial_depot(self) -> socket.socket:
-        """Return a new connection to the depot of the server's cluster."""
+    def dial_store(self) -> socket.socket:
+        """Return a new connection to the store of the server's cluster."""
         other = self.clone()
         try:
-            other.ask(LeaseOp.DEPOT, NO_TOKEN, 0, 0, b"", 0)
+            other.ask(LeaseOp.STORE, NO_TOKEN, 0, 0, b"", 0)
         except BaseException:
             other.drop()
             raise

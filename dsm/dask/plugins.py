@@ -1,4 +1,4 @@
-"""Carries a `ClusterPass` from a Dask client to the scheduler and the workers (see `dsm.worker.elastic`).
+"""Carries a `ClientJoinToken` from a Dask client to the scheduler and the workers (see `dsm.worker.elastic`).
 
 Dask logs the pickle of a plugin that it cannot load, so no plugin contains the pass.  The client hands it to
 the scheduler in a request, and each worker asks for it there.  The scheduler attaches too, because it
@@ -19,7 +19,7 @@ from distributed.protocol.serialize import ToPickle
 from dsm.dask import patches
 from dsm.errors import DSMError, UsageError
 from dsm.worker import elastic
-from dsm.worker.elastic import ClusterPass
+from dsm.worker.elastic import ClientJoinToken
 
 _NAME = "dsm"
 
@@ -62,21 +62,21 @@ async def _enroll(client: Any) -> None:
     scheduler = client.scheduler
     await scheduler.register_scheduler_plugin(plugin=dumps(_SchedulerPart()), name=_NAME, idempotent=True)
     try:
-        if cluster_pass := await _fetch_pass(scheduler):
-            await asyncio.to_thread(elastic.join, client.id, cluster_pass, is_client=True)
+        if client_token := await _fetch_pass(scheduler):
+            await asyncio.to_thread(elastic.join, client.id, client_token, is_client=True)
         else:
             address = (await scheduler.identity())["address"]
             loopback = address.startswith("inproc:") or "://127." in address or "://[::1]" in address
-            cluster_pass = await asyncio.to_thread(elastic.found, client.id, loopback)
-            await scheduler.dsm_open(client=client.id, cluster_pass=ToPickle(cluster_pass))
+            client_token = await asyncio.to_thread(elastic.found, client.id, loopback)
+            await scheduler.dsm_open(client=client.id, client_token=ToPickle(client_token))
     except BaseException:
         elastic.leave(client.id)
         raise
 
 
-async def _fetch_pass(scheduler: Any) -> ClusterPass | None:
-    cluster_pass: ClusterPass | None = _unwrap((await scheduler.dsm_state())["pass"])
-    return cluster_pass
+async def _fetch_pass(scheduler: Any) -> ClientJoinToken | None:
+    client_token: ClientJoinToken | None = _unwrap((await scheduler.dsm_state())["pass"])
+    return client_token
 
 
 def _unwrap(value: Any) -> Any:
@@ -91,31 +91,31 @@ class _SchedulerPart(SchedulerPlugin):
         patches.install()
         self._scheduler = scheduler
         self._founder = ""
-        self._cluster_pass: ClusterPass | None = None
+        self._client_token: ClientJoinToken | None = None
         #: Held while the workers are joining or leaving a cluster.
         self._changing = asyncio.Lock()
         scheduler.handlers.update(dsm_open=self._open, dsm_state=self._state)
 
     def _state(self) -> dict[str, Any]:
-        is_running = self._cluster_pass is not None and not self._changing.locked()
-        return {"pass": ToPickle(self._cluster_pass), "running": is_running}
+        is_running = self._client_token is not None and not self._changing.locked()
+        return {"pass": ToPickle(self._client_token), "running": is_running}
 
-    async def _open(self, client: str, cluster_pass: Any) -> None:
-        scheduler, cluster_pass = self._scheduler, _unwrap(cluster_pass)
+    async def _open(self, client: str, client_token: Any) -> None:
+        scheduler, client_token = self._scheduler, _unwrap(client_token)
         async with self._changing:
             if self._founder or client not in scheduler.clients:
                 raise UsageError(
                     "cannot register the plugin: this client has disconnected, or another one registered it "
                     "at the same time. Register it again"
                 )
-            self._founder, self._cluster_pass = client, cluster_pass
+            self._founder, self._client_token = client, client_token
             try:
-                await asyncio.to_thread(elastic.join, scheduler.id, cluster_pass)
+                await asyncio.to_thread(elastic.join, scheduler.id, client_token)
                 await scheduler.register_nanny_plugin(None, dumps(_NannyPart()), _NAME, idempotent=True)
                 plugin = scheduler.worker_plugins[_NAME] = dumps(_WorkerPart())
                 await self._tell_workers(op="plugin-add", plugin=plugin)
             except BaseException:
-                self._founder, self._cluster_pass = "", None
+                self._founder, self._client_token = "", None
                 await self._dismiss()
                 raise
 
@@ -142,11 +142,11 @@ class _SchedulerPart(SchedulerPlugin):
                     await self._dismiss()
 
         if client == self._founder:
-            self._founder, self._cluster_pass = "", None
+            self._founder, self._client_token = "", None
             self._dismissal = asyncio.create_task(dismiss())
 
     async def before_close(self) -> None:
-        self._founder, self._cluster_pass = "", None
+        self._founder, self._client_token = "", None
         async with self._changing:
             elastic.leave(self._scheduler.id)
 
@@ -167,8 +167,8 @@ class _WorkerPart(WorkerPlugin):
         worker.stream_handlers["worker-status-change"] = change_status
         elastic.leave(worker.id)  # an earlier cluster may have ended while this worker was joining it
         try:
-            if cluster_pass := await _fetch_pass(worker.scheduler):
-                await asyncio.to_thread(elastic.join, worker.id, cluster_pass)
+            if client_token := await _fetch_pass(worker.scheduler):
+                await asyncio.to_thread(elastic.join, worker.id, client_token)
         except DSMError as error:
             if (await worker.scheduler.dsm_state())["running"]:  # otherwise, `register_plugin` raises
                 await worker.scheduler.log_event(topic="warn", msg=f"dsm closes a worker: {error}")

@@ -32,9 +32,9 @@ from dsm.system import log
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import (
     DRAINED_STATUS,
+    GroupConfigReport,
     HostPlan,
     Ready,
-    RosterReport,
     error_line,
     ready_line,
     wait_for_join_address,
@@ -112,18 +112,18 @@ class Guard:
                 self._manager.rank_died(*map(int, number.split()))
 
 
-def _report_rosters(manager: Manager, fd: int) -> None:
+def _report_group_configs(manager: Manager, fd: int) -> None:
     """Tell the launcher about the companies, now and in every later epoch."""
 
     def report() -> None:
-        roster = manager.members.roster
-        if roster.replicas:
-            line = RosterReport(
+        group_config = manager.members.group_config
+        if group_config.replicas:
+            line = GroupConfigReport(
                 manager.members.epoch,
-                sum(not each.filling for each in roster.companies),
-                [each.number for each in roster.companies if each.leader != each.number],
-                [each.number for each in roster.companies if each.leader == NO_LEADER],
-                roster.draining,
+                sum(not each.filling for each in group_config.companies),
+                [each.number for each in group_config.companies if each.leader != each.number],
+                [each.number for each in group_config.companies if each.leader == NO_LEADER],
+                group_config.draining,
             )
             with contextlib.suppress(OSError):  # the launcher is dead, or has long been stopped
                 os.write(fd, json.dumps(line).encode() + b"\n")
@@ -238,7 +238,7 @@ def main(argv: list[str]) -> int:
     if options.guard_fd is not None:
         Guard(manager, options.guard_fd)
     if options.report_fd is not None:
-        _report_rosters(manager, options.report_fd)
+        _report_group_configs(manager, options.report_fd)
     if options.private:
         _end_with_workers(manager, options.owner)
     if options.drain_after:

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dsm._native import OP_NO_REPLY, Board, node_board_bytes
-from dsm._native.paths import ShortPaths
+from dsm._native import OP_NO_REPLY, ControlBlock, node_control_block_bytes
+from dsm._native.paths import FastPaths
 from dsm.base.limits import PAGE_TIMEOUT_PARTS, PEER_SILENCE_S, SPIN_NS
 from dsm.base.settings import (
     failure_timeout,
@@ -35,14 +35,14 @@ from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.arrays.regions import RegionRequests
 from dsm.manager.arrays.remote_access import RemoteDriver
 from dsm.manager.coordinator.joining import Joining
-from dsm.manager.coordinator.role import CoordinatorOffice
-from dsm.manager.eviction.memory_limit import Allowance, MemoryWatch
+from dsm.manager.coordinator.role import CoordinatorRole
+from dsm.manager.eviction.memory_limit import MemoryLimit, MemoryWatch
 from dsm.manager.eviction.residency import ResidencyDriver
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.pages.driver import SLOT_BITS, PageDriver
 from dsm.manager.pages.release import ReleaseDriver
-from dsm.manager.pages.release_backups import connect_census
-from dsm.manager.pages.sequential_backups import connect_savepoints
+from dsm.manager.pages.release_backups import connect_home_recovery
+from dsm.manager.pages.sequential_backups import connect_backup_batches
 from dsm.manager.pages.switching import SwitchDriver
 from dsm.manager.peers.acceptor import PeerAcceptor
 from dsm.manager.peers.companies import connect_replicator
@@ -59,11 +59,11 @@ from dsm.manager.status.sharing_hints import SharingHints
 from dsm.manager.status.snapshot import StatusRequests
 from dsm.manager.status.statistics import StatisticsRequests
 from dsm.manager.status.tracing import trace
-from dsm.manager.store.driver import DepotDriver, depot_key
+from dsm.manager.store.driver import StoreDriver, store_key
 from dsm.manager.store.object_streams import ObjectStream
-from dsm.manager.store.replicated import MovableDepot
-from dsm.manager.store.tls_bridge import bridge_to_depot
-from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.store.replicated import MovableStore
+from dsm.manager.store.tls_bridge import bridge_to_store
+from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.manager.sync.steady_releases import SteadyRounds
@@ -113,15 +113,15 @@ class Manager:
     ) -> None:
         self._pidfd = os.pidfd_open(os.getpid())
         self.node_fd = os.memfd_create("dsm-node", os.MFD_CLOEXEC)
-        os.ftruncate(self.node_fd, node_board_bytes())
-        self.bell_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self.board = Board(self.node_fd, self.bell_fd)
-        self.loop = Loop(SPIN_NS, self.board.wait)
+        os.ftruncate(self.node_fd, node_control_block_bytes())
+        self.doorbell_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self.control_block = ControlBlock(self.node_fd, self.doorbell_fd)
+        self.loop = Loop(SPIN_NS, self.control_block.wait)
         self._ranks = ranks
         inbox = self._inbox = Inbox()
-        inbox.connect(self.board)
+        inbox.connect(self.control_block)
         is_tracing = log.logger.isEnabledFor(logging.DEBUG)
-        self.paths = ShortPaths(self.board, fast_path(os.environ) and not is_tracing)
+        self.paths = FastPaths(self.control_block, fast_path(os.environ) and not is_tracing)
         limited = self._limited = LimitedLog(log.logger.warning, self.loop.call_later)
         secret = self._secret = secret or os.urandom(32)
         self.members = Membership(inbox, limited)
@@ -132,12 +132,12 @@ class Manager:
         self._joining = Joining(self.loop, dialer, self.members, inbox)
         new_link = partial(Link, self.loop, None, inbox)
         self._peering = Peering(self.members, new_link, dialer.start, self.loop.call_later)
-        self.sessions = Sessions(self.loop, self.board, name, limited, listener)
-        self.allowance = Allowance(memory_limit(os.environ), find_capacity())
+        self.sessions = Sessions(self.loop, self.control_block, name, limited, listener)
+        self.memory_limit = MemoryLimit(memory_limit(os.environ), find_capacity())
         self._client = CoordinatorClient(self.members)
-        self.office = CoordinatorOffice(self.loop, self.members, self._acceptor, self._client, ranks)
-        self.depot: DepotDriver | None = None
-        self._depot_key = depot_key(secret)
+        self.role = CoordinatorRole(self.loop, self.members, self._acceptor, self._client, ranks)
+        self.store: StoreDriver | None = None
+        self._store_key = store_key(secret)
         #: Seconds after which a thread stops waiting for a page; 0 for never.
         self._page_timeout = page_timeout(os.environ)
         self._gives_hints = hints(os.environ)
@@ -162,21 +162,25 @@ class Manager:
         """Join the cluster at `join` or create a new cluster, then start accepting workers and nodes."""
         if listen:
             self._acceptor.listen(listen)
-        welcome = self._joining.join(join, self.office.prepare) if join else None
+        welcome = self._joining.join(join, self.role.prepare) if join else None
         if welcome is not None:
             self._ranks = welcome.ranks
         else:
-            self.office.prepare(None)
+            self.role.prepare(None)
         log.identify(f"node {self.members.node}")
         self._create_parts()
-        self._create_depot(join)
+        self._create_store(join)
         self._connect_parts()
-        self._memory = MemoryWatch(self.allowance, self.members, self.sessions.workers, self.loop.call_later)
-        sharing = SharingHints(self.sessions.workers, self.board, self.members, self.pages, self._gives_hints)
+        self._memory = MemoryWatch(
+            self.memory_limit, self.members, self.sessions.workers, self.loop.call_later
+        )
+        sharing = SharingHints(
+            self.sessions.workers, self.control_block, self.members, self.pages, self._gives_hints
+        )
         self._memory.on_sample = sharing.check
         self.sessions.on(control.LocateNode, self._locate)
         if welcome is None:
-            self.office.found_cluster()
+            self.role.found_cluster()
         else:
             for dead in set(range(self.members.node)) - set(self.members.nodes):
                 self.pages.node_lost(dead)
@@ -184,21 +188,21 @@ class Manager:
                 self.pages.add_region(region)
         status = StatusRequests(
             self.sessions,
-            self.board,
+            self.control_block,
             self.members,
             self.loop.call_later,
             self.pages,
             self._pins,
             self._remote.access,
             self.sync,
-            lambda: self.office.coordinator,
-            self.depot.objects if self.depot else None,
+            lambda: self.role.coordinator,
+            self.store.objects if self.store else None,
             self._ranks,
-            self.allowance.status,
+            self.memory_limit.status,
         )
         ObservationRequests(
             self.sessions,
-            self.board,
+            self.control_block,
             self.members,
             self.loop.call_later,
             self.pages,
@@ -206,7 +210,7 @@ class Manager:
             status,
             self._statistics,
         )
-        self.pages.short.start(self.paths, self.loop)  # last, so that its hand-over follows all other work
+        self.pages.fast.start(self.paths, self.loop)  # last, so that its hand-over follows all other work
         self._acceptor.start()
         self.sessions.accept_workers(cluster_address(self.members.cluster.hex()))
         self._check_silence()
@@ -223,16 +227,16 @@ class Manager:
 
     def _create_parts(self) -> None:
         node, links, call_later = self.members.node, self.members.links, self.loop.call_later
-        patience = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
+        timeout_ticks = PAGE_TIMEOUT_PARTS + 1 if self._page_timeout else 0
         self.replicator = connect_replicator(self.members, self._inbox, self._client, call_later)
-        self.pages = PageDriver(node, self.board, links, self._inbox, patience, self.replicator)
-        self.pages.limit_savepoints(self.allowance.limit)
-        connect_savepoints(self.pages)
-        self.residency = ResidencyDriver(self.pages, self.allowance, call_later, self._page_timeout)
+        self.pages = PageDriver(node, self.control_block, links, self._inbox, timeout_ticks, self.replicator)
+        self.pages.limit_backup_batches(self.memory_limit.limit)
+        connect_backup_batches(self.pages)
+        self.residency = ResidencyDriver(self.pages, self.memory_limit, call_later, self._page_timeout)
         self._pins = RangeCalls(self.pages, self.residency)
-        self._remote = RemoteDriver(self.board, self.members, self.pages, self.allowance)
+        self._remote = RemoteDriver(self.control_block, self.members, self.pages, self.memory_limit)
         release = ReleaseDriver(self.pages)
-        self._census = connect_census(self.members, self.pages, release, call_later)
+        self._home_recovery = connect_home_recovery(self.members, self.pages, release, call_later)
         ordering = Ordering(self.pages.engine.fence, release)
         self.sync = Sync(
             node,
@@ -240,32 +244,32 @@ class Manager:
             self.pages.wake,
             call_later,
             ordering,
-            patience,
+            timeout_ticks,
             self.replicator,
             host_failure_grace(os.environ),
         )
         if self.paths.enabled:
             self.paths.add(self.sync.delegation.start(self.node_fd))
             self.loop.before_wait.append(self.sync.delegation.delegate)
-        meetings = self.sync.barriers.meetings = Meetings(self.node_fd)
-        self.paths.add(meetings.path)
+        local_barriers = self.sync.barriers.local_barriers = LocalBarriers(self.node_fd)
+        self.paths.add(local_barriers.path)
         if self.paths.enabled:
-            steady = SteadyRounds(self.pages, self.sync.barriers, meetings)
+            steady = SteadyRounds(self.pages, self.sync.barriers, local_barriers)
             self.loop.before_wait.append(steady.hand_over)
-            self.pages.short.before_take_back = steady.take_back
-            self.pages.short.after_take_back = steady.resume
-        self.pages.engine.interval = self.board.interval
+            self.pages.fast.before_take_back = steady.take_back
+            self.pages.fast.after_take_back = steady.resume
+        self.pages.engine.interval = self.control_block.interval
         SwitchDriver(self.members, self._client, self.pages, call_later, self._review_fence)
-        self.replicator.on_enabled.append(self.board.set_replicated)
+        self.replicator.on_enabled.append(self.control_block.set_replicated)
         self._statistics = StatisticsRequests(
             self.sessions,
-            self.board,
+            self.control_block,
             self.members,
             self.pages,
             self.residency.evictor,
             self._remote.access,
             self.sync,
-            self.allowance.status,
+            self.memory_limit.status,
         )
         regions = RegionRequests(self.sessions, self._client, self.pages)
         PageTableRequests(self.sessions, self.members, call_later, self.pages)
@@ -288,31 +292,31 @@ class Manager:
         if log.logger.isEnabledFor(logging.DEBUG):
             trace(self.pages, self._inbox)
 
-    def _create_depot(self, join: str | None) -> None:
-        """Run the depot, or tell workers where it is."""
+    def _create_store(self, join: str | None) -> None:
+        """Run the store, or tell workers where it is."""
         can_move = bool(self.members.etcd)
         if join and self.members.tls:  # the loop must not wait for a name server
             join = self.members.links[self.members.coordinator].peer
 
         def gateway() -> int | None:
-            return self.members.node if can_move or self.members.roster.replicas else None
+            return self.members.node if can_move or self.members.group_config.replicas else None
 
-        def redirect(session: WorkerSession, number: int, _body: control.OpenDepot) -> None:
-            route = control.DepotRoute(join or "", self._depot_key, gateway())
+        def redirect(session: WorkerSession, number: int, _body: control.OpenStore) -> None:
+            route = control.StoreRoute(join or "", self._store_key, gateway())
             if self.members.tls:
-                bridge_to_depot(self.loop, self._dialer, session, number, route)
+                bridge_to_store(self.loop, self._dialer, session, number, route)
             else:
                 session.answer(number, route)
 
-        parts = self.loop, self._limited, self._heaps, self._depot_key
+        parts = self.loop, self._limited, self._heaps, self._store_key
         if can_move:
-            self.depot = MovableDepot(*parts, self.members, self._inbox, self.replicator)
+            self.store = MovableStore(*parts, self.members, self._inbox, self.replicator)
         elif not join:
-            self.depot = DepotDriver(*parts)
-            self._acceptor.to_depot = self.depot.adopt
-        if self.depot is not None:
-            self.depot.gateway = gateway
-        self.sessions.on(control.OpenDepot, self.depot.open_pair if self.depot else redirect)
+            self.store = StoreDriver(*parts)
+            self._acceptor.to_store = self.store.adopt
+        if self.store is not None:
+            self.store.gateway = gateway
+        self.sessions.on(control.OpenStore, self.store.open_pair if self.store else redirect)
 
     def _connect_parts(self) -> None:
         self.replicator.on_enabled.append(self._heartbeats.tick)
@@ -331,7 +335,7 @@ class Manager:
 
         members = self.members
         self.pages.reach = self.sync.reach = members.reach
-        self.loop.before_wait.append(partial(self._inbox.route_strays, members.reach))
+        self.loop.before_wait.append(partial(self._inbox.route_pending_messages, members.reach))
         self._acceptor.to_peering = self._peering.accepted
         self._peering.on_connected = self.residency.evictor.offers.link_opened
         self._peering.on_failure = self._warn_user
@@ -372,15 +376,15 @@ class Manager:
         try:
             self.loop.run()
         finally:
-            self.pages.short.plans.resume_threads()
+            self.pages.fast.plans.resume_threads()
             if self._host is not None:
-                self._host.remove_invitation()
+                self._host.remove_join_token()
             self.members.close()
             self._acceptor.close()
             self.sessions.close()
-            self.office.close()
-            if self.depot is not None:
-                self.depot.close()
+            self.role.close()
+            if self.store is not None:
+                self.store.close()
             log.logger.info("ended")
 
     def stop(self) -> None:
@@ -423,9 +427,9 @@ class Manager:
         self.paths.set_epoch(self.members.epoch)
         self._review_fence()
         self.on_epoch()
-        epoch, nodes, roster = self.members.epoch, tuple(self.members.nodes), self.members.roster
-        self.pages.run(partial(self._census.take_epoch, epoch, nodes, roster.replicas > 0))
-        self.replicator.update(self.members.roster)
+        epoch, nodes, group_config = self.members.epoch, tuple(self.members.nodes), self.members.group_config
+        self.pages.run(partial(self._home_recovery.take_epoch, epoch, nodes, group_config.replicas > 0))
+        self.replicator.update(self.members.group_config)
 
     def _node_lost(self, node: int) -> None:
         self.pages.node_lost(node)
@@ -435,11 +439,11 @@ class Manager:
         self._heaps.node_lost(node)
         self._files.forwarded.node_lost(node)
         self.administration.forwarded.node_lost(node)
-        if self.depot is not None:
-            self.depot.node_lost(node)
+        if self.store is not None:
+            self.store.node_lost(node)
 
     def _review_fence(self) -> None:
-        self.board.set_multiple_writers(bool(self.pages.engine.fence.regions))
+        self.control_block.set_multiple_writers(bool(self.pages.engine.fence.regions))
         self.sync.barriers.review()
 
     def _add_region(self, region: RegionInfo, done: Callable[[], None]) -> None:
@@ -500,11 +504,11 @@ class Manager:
                 manager_pid=os.getpid(),
                 cluster=self.members.cluster.hex(),
                 launched=self._ranks > 0,
-                depot_key=self._depot_key,
+                store_key=self._store_key,
                 tls=self.members.tls,
                 shares_rank=reply.shares_rank,
             )
-            fds = (self.node_fd, session.board_fd, self.bell_fd, session.nudge_fd, self._pidfd)
+            fds = (self.node_fd, session.control_block_fd, self.doorbell_fd, session.nudge_fd, self._pidfd)
             if self._host is None:
                 session.answer(number, attached, fds)
             else:

@@ -22,7 +22,7 @@ from dsm.protocol.memory.lease_token import show_id
 from dsm.protocol.wire.handshake import LeaseHandshake
 from dsm.protocol.wire.memory.lease_service import REQUEST_BYTES
 from dsm.server.cluster_leases import ClusterLeases
-from dsm.server.gateway import DepotGateway
+from dsm.server.gateway import StoreGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.memory import ServerMemory
 from dsm.server.quota import BufferQuota
@@ -55,7 +55,7 @@ class ServerContext:
         self.memory = memory
         #: None if the server has no access to a cluster's leases.
         self.cluster: ClusterLeases | None = None
-        self.gateway: DepotGateway | None = None
+        self.gateway: StoreGateway | None = None
         #: Open connections by descriptor.
         self.connections: dict[int, Channel] = {}
         #: Connections that are in the middle of a SET into a lease of the server.

@@ -161,7 +161,7 @@ class ClientConnection(Channel):
                 return self._set(request, payload, now)
             if op == _GET:
                 self._get(request, now)
-            elif op == LeaseOp.DEPOT and context.gateway is not None:
+            elif op == LeaseOp.STORE and context.gateway is not None:
                 sock = socket.socket(fileno=self.sock.detach())
                 self.close("")
                 context.gateway.take(sock, request.number)

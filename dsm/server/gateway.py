@@ -1,4 +1,4 @@
-"""Connects the clients of a lease server to the depot of its cluster.
+"""Connects the clients of a lease server to the store of its cluster.
 
 On the first node, and with etcd on every node, the client's socket is passed to the manager, so requests
 bypass this process.  Otherwise, two threads for each connection relay the bytes, because the client may not
@@ -16,13 +16,13 @@ from dsm.errors import DSMError, Status
 from dsm.protocol.wire.memory import lease_service as wire
 from dsm.protocol.wire.memory.lease_service import LeaseOp
 from dsm.system.network.sockets import hang_up, shut_down
-from dsm.worker.store.connection import DirectDepotSocket
+from dsm.worker.store.connection import DirectStoreSocket
 
 _RELAY_BYTES = 256 * 1024
 
 
-class DepotGateway:
-    """The connections that have switched to the depot's protocol.  `dial` connects to the depot."""
+class StoreGateway:
+    """The connections that have switched to the store's protocol.  `dial` connects to the store."""
 
     def __init__(self, dial: Callable[[], socket.socket]) -> None:
         self._dial = dial
@@ -33,7 +33,7 @@ class DepotGateway:
         return len(self._sockets) // 2
 
     def take(self, client: socket.socket, number: int) -> None:
-        """Take over a connection, and answer its DEPOT request."""
+        """Take over a connection, and answer its STORE request."""
         self._sockets.add(client)
         threading.Thread(target=self._serve, args=(client, number), name="dsm-gateway", daemon=True).start()
 
@@ -42,16 +42,16 @@ class DepotGateway:
         try:
             client.setblocking(True)
             try:
-                depot = self._dial()
+                store = self._dial()
             except (DSMError, OSError) as error:
-                text = f"the lease server cannot reach the depot of its cluster: {error}"
-                client.sendall(wire.error_reply(LeaseOp.DEPOT, number, Status.NODE_LOST, text))
+                text = f"the lease server cannot reach the store of its cluster: {error}"
+                client.sendall(wire.error_reply(LeaseOp.STORE, number, Status.NODE_LOST, text))
                 return
-            opened.append(depot)
-            self._sockets.add(depot)
-            depot.setblocking(True)
-            client.sendall(wire.reply(LeaseOp.DEPOT, number))
-            _connect(client, depot)
+            opened.append(store)
+            self._sockets.add(store)
+            store.setblocking(True)
+            client.sendall(wire.reply(LeaseOp.STORE, number))
+            _connect(client, store)
         except OSError:
             pass  # one side has disconnected; the other one notices when its socket closes
         finally:
@@ -68,15 +68,15 @@ class DepotGateway:
                 shut_down(sock)
 
 
-def _connect(client: socket.socket, depot: socket.socket) -> None:
-    """Let a client talk to the depot until one of them disconnects."""
-    if isinstance(depot, DirectDepotSocket):
-        socket.send_fds(depot, [b"\0"], [client.fileno()])
-        depot.recv(1)
+def _connect(client: socket.socket, store: socket.socket) -> None:
+    """Let a client talk to the store until one of them disconnects."""
+    if isinstance(store, DirectStoreSocket):
+        socket.send_fds(store, [b"\0"], [client.fileno()])
+        store.recv(1)
         return
-    answers = threading.Thread(target=_relay, args=(depot, client), name="dsm-gateway", daemon=True)
+    answers = threading.Thread(target=_relay, args=(store, client), name="dsm-gateway", daemon=True)
     answers.start()
-    _relay(client, depot)
+    _relay(client, store)
     answers.join()
 
 

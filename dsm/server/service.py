@@ -19,7 +19,7 @@ from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake, Reason, bou
 from dsm.server.channel import ServerContext
 from dsm.server.cluster_leases import ClusterLeases
 from dsm.server.connection import ClientConnection
-from dsm.server.gateway import DepotGateway
+from dsm.server.gateway import StoreGateway
 from dsm.server.leases import Allocation, ServerLeases
 from dsm.server.loop_calls import LoopCalls
 from dsm.server.memory import Cleaner, ServerMemory
@@ -86,7 +86,7 @@ class Service:
         """Give clients access to the cluster's leases, and let workers map this server's leases."""
         self.context.cluster = ClusterLeases(node, self.calls, self.leases, self.memory, self._receives_into)
         self._agent = ObjectAgent(node)
-        self.context.gateway = DepotGateway(self._agent.dial_for_client)
+        self.context.gateway = StoreGateway(self._agent.dial_for_client)
 
     # -- running -----------------------------------------------------------------------------------------
 

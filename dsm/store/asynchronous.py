@@ -1,4 +1,4 @@
-"""Runs depot operations from asyncio.  All tasks of a client share one connection.
+"""Runs store operations from asyncio.  All tasks of a client share one connection.
 
 The session's thread still handles the notices, so a busy event loop does not delay other clients' writes.
 """
@@ -12,17 +12,17 @@ from typing import Any, TypeVar
 from dsm.base.limits import OBJECT_PIECES_IN_FLIGHT
 from dsm.errors import ClosedError, DSMError
 from dsm.protocol.store.cache import Steps
-from dsm.protocol.wire.store.framing import AnswerBody, DepotRequest, Withdraw, frame, value_of
+from dsm.protocol.wire.store.framing import AnswerBody, StoreRequest, Withdraw, frame, value_of
 from dsm.protocol.wire.store.objects import AccessObject
-from dsm.store.session import SILENCE_STEP_S, DepotClient, DepotConnection, patience
+from dsm.store.session import SILENCE_STEP_S, StoreClient, StoreConnection, silence_timeout
 
 T = TypeVar("T")
 
 
-class AsyncDepotConnection(asyncio.Protocol):
+class AsyncStoreConnection(asyncio.Protocol):
     """Takes over a blocking connection, and sends the requests of many tasks through it."""
 
-    def __init__(self, connection: DepotConnection) -> None:
+    def __init__(self, connection: StoreConnection) -> None:
         self._connection = connection
         self._transport: Any = None
         self._numbers = itertools.count()
@@ -53,7 +53,7 @@ class AsyncDepotConnection(asyncio.Protocol):
             self._waiting.popitem()[1].set_result(None)
 
     def close(self) -> None:
-        """Close the connection.  The depot then releases the locks that were acquired through it."""
+        """Close the connection.  The store then releases the locks that were acquired through it."""
         self._transport.abort()
 
     def withdraw(self, number: int) -> None:
@@ -61,7 +61,7 @@ class AsyncDepotConnection(asyncio.Protocol):
         if not self.broken:
             self._transport.write(frame(0, Withdraw(number)))
 
-    async def ask(self, request: DepotRequest) -> Any:
+    async def ask(self, request: StoreRequest) -> Any:
         """Send a request, and return the value of its answer."""
         link = self._connection.link
         if self.broken:
@@ -72,7 +72,7 @@ class AsyncDepotConnection(asyncio.Protocol):
         silence = 0.0
         try:
             while not future.done():
-                if silence >= patience(request, link.timeout):
+                if silence >= silence_timeout(request, link.timeout):
                     raise link.failure(TimeoutError())
                 arrivals = self._arrivals
                 await asyncio.wait((future,), timeout=SILENCE_STEP_S)
@@ -104,29 +104,29 @@ class AsyncDepotConnection(asyncio.Protocol):
             return stop.value  # type: ignore[no-any-return]
 
 
-class AsyncDepotClient:
-    """Connects one asyncio client to the depot.  Its clones share `client`."""
+class AsyncStoreClient:
+    """Connects one asyncio client to the store.  Its clones share `client`."""
 
-    def __init__(self, client: DepotClient) -> None:
+    def __init__(self, client: StoreClient) -> None:
         self.client = client.used_by(self)
-        self._connection: AsyncDepotConnection | None = None
+        self._connection: AsyncStoreConnection | None = None
         self._connecting: asyncio.Task[None] | None = None
         self._closed = False
 
-    async def connection(self) -> AsyncDepotConnection:
+    async def connection(self) -> AsyncStoreConnection:
         """Return the connection; connect if necessary."""
         if not self._closed and (self._connection is None or self._connection.broken):
             if self._connecting is None or self._connecting.done():
                 self._connecting = asyncio.create_task(self._connect())
             await asyncio.shield(self._connecting)
         if self._closed or self._connection is None:
-            raise ClosedError("cannot reach the depot: this client is closed. Connect again")
+            raise ClosedError("cannot reach the store: this client is closed. Connect again")
         return self._connection
 
     async def _connect(self) -> None:
         blocking = await asyncio.to_thread(self.client.borrow)
         _, self._connection = await asyncio.get_running_loop().create_connection(
-            lambda: AsyncDepotConnection(blocking), sock=blocking.sock
+            lambda: AsyncStoreConnection(blocking), sock=blocking.sock
         )
         if self._closed:
             self._connection.close()

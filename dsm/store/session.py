@@ -1,8 +1,8 @@
-"""A client's session with the depot.
+"""A client's session with the store.
 
 Each blocking call borrows a connection of its own, so threads never wait for each other.  If an exception
-interrupts a call, the connection is closed, and the depot withdraws the request.  A daemon thread handles the
-depot's notices, such as invalidations, even while the program is busy.
+interrupts a call, the connection is closed, and the store withdraws the request.  A daemon thread handles the
+store's notices, such as invalidations, even while the program is busy.
 
 If the session breaks, the calls in progress fail, and the next call begins a new session.
 """
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from dsm.errors import ClosedError, DSMError, LimitError, NodeLostError, PageTimeoutError
 from dsm.protocol.store.cache import PageCache, Steps
 from dsm.protocol.wire.store import framing as wire
-from dsm.protocol.wire.store.framing import DepotReader, DepotRequest, frame, value_of
+from dsm.protocol.wire.store.framing import StoreReader, StoreRequest, frame, value_of
 from dsm.protocol.wire.store.pages import INVALIDATE, Invalidated
 from dsm.system.network.sockets import hang_up, limit_waits, shut_down
 from dsm.system.processes import fork_hooks
@@ -31,8 +31,8 @@ from dsm.system.processes.signal_mask import block_signals
 T = TypeVar("T")
 #: Called with the arguments of a notice, in the thread for notices.  It must not wait.  It can return a
 #: request, which is sent without waiting for an answer.
-NoticeHandler = Callable[..., DepotRequest | None]
-#: Pseudo-topic: its handler is called, with the `DepotLink`, when a session has ended.
+NoticeHandler = Callable[..., StoreRequest | None]
+#: Pseudo-topic: its handler is called, with the `StoreLink`, when a session has ended.
 ENDED = "ended"
 
 _RECEIVE_BYTES = 96 * 1024
@@ -42,8 +42,8 @@ SILENCE_STEP_S = 0.25
 _CLOSE_S = 1.0
 
 
-class _DepotThread(threading.local):
-    """Identifies a thread so that the depot can detect deadlocks."""
+class _StoreThread(threading.local):
+    """Identifies a thread so that the store can detect deadlocks."""
 
     _tokens = itertools.count(1)
 
@@ -54,17 +54,17 @@ class _DepotThread(threading.local):
         self.token = next(self._tokens)
 
 
-this_thread = _DepotThread()
+this_thread = _StoreThread()
 
 
-def patience(request: DepotRequest, timeout: float | None) -> float:
-    """Return how many seconds to wait for the depot to respond to a request."""
+def silence_timeout(request: StoreRequest, timeout: float | None) -> float:
+    """Return how many seconds to wait for the store to respond to a request."""
     wait: float | None = getattr(request, "timeout", 0.0)
     return float("inf") if wait is None or timeout is None else wait + timeout
 
 
 def _closed() -> ClosedError:
-    return ClosedError("cannot reach the depot: this node or client is closed. Attach or connect again")
+    return ClosedError("cannot reach the store: this node or client is closed. Attach or connect again")
 
 
 def _no_thread(why: str) -> LimitError:
@@ -74,17 +74,17 @@ def _no_thread(why: str) -> LimitError:
     )
 
 
-class DepotConnection:
+class StoreConnection:
     """A blocking connection, used by one thread at a time."""
 
-    def __init__(self, link: DepotLink, greeting: DepotRequest) -> None:
+    def __init__(self, link: StoreLink, greeting: StoreRequest) -> None:
         self.link = link
         try:
             self.sock = link.dial()
         except OSError as error:
             raise error if isinstance(error, DSMError) else link.failure(error) from None
         link.sockets.add(self.sock)
-        self.reader = DepotReader(wire.AnswerBody)
+        self.reader = StoreReader(wire.AnswerBody)
         self._number = 0
         self.closed = False
         try:
@@ -94,7 +94,7 @@ class DepotConnection:
             self.close()
             raise
 
-    def ask(self, request: DepotRequest) -> Any:
+    def ask(self, request: StoreRequest) -> Any:
         """Send a request, and return the value of its answer."""
         self._number = self._number % 0xFFFFFFFF + 1
         unsent: bytes | memoryview = frame(self._number, request)
@@ -110,7 +110,7 @@ class DepotConnection:
                     data = sock.recv(_RECEIVE_BYTES)
                 except BlockingIOError:
                     silence += SILENCE_STEP_S
-                    if silence >= patience(request, self.link.timeout):
+                    if silence >= silence_timeout(request, self.link.timeout):
                         raise self.link.failure(TimeoutError()) from None
                     continue
                 if not data:
@@ -126,7 +126,7 @@ class DepotConnection:
             raise
         return value_of(answer[1])
 
-    def run(self, steps: Steps[T], request: DepotRequest | None = None) -> T:
+    def run(self, steps: Steps[T], request: StoreRequest | None = None) -> T:
         """Run an operation.  If it has already been started, pass the first `request` that it yielded."""
         try:
             request = request or next(steps)
@@ -148,16 +148,16 @@ class DepotConnection:
             self.link.idle.append(self)
 
     def close(self) -> None:
-        """Close the connection.  The depot releases the locks that the connection held."""
+        """Close the connection.  The store releases the locks that the connection held."""
         self.closed = True
         self.link.sockets.discard(self.sock)
         hang_up(self.sock)
 
 
-class DepotLink:
-    """One session at the depot, from its first connection until it breaks or is closed."""
+class StoreLink:
+    """One session at the store, from its first connection until it breaks or is closed."""
 
-    def __init__(self, client: DepotClient) -> None:
+    def __init__(self, client: StoreClient) -> None:
         if sys.is_finalizing():  # Python 3.11 would wait forever for the thread to start
             raise _no_thread("Python is exiting")
         # The thread must not keep the client alive, so copy what it needs.
@@ -167,12 +167,12 @@ class DepotLink:
         self.handlers: dict[str, NoticeHandler] = {}
         self.session = int.from_bytes(os.urandom(7))
         self.sockets: set[socket.socket] = set()
-        self.idle: list[DepotConnection] = []
+        self.idle: list[StoreConnection] = []
         self.ended = self._closing = False
-        self._notices = DepotConnection(self, wire.BeginSession(self.session, client.node))
-        self._thread = threading.Thread(target=self._listen, name="dsm-depot", daemon=True)
+        self._notices = StoreConnection(self, wire.BeginSession(self.session, client.node))
+        self._thread = threading.Thread(target=self._listen, name="dsm-store", daemon=True)
         self._finalizer = weakref.finalize(client, self.close)
-        self._finalizer.atexit = False  # the program's own exit handlers may still use the depot
+        self._finalizer.atexit = False  # the program's own exit handlers may still use the store
         try:
             self._thread.start()
         except RuntimeError as error:
@@ -180,9 +180,9 @@ class DepotLink:
             self._notices.close()
             raise _no_thread(str(error)) from None
 
-    def connect(self) -> DepotConnection:
+    def connect(self) -> StoreConnection:
         """Open another connection."""
-        return DepotConnection(self, wire.JoinSession(self.session))
+        return StoreConnection(self, wire.JoinSession(self.session))
 
     def failure(self, error: OSError) -> DSMError:
         """Return the exception for a call whose connection failed."""
@@ -191,16 +191,16 @@ class DepotLink:
             return _closed()
         if isinstance(error, TimeoutError):
             return PageTimeoutError(
-                f"the depot did not answer in time: its node or a backup is stopped or cut off. {unknown}"
+                f"the store did not answer in time: its node or a backup is stopped or cut off. {unknown}"
             )
         return NodeLostError(
-            f"the connection to the depot failed ({error.strerror or 'it was closed'}). Check that the "
+            f"the connection to the store failed ({error.strerror or 'it was closed'}). Check that the "
             f"cluster is running. {unknown}"
         )
 
     def _listen(self) -> None:
         block_signals()
-        sock, reader = self._notices.sock, DepotReader(wire.NoticeBody)
+        sock, reader = self._notices.sock, StoreReader(wire.NoticeBody)
         handlers = self.handlers
         try:
             limit_waits(sock, None)
@@ -221,7 +221,7 @@ class DepotLink:
             if ENDED in handlers:
                 handlers[ENDED](self)
 
-    def _invalidate(self, table: int, index: int, serial: int) -> DepotRequest:
+    def _invalidate(self, table: int, index: int, serial: int) -> StoreRequest:
         if (cache := self._caches.get(table)) is not None:
             cache.drop(index)
         return Invalidated(serial)
@@ -257,15 +257,15 @@ class DepotLink:
             sock.close()
 
 
-class DepotClient:
-    """Connects a node, or a client and its clones, to the depot.  The session starts on first use.
+class StoreClient:
+    """Connects a node, or a client and its clones, to the store.  The session starts on first use.
 
     Parameters
     ----------
     dial
-        Returns a new, authenticated connection to the depot.
+        Returns a new, authenticated connection to the store.
     timeout
-        How many seconds to wait for the depot to respond, in addition to the request's own timeout.
+        How many seconds to wait for the store to respond, in addition to the request's own timeout.
     node
         The number of the node, in a worker.
     """
@@ -280,11 +280,11 @@ class DepotClient:
         self.caches: weakref.WeakValueDictionary[int, PageCache] = weakref.WeakValueDictionary()
         #: The ids of the open nodes or clients that use this object.
         self._users: set[int] = set()
-        self._link: DepotLink | None = None
+        self._link: StoreLink | None = None
         self._mutex = threading.RLock()
         _clients.add(self)
 
-    def used_by(self, user: object) -> DepotClient:
+    def used_by(self, user: object) -> StoreClient:
         """Keep this client open until ``close(user)`` is called; return self."""
         self._users.add(id(user))
         return self
@@ -295,17 +295,17 @@ class DepotClient:
         if not self._users and self._link is not None:
             self._link.close()
 
-    def link(self) -> DepotLink:
+    def link(self) -> StoreLink:
         """Return the current session; begin one if necessary."""
         with self._mutex:
             if self._users and (self._link is None or self._link.ended):
-                self._link = DepotLink(self)
+                self._link = StoreLink(self)
             if self._link is None or not self._users:
                 self.close(None)  # another thread may have closed the client during the handshake
                 raise _closed()
             return self._link
 
-    def borrow(self) -> DepotConnection:
+    def borrow(self) -> StoreConnection:
         """Return a connection for the caller's exclusive use.  The caller must give it back or close it."""
         link = self._link
         if link is None or link.ended:
@@ -340,7 +340,7 @@ class DepotClient:
             link.abandon()
 
 
-_clients: weakref.WeakSet[DepotClient] = weakref.WeakSet()
+_clients: weakref.WeakSet[StoreClient] = weakref.WeakSet()
 
 
 def _after_fork() -> None:

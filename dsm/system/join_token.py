@@ -1,7 +1,7 @@
 """Starts the nodes of a job that spans hosts.
 
-One host calls `start_first` and gets an `Invitation`.  The job's engine carries it to the other hosts, which
-call `start_invited`.  An invitation contains the cluster's secret, so its text must never
+One host calls `start_first` and gets a `JoinToken`.  The job's engine carries it to the other hosts, which
+call `start_joining`.  A join token contains the cluster's secret, so its text must never
 appear in a command line, a log or a file that other users can read.
 """
 
@@ -29,7 +29,7 @@ from dsm.system.processes.manager_process import (
 from dsm.system.tls.settings import job_variables
 
 
-class Invitation(msgspec.Struct, frozen=True):
+class JoinToken(msgspec.Struct, frozen=True):
     """Everything that a host needs to join a cluster."""
 
     #: Name of the first node's host, for messages.
@@ -41,39 +41,39 @@ class Invitation(msgspec.Struct, frozen=True):
     tls: tuple[tuple[str, str], ...] = ()
 
     @classmethod
-    def create(cls, secret: str | None = None) -> Invitation:
-        """Return the invitation to a new cluster on this host, still without addresses."""
+    def create(cls, secret: str | None = None) -> JoinToken:
+        """Return the join token to a new cluster on this host, still without addresses."""
         return cls(
             socket.gethostname(), (), secret or make_secret(), tuple(job_variables(os.environ).items())
         )
 
-    def with_addresses(self, hosts: Sequence[str], listening: str) -> Invitation:
+    def with_addresses(self, hosts: Sequence[str], listening: str) -> JoinToken:
         """Return a copy that offers each of `hosts`, with the port in the address `listening`."""
         _, port = parse_address(listening)
         return self.offering([show_address(host, port) for host in hosts])
 
-    def offering(self, addresses: Sequence[str]) -> Invitation:
+    def offering(self, addresses: Sequence[str]) -> JoinToken:
         """Return a copy that offers exactly these addresses."""
         return msgspec.structs.replace(self, addresses=tuple(addresses))
 
     def __repr__(self) -> str:
-        return f"<Invitation from {self.host}>"
+        return f"<JoinToken from {self.host}>"
 
     def __rich_repr__(self) -> list[tuple[str, str]]:  # the inherited method would show the secret
         return [("host", self.host)]
 
     def encode(self) -> str:
-        """Return the invitation as one line of text."""
+        """Return the join token as one line of text."""
         return msgspec.json.encode(self).decode()
 
     @classmethod
-    def decode(cls, text: str | bytes) -> Invitation:
+    def decode(cls, text: str | bytes) -> JoinToken:
         """Parse the result of `encode`, or raise `UsageError`."""
         try:
             return msgspec.json.decode(text, type=cls)
         except (msgspec.MsgspecError, UnicodeError):
             raise UsageError(
-                "cannot join the cluster: its invitation is malformed. Install the same version of dsm on "
+                "cannot join the cluster: its join token is malformed. Install the same version of dsm on "
                 "all hosts"
             ) from None
 
@@ -88,18 +88,18 @@ class Invitation(msgspec.Struct, frozen=True):
         return f"@dsm-{proc.outer_user()}-job-{digest}"
 
 
-def start_first(start: ManagerStart) -> Invitation:
-    """Start the first node of a new cluster.  Its socket defaults to `Invitation.local_address`."""
+def start_first(start: ManagerStart) -> JoinToken:
+    """Start the first node of a new cluster.  Its socket defaults to `JoinToken.local_address`."""
     hosts = candidate_hosts(os.environ)
-    invitation = Invitation.create()
-    start = start._replace(listener=start.listener or claim_address(invitation.local_address()))
-    ready = start_detached(start, first_options(hosts), invitation.environment())
-    return invitation.with_addresses(hosts, ready.listen)
+    join_token = JoinToken.create()
+    start = start._replace(listener=start.listener or claim_address(join_token.local_address()))
+    ready = start_detached(start, first_options(hosts), join_token.environment())
+    return join_token.with_addresses(hosts, ready.listen)
 
 
-def start_invited(invitation: Invitation, route: Route, start: ManagerStart) -> None:
+def start_joining(join_token: JoinToken, route: Route, start: ManagerStart) -> None:
     """Start a node, and wait until it has joined the cluster."""
-    start_detached(start, invited_options(route), invitation.environment())
+    start_detached(start, joining_options(route), join_token.environment())
 
 
 def first_options(hosts: Sequence[str]) -> list[str]:
@@ -108,6 +108,6 @@ def first_options(hosts: Sequence[str]) -> list[str]:
     return ["--listen", show_address(hosts[0] if len(hosts) == 1 else wildcard, 0)]
 
 
-def invited_options(route: Route) -> list[str]:
+def joining_options(route: Route) -> list[str]:
     """Return the options with which a manager joins the first node along `route`."""
     return ["--listen", show_address(route.local_host, 0), "--join", route.peer]

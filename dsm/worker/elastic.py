@@ -1,9 +1,9 @@
 """Clusters whose workers come and go: the part that `dsm.dask` and `dsm.ray` share.
 
 The engine's client calls `found`, which starts the first node on its host.  The engine carries the resulting
-`ClusterPass` to every other process, which calls `join`.  The first process on each host starts that host's
-node.  Nodes are not children of workers and outlive them.  They all end with the first node, which ends when
-the client calls `leave` or dies.
+`ClientJoinToken` to every other process, which calls `join`.  The first process on each host starts that
+host's node.  Nodes are not children of workers and outlive them.  They all end with the first node, which
+ends when the client calls `leave` or dies.
 
 One process can play several *roles*, such as client, scheduler and worker.  It stays in the cluster until its
 last role has left.
@@ -29,7 +29,7 @@ from dsm.inspection import ManagerConnection
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.administration import Administer, DrainNode
 from dsm.protocol.wire.secret import admin_key
-from dsm.system.join_token import Invitation, start_first, start_invited
+from dsm.system.join_token import JoinToken, start_first, start_joining
 from dsm.system.network.interfaces import find_route
 from dsm.system.processes.manager_process import ManagerStart, claim_address, cluster_address
 from dsm.worker.attach import attach
@@ -38,7 +38,7 @@ from dsm.worker.discovery.process_tree import Place
 from dsm.worker.runtime import current
 from dsm.worker.runtime.current import current_node
 
-#: The client's variables that the other processes use as defaults.  The invitation covers TLS.
+#: The client's variables that the other processes use as defaults.  The join token covers TLS.
 _FORWARDED = re.compile(r"DSM_(?!SECRET|TLS|CHECKPOINT|(NODE|RANK|SIZE|PRIVATE|RESUME)$)")
 #: The share of DSM_JOIN_TIMEOUT within which the first node must accept a connection.
 _ROUTE_SHARE = 0.6
@@ -48,20 +48,20 @@ _PAUSE_S = 0.05
 _DRAIN_S = 300.0
 
 
-class ClusterPass(NamedTuple):
+class ClientJoinToken(NamedTuple):
     """Everything that a process needs to join.  Its pickle contains the secret, but its repr does not."""
 
     cluster: str
     #: None if the client was already attached.  Only hosts that have a node can then take part.
-    invitation: Invitation | None
+    join_token: JoinToken | None
     settings: dict[str, str]
 
 
 class _Enrollment:
     """This process's part in one cluster."""
 
-    def __init__(self, cluster_pass: ClusterPass, daemon: int | None = None) -> None:
-        self.cluster_pass = cluster_pass
+    def __init__(self, client_token: ClientJoinToken, daemon: int | None = None) -> None:
+        self.client_token = client_token
         self._node_options = ["--drain-after", str(daemon)] if daemon else []
         self.roles: set[str] = set()
         #: Undoes all changes to this process.
@@ -78,8 +78,8 @@ class _Enrollment:
     @property
     def address(self) -> str:
         """The socket of this host's node."""
-        cluster, invitation, _ = self.cluster_pass
-        return invitation.local_address() if invitation else cluster_address(cluster)
+        cluster, join_token, _ = self.client_token
+        return join_token.local_address() if join_token else cluster_address(cluster)
 
     def _locate(self) -> Place:
         reason, until = self._failure
@@ -87,7 +87,7 @@ class _Enrollment:
             raise NodeLostError(reason)
         timeout_s = config.join_timeout(os.environ)
         try:
-            _ensure_node(self.address, self.cluster_pass.invitation, self._node_options, timeout_s)
+            _ensure_node(self.address, self.client_token.join_token, self._node_options, timeout_s)
         except NodeLostError as error:
             self._failure = str(error), time.monotonic() + timeout_s
             raise
@@ -98,7 +98,7 @@ _lock = threading.RLock()
 _enrollment: _Enrollment | None = None
 
 
-def found(role: str, loopback: bool = False) -> ClusterPass:
+def found(role: str, loopback: bool = False) -> ClientJoinToken:
     """Start a cluster and attach to it, unless this process already has one.
 
     With `loopback`, the cluster accepts no other hosts unless DSM_INTERFACE is set.
@@ -109,11 +109,11 @@ def found(role: str, loopback: bool = False) -> ClusterPass:
             settings = {name: value for name, value in os.environ.items() if value and _FORWARDED.match(name)}
             node = current_node()
             if (node and not node.lost) or os.environ.get("DSM_NODE", "").startswith("@"):
-                _enrollment = _Enrollment(ClusterPass(attach().cluster, None, settings))
+                _enrollment = _Enrollment(ClientJoinToken(attach().cluster, None, settings))
             else:
                 _enrollment = _start_cluster(settings, loopback)
         _enrollment.roles.add(role)
-        return _enrollment.cluster_pass
+        return _enrollment.client_token
 
 
 def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
@@ -126,7 +126,7 @@ def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
         raise UsageError(
             "cannot use etcd under Dask or Ray: the cluster must end with its client. Unset DSM_METADATA"
         )
-    enrollment = _Enrollment(ClusterPass("", None, settings))
+    enrollment = _Enrollment(ClientJoinToken("", None, settings))
     with enrollment.undo as undo, contextlib.ExitStack() as temporary:
         guard, lifeline = socket.socketpair()
         temporary.enter_context(guard)
@@ -134,17 +134,19 @@ def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
         os.register_at_fork(after_in_child=lifeline.close)  # a child must not keep the cluster alive
         if loopback:
             _set_defaults({"DSM_INTERFACE": "127.0.0.1"}, temporary)
-        invitation = start_first(ManagerStart(["--guard-fd", str(guard.fileno())], None, [guard.fileno()]))
-        enrollment.cluster_pass = ClusterPass("", invitation, settings)
+        join_token = start_first(ManagerStart(["--guard-fd", str(guard.fileno())], None, [guard.fileno()]))
+        enrollment.client_token = ClientJoinToken("", join_token, settings)
         enrollment.direct_attach(None)
         node = attach()
         node.acquire()  # creates the fence while the only possible home is the first node, which never leaves
-        enrollment.cluster_pass = ClusterPass(node.cluster, invitation, settings)
+        enrollment.client_token = ClientJoinToken(node.cluster, join_token, settings)
         enrollment.undo = undo.pop_all()
     return enrollment
 
 
-def join(role: str, cluster_pass: ClusterPass, is_client: bool = False, daemon: int | None = None) -> None:
+def join(
+    role: str, client_token: ClientJoinToken, is_client: bool = False, daemon: int | None = None
+) -> None:
     """Attach to a cluster.  Even if this fails, `dsm.attach` uses no other cluster until `leave`.
 
     A worker or scheduler drops any other node that it has.  A client gets `UsageError` instead.
@@ -154,19 +156,19 @@ def join(role: str, cluster_pass: ClusterPass, is_client: bool = False, daemon: 
     with _lock:
         node = current_node()
         if _enrollment is not None:
-            is_taken = _enrollment.cluster_pass.cluster != cluster_pass.cluster
+            is_taken = _enrollment.client_token.cluster != client_token.cluster
         else:
-            is_taken = is_client and node is not None and node.cluster != cluster_pass.cluster
+            is_taken = is_client and node is not None and node.cluster != client_token.cluster
         if is_taken:
             raise UsageError(
-                f"cannot join cluster {cluster_pass.cluster}: process {os.getpid()} on host "
+                f"cannot join cluster {client_token.cluster}: process {os.getpid()} on host "
                 f"{socket.gethostname()} belongs to another one. Close its node and its other clients first"
             )
         if _enrollment is None:
-            if node is not None and node.cluster != cluster_pass.cluster:
+            if node is not None and node.cluster != client_token.cluster:
                 node.close()
-            _enrollment = _Enrollment(cluster_pass, daemon)
-            _set_defaults({**cluster_pass.settings, "DSM_NODE": _enrollment.address}, _enrollment.undo)
+            _enrollment = _Enrollment(client_token, daemon)
+            _set_defaults({**client_token.settings, "DSM_NODE": _enrollment.address}, _enrollment.undo)
             _enrollment.direct_attach(None if is_client else _refuse_new_cluster)
         _enrollment.roles.add(role)
         attach()
@@ -188,9 +190,9 @@ def leave(role: str, drain: bool = False) -> None:
             return
         _enrollment, node = None, current_node()
         enrollment.undo.close()
-    cluster, invitation, _ = enrollment.cluster_pass
-    if drain and node and invitation:
-        request = Administer(DrainNode(node.node_id), admin_key(invitation.secret.encode(), cluster))
+    cluster, join_token, _ = enrollment.client_token
+    if drain and node and join_token:
+        request = Administer(DrainNode(node.node_id), admin_key(join_token.secret.encode(), cluster))
         with (
             contextlib.suppress(DSMError, OSError),
             ManagerConnection(enrollment.address, _DRAIN_S) as manager,
@@ -224,7 +226,7 @@ def _set_defaults(variables: dict[str, str], undo: contextlib.ExitStack) -> None
             undo.callback(os.environ.pop, name, None)
 
 
-def _ensure_node(address: str, invitation: Invitation | None, options: list[str], timeout_s: float) -> None:
+def _ensure_node(address: str, join_token: JoinToken | None, options: list[str], timeout_s: float) -> None:
     """Wait until this host's node answers.  Start it if no other process is doing so."""
     deadline, host = time.monotonic() + timeout_s, socket.gethostname()
 
@@ -232,20 +234,20 @@ def _ensure_node(address: str, invitation: Invitation | None, options: list[str]
         return max(round(deadline - time.monotonic(), 1), 1.0)
 
     while not _answers(address, left_s()):
-        if invitation is None:
+        if join_token is None:
             raise UsageError(
                 f"host {host} cannot join: the client attached to a cluster that has no node here. Set up "
                 "dsm.dask.Plugin or dsm.ray.Hook before the first dsm.attach(), or run `dsm node` here"
             )
         if time.monotonic() + _PAUSE_S > deadline:
             raise NodeLostError(
-                f"host {host} did not join the first node at {' or '.join(invitation.addresses)} within "
-                f"{timeout_s:g} s. Run `dsm status` here and on {invitation.host}, or raise DSM_JOIN_TIMEOUT"
+                f"host {host} did not join the first node at {' or '.join(join_token.addresses)} within "
+                f"{timeout_s:g} s. Run `dsm status` here and on {join_token.host}, or raise DSM_JOIN_TIMEOUT"
             )
         # Finding the route first lets all workers of a cut-off host fail together instead of in turn.
-        route = find_route(invitation.addresses, os.environ, left_s() * _ROUTE_SHARE)
+        route = find_route(join_token.addresses, os.environ, left_s() * _ROUTE_SHARE)
         if listener := claim_address(address):
-            start_invited(invitation, route, ManagerStart(options, listener, timeout_s=left_s()))
+            start_joining(join_token, route, ManagerStart(options, listener, timeout_s=left_s()))
         else:
             time.sleep(_PAUSE_S)
 

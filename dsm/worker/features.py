@@ -5,10 +5,10 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 
-from dsm.base.limits import DEPOT_TIMEOUT_S
+from dsm.base.limits import STORE_TIMEOUT_S
 from dsm.store.objects.calls import ObjectCalls
 from dsm.store.pages.blocking import PageCalls
-from dsm.store.session import DepotClient
+from dsm.store.session import StoreClient
 from dsm.worker.arrays.paging import PinTable
 from dsm.worker.arrays.regions import RegionTable
 from dsm.worker.heaps import numpy_memory
@@ -17,11 +17,11 @@ from dsm.worker.heaps.memory import HeapContext
 from dsm.worker.leases.held import HeldLeases
 from dsm.worker.leases.servers import LocalLeaseServers
 from dsm.worker.runtime.attachment import Attachment
-from dsm.worker.store.connection import dial_depot
+from dsm.worker.store.connection import dial_store
 from dsm.worker.store.object_heaps import ObjectHeaps
 
 
-class DepotCalls(PageCalls, ObjectCalls):
+class StoreCalls(PageCalls, ObjectCalls):
     """The methods that `Node` shares with remote clients."""
 
 
@@ -33,8 +33,8 @@ class NodeFeatures:
         release: Callable[[], None],
     ) -> None:  # fmt: skip
         self._attachment, self._regions, self._pins = attachment, regions, pins
-        dial = functools.partial(dial_depot, attachment)
-        self.depot = DepotClient(dial, DEPOT_TIMEOUT_S, attachment.node_id).used_by(self)
+        dial = functools.partial(dial_store, attachment)
+        self.store = StoreClient(dial, STORE_TIMEOUT_S, attachment.node_id).used_by(self)
         self.leases = HeldLeases(attachment, regions)
         self.served = LocalLeaseServers(attachment, regions, pins)
         self.heaps = HeapTable(HeapContext(attachment, regions, acquire, release))
@@ -45,9 +45,9 @@ class NodeFeatures:
         self.leases.drop_callbacks()
         numpy_memory.stop()
 
-    def close_depot(self) -> None:
-        """End the session with the depot, which then reuses the memory of this process's objects."""
-        self.depot.close(self)
+    def close_store(self) -> None:
+        """End the session with the store, which then reuses the memory of this process's objects."""
+        self.store.close(self)
 
     def close(self) -> None:
         """Close the heaps and leases after the process has detached."""

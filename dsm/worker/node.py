@@ -35,45 +35,45 @@ from dsm.worker.synchronization.handle import ObjectTable
 from dsm.worker.synchronization.locks import HeldLocks
 from dsm.worker.synchronization.objects import Barrier, acquire_memory, release_memory, wait_at_barrier
 
-#: The methods that `Node` inherits from `features.DepotCalls`.
-_DEPOT_METHODS = (
+#: The methods that `Node` inherits from `features.StoreCalls`.
+_STORE_METHODS = (
     "compare_exchange", "drop", "fetch_add", "get", "load_object", "names", "need", "new_object",
     "open_object", "pack_object", "pages", "pool", "publish", "put", "register_type", "transact",
-    "transaction", "types", "unregister_type", "want", "wrap_object", "_after_releases", "_blocking_depot",
+    "transaction", "types", "unregister_type", "want", "wrap_object", "_after_releases", "_blocking_store",
     "_object_session", "_public_future", "_run_after", "_run_blocking", "_run_steps", "_transfer",
     "_transfer_steps",
 )  # fmt: skip
 
 if TYPE_CHECKING:
-    from dsm.store.session import DepotClient
+    from dsm.store.session import StoreClient
     from dsm.worker import features
     from dsm.worker import statistics as statistics_module
-    from dsm.worker.arrays import info as arrayinfo
-    from dsm.worker.arrays import page_table as pagetable
-    from dsm.worker.features import DepotCalls
+    from dsm.worker.arrays import info as array_info
+    from dsm.worker.arrays import page_table as page_rows
+    from dsm.worker.features import StoreCalls
     from dsm.worker.files import loading, npy, saving
     from dsm.worker.heaps import heap as heap_module
-    from dsm.worker.heaps import numpy_memory as numpymemory
+    from dsm.worker.heaps import numpy_memory as numpy_heap
     from dsm.worker.leases import lease as lease_module
     from dsm.worker.store.object_heaps import ObjectHeaps
 else:
-    arrayinfo = DeferredModule("dsm.worker.arrays.info")
+    array_info = DeferredModule("dsm.worker.arrays.info")
     features = DeferredModule("dsm.worker.features")
     heap_module = DeferredModule("dsm.worker.heaps.heap")
     lease_module = DeferredModule("dsm.worker.leases.lease")
     loading = DeferredModule("dsm.worker.files.loading")
     npy = DeferredModule("dsm.worker.files.npy")
-    numpymemory = DeferredModule("dsm.worker.heaps.numpy_memory")
-    pagetable = DeferredModule("dsm.worker.arrays.page_table")
+    numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
+    page_rows = DeferredModule("dsm.worker.arrays.page_table")
     saving = DeferredModule("dsm.worker.files.saving")
     statistics_module = DeferredModule("dsm.worker.statistics")
-    DepotCalls = type(
-        "DepotCalls", (), {name: DeferredMethod(features, "DepotCalls") for name in _DEPOT_METHODS}
+    StoreCalls = type(
+        "StoreCalls", (), {name: DeferredMethod(features, "StoreCalls") for name in _STORE_METHODS}
     )
 
 
 @public
-class Node(DepotCalls):
+class Node(StoreCalls):
     """This process's connection to its node.  `dsm.attach` creates it.
 
     Call `close` to close it, or use it in a ``with`` statement.  If you send it to another process, that
@@ -103,7 +103,7 @@ class Node(DepotCalls):
                 self._attachment, self._regions, self._pins, self.acquire, self.release
             )
             if self._created.setdefault("features", new) is new and self.closed:
-                new.close_depot()
+                new.close_store()
         return self._created["features"]
 
     @property
@@ -111,8 +111,8 @@ class Node(DepotCalls):
         return self._created.get("features")
 
     @property
-    def _depot(self) -> DepotClient:  # type: ignore[override]
-        return self._features.depot
+    def _store(self) -> StoreClient:  # type: ignore[override]
+        return self._features.store
 
     @property
     def _object_heaps(self) -> ObjectHeaps:  # type: ignore[override]
@@ -513,10 +513,10 @@ class Node(DepotCalls):
                 )
             found[0].destroy(force=force)
 
-    def arrays(self) -> dict[str, arrayinfo.ArrayInfo]:
+    def arrays(self) -> dict[str, array_info.ArrayInfo]:
         """Return descriptions of all named arrays in the cluster, by name."""
         regions = [region for region in self._regions.listed() if region.options.layout is not None]
-        return {region.options.name: arrayinfo.describe(region) for region in regions if region.options.name}
+        return {region.options.name: array_info.describe(region) for region in regions if region.options.name}
 
     # -- pages -------------------------------------------------------------------------------------------
 
@@ -687,17 +687,17 @@ class Node(DepotCalls):
         >>> table[table["version"] > 100]["page"]  # doctest: +SKIP
         """
         pages = paging.pages_of(array, self._regions)
-        asked = pagetable.chosen(nodes, self.node_id, self.nodes)
+        asked = page_rows.chosen(nodes, self.node_id, self.nodes)
         if pages is None:
-            return np.empty(0, pagetable.COLUMNS)
+            return np.empty(0, page_rows.COLUMNS)
         return self._gather_rows(pages, asked, only_homes=False)
 
     def _gather_rows(
         self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
     ) -> np.ndarray[Any, Any]:
-        paging.check_table(pages, 1 if only_homes else len(asked), pagetable.COLUMNS.itemsize)
+        paging.check_table(pages, 1 if only_homes else len(asked), page_rows.COLUMNS.itemsize)
         with numpy_allocator.private():
-            table, silent = pagetable.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
+            table, silent = page_rows.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)
             warnings.warn(
@@ -1075,8 +1075,8 @@ class Node(DepotCalls):
         ...     a = np.load("input.npy")
         >>> pool.map(work, np.array_split(a, 8))  # sends references  # doctest: +SKIP
         """
-        name, consistency = numpymemory.HEAP_NAME, layouts.default_consistency()
-        return numpymemory.sharing(
+        name, consistency = numpy_heap.HEAP_NAME, layouts.default_consistency()
+        return numpy_heap.sharing(
             lambda: self.heap(name, manager="pooled", consistency=consistency, debug=False)
         )
 
@@ -1114,8 +1114,8 @@ class Node(DepotCalls):
             return
         if used := self._used_features:
             used.stop()
-            # The depot reuses the memory of this process's objects, so first stop all access to it.
-            self._attachment.close(failed, stopped=used.close_depot)
+            # The store reuses the memory of this process's objects, so first stop all access to it.
+            self._attachment.close(failed, stopped=used.close_store)
             used.close()
         else:
             self._attachment.close(failed)

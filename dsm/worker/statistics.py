@@ -43,7 +43,7 @@ class Statistics:
         Histogram of fault latencies.  The entry with index k counts faults that took 2^k to 2^(k+1)
         nanoseconds.
     short_faults, short_requests
-        Faults of this node, and page requests from other nodes, that the manager served on its short path,
+        Faults of this node, and page requests from other nodes, that the manager served on its fast path,
         without running Python.
     pages_planned
         Pages, or write access to them, that a prefetch plan obtained before a worker needed them.
@@ -58,7 +58,7 @@ class Statistics:
     python_events
         Worker events (faults, calls and acknowledgements) and coherence and synchronization messages that the
         manager handled in Python, plus the times that Python revised a read-ahead or a prefetch plan.  Each
-        takes several times as long as an event on the short path.
+        takes several times as long as an event on the fast path.
     fault_ns
         The total time in nanoseconds that workers spent in the faults of `latency_ns_log2`, or waiting for
         announced pages.

@@ -469,7 +469,7 @@ def test_a_slow_release_blames_no_process():
 
 
 @pytest.mark.parametrize("fencing", [None, Fencing(nodes=(2,))])
-def test_a_lent_lock_waits_for_the_release_of_its_borrower(fencing):
+def test_a_cached_lock_waits_for_the_release_of_its_borrower(fencing):
     lent = msgspec.structs.replace(lock(7, "best", None, (party(0, 0),)), lent=1)
     first = node(0, [worker(0, lock_wait(0, "best", 7))], objects=(lent,))
     found = diagnose(cluster(first, node(1, fencing=fencing), silent=(SilentNode(2, "h:2"),)))

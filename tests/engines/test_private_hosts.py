@@ -5,7 +5,7 @@ import sys
 
 from helpers.hosts import private_hosts
 
-KNOCK = """
+DIAL_BACK = """
 import socket, sys, time
 start = time.monotonic()
 try:
@@ -28,13 +28,13 @@ def test_the_remote_shell_logs_in_to_a_host_without_a_route_out(hosts, monkeypat
 
 def test_packets_are_delayed():
     with private_hosts(latency_s=0.05) as hosts:
-        error, seconds = output(*hosts.command(0), sys.executable, "-c", KNOCK, "30")
+        error, seconds = output(*hosts.command(0), sys.executable, "-c", DIAL_BACK, "30")
     assert error == "ConnectionRefusedError" and float(seconds) >= 0.1
 
 
 def test_packets_are_dropped():
     with private_hosts(loss=1) as hosts:
-        assert output(*hosts.command(0), sys.executable, "-c", KNOCK, "0.3")[0] == "TimeoutError"
+        assert output(*hosts.command(0), sys.executable, "-c", DIAL_BACK, "0.3")[0] == "TimeoutError"
 
 
 def test_each_host_has_its_own_shared_memory_directory(hosts):

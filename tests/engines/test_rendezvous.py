@@ -186,12 +186,12 @@ def test_the_error_names_the_host_and_the_unreachable_address(run, hosts):
 @every_engine
 def test_a_stale_file_is_replaced(run):
     program = """
-        from dsm.system.join_token import Invitation
+        from dsm.system.join_token import JoinToken
         from dsm.worker.discovery import token_file as invitationfile, launchers, process_tree as relatives
         job = launchers.find_job(relatives.own_lineage())
         path = invitationfile.path_for(launchers.cluster_wide_name(job))
         if rank == 1:
-            invitationfile.write(path, Invitation("old", ("127.0.0.1:1",), "0" * 64))
+            invitationfile.write(path, JoinToken("old", ("127.0.0.1:1",), "0" * 64))
         while not os.path.exists(path):
             os.sched_yield()
         say(dsm.attach().node_id == rank)
@@ -234,7 +234,7 @@ def test_the_launcher_replaces_the_shared_directory(run, setting):
 @pytest.mark.parametrize(
     ("engine", "before"), [(openmpi, "import mpi4py.MPI"), (mpich, "import mpi4py.MPI"), (mpich, "pass")]
 )
-def test_mpi_works_if_the_launcher_passes_the_invitation(run, engine, before):
+def test_mpi_works_if_the_launcher_passes_the_join_token(run, engine, before):
     program = f"""
         {before}
         node = dsm.attach()
@@ -349,7 +349,7 @@ def test_a_rank_stops_waiting_for_a_node_that_never_answers(run):
 
 @engines_only
 @every_engine
-def test_only_slurm_passes_the_invitation_to_a_pool_that_attaches_first(run, engine):
+def test_only_slurm_passes_the_join_token_to_a_pool_that_attaches_first(run, engine):
     program = """
         import multiprocessing
         def count():

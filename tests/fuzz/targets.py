@@ -28,7 +28,7 @@ from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family
 from dsm.protocol.wire.memory import lease_service
 from dsm.server.loop_calls import now_ms
 from dsm.server.service import Service
-from fuzz.depot import depot_frames, depot_requests, valid_frames
+from fuzz.store import store_frames, store_requests, valid_frames
 from helpers.links import LinkRig
 
 SECRET = b"a secret that the fuzzer does not know"
@@ -233,8 +233,8 @@ def _check_replies(heard: bytes) -> None:
 
 
 TARGETS: list[Callable[[bytes], None]] = [
-    header, framing, stranger, middleman, local, metadata, lease_stranger, lease_client, depot_frames,
-    depot_requests,
+    header, framing, stranger, middleman, local, metadata, lease_stranger, lease_client, store_frames,
+    store_requests,
 ]  # fmt: skip
 
 

@@ -145,13 +145,13 @@ for seed in targets.seeds():
                 tried += 1
         targets.one(seed[:2] + b"\\x91" * 200_000)
         targets.one(seed[:2] + b"\\x81\\xa4body" * 40_000)
-from fuzz import depot
-with depot.running_depot() as bench:
-    requests = bench.driver.switchboard.request_type()
-for body in [each[8:] for each in depot.valid_frames()]:
+from fuzz import store
+with store.running_store() as bench:
+    requests = bench.driver.dispatcher.request_type()
+for body in [each[8:] for each in store.valid_frames()]:
     for place in range(len(body)):
         for claim in [*huge, b"\\x91" * 200_000]:
-            reader = depot.DepotReader(requests)
+            reader = store.StoreReader(requests)
             damaged = body[:place] + claim + body[place:]
             reader.pending += len(damaged).to_bytes(8, "little") + damaged
             with contextlib.suppress(targets.WireError):

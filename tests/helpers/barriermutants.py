@@ -1,10 +1,10 @@
-"""Mutants of lent barriers."""
+"""Mutants of tree barriers."""
 
 from __future__ import annotations
 
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
-from dsm.manager.sync.tree_barriers import LentBarriers
+from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.sync.barrier import BarrierState
 from dsm.protocol.wire.calls import arrival_of, arrival_word
 from simulator.mutants import Mutants
@@ -18,23 +18,23 @@ def arrived_before_release(release_now, ordering, then):
     then()
 
 
-@mutant(58, breaks=LentBarriers._advance)
-def time_of_child_dropped(advance, barriers, meeting, arrived):
+@mutant(58, breaks=TreeBarriers._advance)
+def time_of_child_dropped(advance, barriers, local_barrier, arrived):
     """A node passes on only its own vector time."""
-    advance(barriers, meeting, barriers._ordering.time)
+    advance(barriers, local_barrier, barriers._ordering.time)
 
 
-@mutant(58, breaks=LentBarriers._proceed)
-def woken_before_acquire(proceed, barriers, meeting, target):
+@mutant(58, breaks=TreeBarriers._proceed)
+def woken_before_acquire(proceed, barriers, local_barrier, target):
     """Threads leave a round without a memory acquire."""
-    proceed(barriers, meeting, ())
+    proceed(barriers, local_barrier, ())
 
 
-@mutant(89, breaks=LentBarriers._released)
-def own_time_taken_as_common(released, barriers, meeting):
+@mutant(89, breaks=TreeBarriers._released)
+def own_time_taken_as_common(released, barriers, local_barrier):
     """A node omits a time that only it has reached."""
-    meeting.common_time = barriers._ordering.time
-    released(barriers, meeting)
+    local_barrier.common_time = barriers._ordering.time
+    released(barriers, local_barrier)
 
 
 @mutant(58, breaks=Sync._resubmit)
@@ -43,12 +43,12 @@ def resubmitted_before_release(resubmit, sync, call, is_released):
     resubmit(sync, call, True)
 
 
-@mutant(59, breaks=LentBarriers.close_all)
+@mutant(59, breaks=TreeBarriers.close_all)
 def loan_survives_departure(close_all, barriers):
     """A death does not end the loan."""
 
 
-@mutant(59, breaks=LentBarriers._take)
+@mutant(59, breaks=TreeBarriers._take)
 def early_arrival_dropped(take, barriers, number, message):
     """An ARRIVE that overtakes the plan is lost."""
     return message.loan > barriers._loans.get(number, 0) or take(barriers, number, message)
@@ -59,7 +59,7 @@ def counted_twice(lent_index, state, node, round, position):
     """A thread whose round is complete also counts in the next one."""
 
 
-@mutant(60, breaks=LentBarriers.admit)
+@mutant(60, breaks=TreeBarriers.admit)
 def reset_before_resubmissions(admit, barriers, op, number, b, execute):
     """A reset does not wait for the threads on other nodes."""
     barriers.recall(number)

@@ -1,4 +1,4 @@
-"""Lent barriers: the manager's real `Sync`, with the real C code for meetings and trees.
+"""Tree barriers: the manager's real `Sync`, with the real C code for local barriers and trees.
 
 A run is a series of episodes on one barrier.  In each, the parties pass some rounds, and then something
 unusual happens while messages are still in flight.  Links and memory releases have very different speeds.
@@ -20,11 +20,11 @@ from unittest import mock
 
 import numpy as np
 
-from dsm._native import SLOTS, lib, node_board_bytes
+from dsm._native import SLOTS, lib, node_control_block_bytes
 from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
 from dsm.manager.pages.driver import SLOT_BITS
-from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.release.intervals import Interval, Log
@@ -46,7 +46,7 @@ class BarrierNode:
 
     def __init__(self, cluster, number, nodes):
         self.cluster, self.number = cluster, number
-        self.regions, self.savepoint, self.is_idle = cluster.is_fenced, None, True
+        self.regions, self.backup_batch, self.is_idle = cluster.is_fenced, None, True
         self.time, self.log = (), Log()
         #: The interval that contains the latest write.
         self.written = 0
@@ -57,9 +57,9 @@ class BarrierNode:
         }
         self.threads = {}
         self.sync = Sync(number, self.links, self._wake, cluster.set_timer, Ordering(self, self))
-        fd = os.memfd_create("board")
-        os.ftruncate(fd, node_board_bytes())
-        self.meetings = self.sync.barriers.meetings = Meetings(fd)
+        fd = os.memfd_create("control_block")
+        os.ftruncate(fd, node_control_block_bytes())
+        self.local_barriers = self.sync.barriers.local_barriers = LocalBarriers(fd)
         os.close(fd)
 
     def later(self, queue, action, *arguments):
@@ -116,7 +116,7 @@ class BarrierThread:
         self.rounds, self.writes, self.outcomes = 0, [], []
 
     def post(self, handler, op):
-        self.node.later("board", handler, op, BARRIER, self.slot, 0, 0, self.waiter, self.worker)
+        self.node.later("control_block", handler, op, BARRIER, self.slot, 0, 0, self.waiter, self.worker)
 
     def step(self):
         node, cluster = self.node, self.node.cluster
@@ -127,8 +127,8 @@ class BarrierThread:
             if writes:
                 node.written = at(node.time, node.number) + 1
             self.writes.append(node.written if writes else 0)
-            seated = lib.dsm_meeting_arrive(
-                node.meetings.shared, self.seat, BARRIER, self.slot, 0, cluster.now
+            seated = lib.dsm_local_barrier_arrive(
+                node.local_barriers.shared, self.seat, BARRIER, self.slot, 0, cluster.now
             )
             if seated < 0:
                 self.post(node.sync.call, Op.BARRIER_WAIT)
@@ -148,7 +148,7 @@ class BarrierThread:
             require(is_visible, "a party does not see a write from before the barrier")
 
     def _local_index(self):
-        return lib.dsm_seat_index(self.node.meetings.shared, self.seat)
+        return lib.dsm_seat_index(self.node.local_barriers.shared, self.seat)
 
     @property
     def can_step(self):
@@ -300,7 +300,7 @@ class BarrierCluster:
             if call and len(thread.outcomes) == round and (call.resubmitted or call.stage.value):
                 sync.cancel(thread.waiter)
 
-        thread.node.later("board", cancel)
+        thread.node.later("control_block", cancel)
         self.finish(Status.OK, Status.CANCELLED, Status.BROKEN)
 
     def death(self):
@@ -312,7 +312,7 @@ class BarrierCluster:
             for node in self.nodes:
                 node.later("members", node.lose, self.dead)
         else:
-            victim.node.later("board", victim.node.sync.remove_worker, victim.worker, 0, True)
+            victim.node.later("control_block", victim.node.sync.remove_worker, victim.worker, 0, True)
         for thread in victim.node.threads.values():
             thread.is_dead = self.dead is not None or thread.worker == victim.worker
         self.finish(Status.OK, Status.BROKEN)

@@ -28,16 +28,22 @@ def node_statuses(manager):
 def wait_protected(cluster, without=()):
     """Wait until the running nodes, except `without`, are the only members and all backups are complete.
 
-    Returns the roster.
+    Returns the group configuration.
     """
     live = [each for each in cluster.managers if each.process.poll() is None and each.node not in without]
     numbers = tuple(each.node for each in live)
 
     def settled():
         nodes = node_statuses(live[0])
-        if len(nodes) != len(live) or {(n.members, n.roster) for n in nodes} != {(numbers, nodes[0].roster)}:
+        if len(nodes) != len(live) or {(n.members, n.group_config) for n in nodes} != {
+            (numbers, nodes[0].group_config)
+        }:
             return None
-        return None if any(company.filling for company in nodes[0].roster.companies) else nodes[0].roster
+        return (
+            None
+            if any(company.filling for company in nodes[0].group_config.companies)
+            else nodes[0].group_config
+        )
 
     return wait_value(settled, 60, f"nodes {numbers} have complete backups")
 

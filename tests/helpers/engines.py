@@ -13,10 +13,10 @@ class ConnectedEngines:
     """Engines with one region, whose directory node is `home`.  A payload arrives together with its
     message."""
 
-    def __init__(self, nodes=4, home=0, pages=64, patience=0, page_size=4096):
+    def __init__(self, nodes=4, home=0, pages=64, timeout_ticks=0, page_size=4096):
         options = RegionOptions(nbytes=pages * page_size, page_size=page_size, home=home)
         region = RegionInfo(1, options, ADDRESS_LOW, tuple(range(nodes)))
-        self.engines = [Engine(node, patience) for node in range(nodes)]
+        self.engines = [Engine(node, timeout_ticks) for node in range(nodes)]
         for engine in self.engines:
             engine.add_region(region)
         self.links = {(a, b): deque() for a in range(nodes) for b in range(nodes) if a != b}

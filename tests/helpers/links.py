@@ -1,11 +1,11 @@
-"""A real link with its loop and board, and the socket of its peer."""
+"""A real link with its loop and control block, and the socket of its peer."""
 
 from __future__ import annotations
 
 import os
 import socket
 
-from dsm._native import Board, node_board_bytes
+from dsm._native import ControlBlock, node_control_block_bytes
 from dsm.manager.peers.link import Inbox, Link
 from dsm.protocol.wire.header import Family
 from dsm.system.loop import Loop
@@ -31,15 +31,15 @@ class LinkRig:
             sock = _LocalSocket(fileno=sock.detach())
         self.peer.settimeout(60)
         self._fds = os.memfd_create("node"), os.eventfd(0)
-        os.ftruncate(self._fds[0], node_board_bytes())
-        self.board = Board(*self._fds)
-        self.loop = Loop(0, self.board.wait)
+        os.ftruncate(self._fds[0], node_control_block_bytes())
+        self.control_block = ControlBlock(*self._fds)
+        self.loop = Loop(0, self.control_block.wait)
         #: (fields, payload) of each message, and the reason for the loss of the link.
         self.messages, self.lost = [], []
         #: The sink of the last long page message.
         self.frames = None
         inbox = self.inbox = Inbox()
-        inbox.connect(self.board)
+        inbox.connect(self.control_block)
         inbox.families = dict.fromkeys(Family, self._record)
         inbox.pages = self._sink
         inbox.received = lambda link, fields: self._record(link, fields, self.frames)
@@ -73,7 +73,7 @@ class LinkRig:
         return self
 
     def __exit__(self, *_):
-        for each in (self.link, self.peer, self.loop, self.board):
+        for each in (self.link, self.peer, self.loop, self.control_block):
             each.close()
         for fd in self._fds:
             os.close(fd)

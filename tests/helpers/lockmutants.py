@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from dsm.manager.sync.delegation import Delegation
 from dsm.manager.sync.router import Sync
-from dsm.protocol.sync.cached_lock import LentLocks
+from dsm.protocol.sync.cached_lock import CachedLocks
 
 
 class Edit(NamedTuple):
@@ -27,9 +27,9 @@ locks = {
     "dead-worker-waits": Edit((55,), _ALL, "", Sync, "remove_worker"),
     "dead-node-waits": Edit((55,), _ALL, "", Sync, "remove_node"),
     "place-shared": Edit((55,), "former != number", "False", Delegation, "_take_place"),
-    "cell-release-forgotten": Edit((56,), "since, True", "since, False", LentLocks, "resume"),
-    "cell-hides-death": Edit((56,), "lock.died or", "", LentLocks, "is_plain"),
-    "cell-open-during-return": Edit((56,), "or lock.is_returning", "", LentLocks, "is_plain"),
+    "cell-release-forgotten": Edit((56,), "since, True", "since, False", CachedLocks, "resume"),
+    "cell-hides-death": Edit((56,), "lock.died or", "", CachedLocks, "is_plain"),
+    "cell-open-during-return": Edit((56,), "or lock.is_returning", "", CachedLocks, "is_plain"),
     "time-dropped": Edit((57,), "not self._ordering.is_unused", "False", Delegation, "delegate"),
     "cell-of-another-lock": Edit((), "tag = number / DSM_CELLS", "tag = 0"),
     "endless-turn": Edit((), "lock->handovers + 1", "0"),

@@ -16,7 +16,7 @@ from functools import partial
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import NamedTuple
 
-from dsm._native import lib, node_board_bytes
+from dsm._native import lib, node_control_block_bytes
 from dsm.base.limits import ADDRESS_LOW, BARRIER_FANOUT, BARRIER_STREAK
 from dsm.base.types import RegionInfo, RegionOptions, SyncObject
 from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
@@ -73,8 +73,8 @@ class MeetingNode(TimedNode):
         driver = SimpleNamespace(release=self._release_memory, acquire=self._acquire_memory)
         self.sync = Sync(self.number, self._links, self._proceed, self._call_later, Ordering(fence, driver))
         self.receivers[SyncBytes] = self._receive
-        fd = os.memfd_create("board")
-        os.ftruncate(fd, node_board_bytes())
+        fd = os.memfd_create("control_block")
+        os.ftruncate(fd, node_control_block_bytes())
         self.sync.barriers.meetings = Meetings(fd)
         os.close(fd)
 
@@ -128,7 +128,7 @@ class MeetingNode(TimedNode):
 class Costs(NamedTuple):
     """What the program cost."""
 
-    #: In a sweep with a lent barrier: the most peers and messages of any node, and the messages of all.
+    #: In a sweep with a tree barrier: the most peers and messages of any node, and the messages of all.
     peers: int
     busiest: int
     messages: int

@@ -41,10 +41,10 @@ def rounds(label, progress, count=None):
         yield number
     wait_for_turn()
 
-def report(name, unit, values, *floors, **options):
+def report(name, unit, values, *baselines, **options):
     label = f"{name}, {options.get('placement', 'unpinned')} ({unit})"
     channel.sendall(json.dumps([label, list(values)]).encode() + b"\\n")
-    return combine(name, unit, values, *floors, **options)
+    return combine(name, unit, values, *baselines, **options)
 
 rows.rounds, rows.combine = rounds, report
 wait_for_turn()

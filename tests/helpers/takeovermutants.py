@@ -46,15 +46,15 @@ filled_before_flush.also(Replicator.resume_fill)(lambda resume_fill, replicator:
 
 @takeovers(41, breaks=Lending.return_all)
 def lock_stays_lent(return_all, lending):
-    """A node keeps a lent lock when replication starts."""
+    """A node keeps a cached lock when replication starts."""
 
 
 @takeovers(42, breaks=SyncReplicas.remove_node)
 def only_the_last_death(remove_node, replicas, node):
     """A new leader learns only of the latest death."""
     for machine in replicas.homes.led.values():
-        roster = replicas._replicator.roster
-        machine._dead |= set(range(len(roster.companies))) - set(roster.nodes) - {node}
+        group_config = replicas._replicator.group_config
+        machine._dead |= set(range(len(group_config.companies))) - set(group_config.nodes) - {node}
     remove_node(replicas, node)
 
 

@@ -27,7 +27,7 @@ from dsm.protocol.sync.queue import WaitQueue
 from dsm.protocol.sync.state import SyncState
 from dsm.protocol.vector_time import at, covers, join
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, Cause, Op, Parties, cause_of, notify_word
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.header import unpack
 from simulator.trace import What
 from simulator.world import Violation, World
@@ -92,14 +92,14 @@ class TakeoverNode:
     def _on_ranks(self, sender, missing):
         self.sync.set_missing_ranks(missing)
 
-    def _on_members(self, sender, epoch, nodes, roster):
+    def _on_members(self, sender, epoch, nodes, group_config):
         if epoch > self.epoch:
             dead, self.epoch, self.nodes = self.nodes - nodes, epoch, nodes
             for node in nodes - {self.number}:
-                self._send("members", node, epoch, nodes, roster)
+                self._send("members", node, epoch, nodes, group_config)
             for node in dead:
                 del self.links[node]
-            self.replicator.update(roster)
+            self.replicator.update(group_config)
             for node in dead:
                 self.sync.remove_node(node)
 
@@ -237,7 +237,7 @@ class TakeoverCluster:
         random = self.random = self.world.random
         count = random.choice((2, 3, 3, 4))
         self.hosts = dict.fromkeys(range(count), "host")
-        self.roster, self._epoch, self._doomed, self._missing = Roster(), 0, set(), {}
+        self.group_config, self._epoch, self._doomed, self._missing = GroupConfig(), 0, set(), {}
         #: Link -> when its last message arrives.
         self._arrivals = Counter()
         self.begun, self.added, self.released, self.absent = 0, set(), {}, {}
@@ -258,22 +258,22 @@ class TakeoverCluster:
 
     def report_filled(self, company, term):
         def arrived(_):
-            if self.roster.companies[company].term == term:
+            if self.group_config.companies[company].term == term:
                 self._decide(company)
 
         self.world.after(self.world.flight(), arrived)
 
     def _decide(self, filled=None):
-        self.roster = plan(self.roster, self.hosts, filled)
+        self.group_config = plan(self.group_config, self.hosts, filled)
         self._epoch += 1
         for node in self.hosts:
-            self.send(COORDINATOR, node, "members", self._epoch, set(self.hosts), self.roster)
+            self.send(COORDINATOR, node, "members", self._epoch, set(self.hosts), self.group_config)
 
     def _after(self, most, action, argument=None):
         self.world.after(self.random.randrange(most * self.world.timing.link_high), action, argument)
 
     def _enable(self, _):
-        self.roster = Roster(self.random.choice((1, 1, 2)))
+        self.group_config = GroupConfig(self.random.choice((1, 1, 2)))
         self._decide()
         for most in (15, 30, 30, 100, 100):
             self._after(most, self._fail)
@@ -285,7 +285,7 @@ class TakeoverCluster:
     def _fail(self, _):
         healthy = self.hosts.keys() - self._doomed
         node = self.nodes[self.random.choice(sorted(healthy))]
-        if not survives(self.roster, healthy - {node.number}):
+        if not survives(self.group_config, healthy - {node.number}):
             return
         kind = self.random.choice(("crash", "workers first", "stop too long", "still runs", "stop"))
         self.world.note(What.STOPPED, node.number, more=kind)
@@ -314,7 +314,7 @@ class TakeoverCluster:
         if self.random.random() < 0.5:
             self._enable(None)
             for node in self.nodes:
-                node._on_members(COORDINATOR, self._epoch, set(self.hosts), self.roster)
+                node._on_members(COORDINATOR, self._epoch, set(self.hosts), self.group_config)
         else:
             for info in self.objects.values():
                 if info.object != CONDITION:
@@ -338,7 +338,7 @@ class TakeoverCluster:
                     raise Violation(f"still in use at the end: {each}")
                 if each.object == CELL and not max(self.added, default=-1) < each.value <= self.begun:
                     raise Violation(f"the atomic is {each.value} after {self.begun} additions")
-        for company in self.roster.companies:
+        for company in self.group_config.companies:
             leader, *backups = (self.nodes[node].sync.replicas.homes for node in company.chain)
             for backup in backups:
                 if _contents(backup._copies[company.number]) != _contents(leader.led[company.number]):
@@ -351,7 +351,7 @@ def _contents(machine):
         (number, name): value.save() if isinstance(value, WaitQueue) else value
         for number, state in machine.home._states.items()
         for name, value in vars(state).items()
-        if name not in ("operations", "_queues", "_may_lend", "_has_short_path", "conditions")
+        if name not in ("operations", "_queues", "_may_lend", "_has_fast_path", "conditions")
         and not isinstance(value, SyncState)
     }
     return attributes, machine.times.save(), sorted(map(repr, machine.unacknowledged()))

@@ -243,7 +243,7 @@ def unreachable(engine):
     os.environ["DSM_JOIN_TIMEOUT"] = "15"
     engine.connect()
     first = socket.gethostbyname("alpha")
-    port = elastic._enrollment.cluster_pass.invitation.addresses[0].partition(":")[2]
+    port = elastic._enrollment.client_token.join_token.addresses[0].partition(":")[2]
     rule = f"ip rule add to {first} ipproto tcp dport {port} prohibit"
     subprocess.run([Path.home().parent / "on-gamma", *rule.split()], check=True)
     message = f"host gamma cannot reach .* {first}:{port}"

@@ -3,7 +3,7 @@
 Each node has a lease server for the remote clients.  A killed process is replaced.  The manager of the last
 node is killed once, and the run ends by killing the first manager, which must end every waiting call.
 
-A run with a takeover uses etcd and one replica.  It kills the first node, which has the depot, instead of the
+A run with a takeover uses etcd and one replica.  It kills the first node, which has the store, instead of the
 last, and the processes of the other nodes must not notice.
 """
 

@@ -144,9 +144,9 @@ def test_ray(run, first, loopback_only, tmp_path):
     """
     # Without this file, Ray queries cloud metadata servers even if usage statistics are disabled.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("{}")
-    with tempfile.TemporaryDirectory() as short_path:  # `tmp_path` is too long for Ray's sockets
+    with tempfile.TemporaryDirectory() as fast_path:  # `tmp_path` is too long for Ray's sockets
         run(
-            program, "ray", loopback_only, HOME=str(tmp_path), RAY_TMPDIR=short_path,
+            program, "ray", loopback_only, HOME=str(tmp_path), RAY_TMPDIR=fast_path,
             RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",
         )  # fmt: skip
 

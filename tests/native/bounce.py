@@ -25,16 +25,16 @@ class Bouncer:
     def __init__(self, nodes: list[Node]) -> None:
         self.nodes = nodes
         self.epolls = [select.epoll() for _ in nodes]
-        self.boards, self.tables, self.frames, self.done = [], [], [], []
+        self.control_blocks, self.tables, self.frames, self.done = [], [], [], []
         for node in nodes:
-            board = _native.Board(node.node_fd, node.bell_fd)
+            control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
             for number in range(node.workers):
-                board.add(number, node.boards[number], node.nudges[number])
+                control_block.add(number, node.control_blocks[number], node.nudges[number])
             region = node.regions[1]
-            tables = _native.Tables(board, 1, region.pages, region.wanted_fd)
+            tables = _native.Tables(control_block, 1, region.pages, region.wanted_fd)
             for number in range(node.workers):
                 tables.add(number, region.applied_fds[number])
-            self.boards.append(board)
+            self.control_blocks.append(control_block)
             self.tables.append(tables)
             self.frames.append(mmap.mmap(region.frames_fd, region.size))
             self.done.append([0] * node.workers)
@@ -50,8 +50,8 @@ class Bouncer:
 
     def poll(self) -> bool:
         found = False
-        for number, board in enumerate(self.boards):
-            events, _ = board.wait(self.epolls[number].fileno(), 0, 0)
+        for number, control_block in enumerate(self.control_blocks):
+            events, _ = control_block.wait(self.epolls[number].fileno(), 0, 0)
             for at in range(0, len(events), 8):
                 event = events[at : at + 8]
                 found = True
@@ -101,11 +101,11 @@ class Bouncer:
         level = _native.WRITE if op == _native.OP_FAULT_WRITE else _native.READ
         if self.levels[number][page] < level:
             self.grant(number, page, level)
-        self.boards[number].complete(worker, slot, 0)
+        self.control_blocks[number].complete(worker, slot, 0)
         deadline = (
             time.monotonic() + 0.002
         )  # let the instruction use its page, as the hold time of a real manager does
-        while self.boards[number].unapplied(worker, slot) and time.monotonic() < deadline:
+        while self.control_blocks[number].unapplied(worker, slot) and time.monotonic() < deadline:
             os.sched_yield()
 
     def run(self, finished: Callable[[], bool]) -> None:

@@ -1,8 +1,8 @@
 """A node for tests of the shim, without the rest of dsm.
 
-Test scripts use it, each in its own process (see conftest).  `Node` creates the boards, tables and frames.
-`Node.manager` forks a manager that serves faults by a simple rule.  `Node.worker` starts the worker in this
-process.
+Test scripts use it, each in its own process (see conftest).  `Node` creates the control blocks, tables and
+frames.  `Node.manager` forks a manager that serves faults by a simple rule.  `Node.worker` starts the worker
+in this process.
 """
 
 from __future__ import annotations
@@ -104,9 +104,11 @@ class Node:
     """The files of one node, created before any of its processes."""
 
     def __init__(self, workers: int = 1) -> None:
-        self.node_fd = memfd("node", _native.node_board_bytes())
-        self.bell_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        self.boards = [memfd("board", _native.worker_board_bytes()) for _ in range(workers)]
+        self.node_fd = memfd("node", _native.node_control_block_bytes())
+        self.doorbell_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self.control_blocks = [
+            memfd("control_block", _native.worker_control_block_bytes()) for _ in range(workers)
+        ]
         self.nudges = [os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK) for _ in range(workers)]
         self.error_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
         self.workers = workers
@@ -145,7 +147,7 @@ class Node:
         } | options  # fmt: skip
         _native.worker_statuses(LOST, CLOSED, LIMIT)
         _native.worker_start(
-            node_fd=self.node_fd, worker_fd=self.boards[number], bell_fd=self.bell_fd,
+            node_fd=self.node_fd, worker_fd=self.control_blocks[number], doorbell_fd=self.doorbell_fd,
             nudge_fd=self.nudges[number], manager_pidfd=manager.pidfd if manager else -1, **settings,
         )  # fmt: skip
         for region in self.regions.values():
@@ -164,9 +166,9 @@ class Manager:
         self.control = control
         self.around, self.mark = around, mark
         self.refuse, self.silent = refuse or {}, silent
-        self.board = _native.Board(node.node_fd, node.bell_fd)
+        self.control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
         for number in range(node.workers):
-            self.board.add(number, node.boards[number], node.nudges[number])
+            self.control_block.add(number, node.control_blocks[number], node.nudges[number])
         self.tables = {}
         for region in node.regions.values():
             self.add(region)
@@ -178,14 +180,16 @@ class Manager:
         self.spin_ns = 50_000
 
     def add(self, region: Region) -> None:
-        tables = _native.Tables(self.board, region.number, region.pages, region.wanted_fd, region.expires)
+        tables = _native.Tables(
+            self.control_block, region.number, region.pages, region.wanted_fd, region.expires
+        )
         for number in range(self.node.workers):
             tables.add(number, region.applied_fds[number])
         self.tables[region.number] = tables
 
     def run(self) -> None:
         while True:
-            events, ready = self.board.wait(self.epoll.fileno(), self.spin_ns, -1)
+            events, ready = self.control_block.wait(self.epoll.fileno(), self.spin_ns, -1)
             for at in range(0, len(events), _native.EVENT_WORDS):
                 self.event(events[at : at + _native.EVENT_WORDS])
             if ready and not self.ask():
@@ -209,19 +213,19 @@ class Manager:
             self.held.append((worker, slot))
             return
         if str(page) in self.refuse:
-            self.board.complete(worker, slot, self.refuse[str(page)])
+            self.control_block.complete(worker, slot, self.refuse[str(page)])
             return
         level = _native.WRITE if op == _native.OP_FAULT_WRITE else _native.READ
         count = min(self.around, self.tables[number].pages - page)
         marked = [page + count // 2] if self.mark and count > 1 else []
         self.tables[number].raise_(page, count, level, *marked)
-        self.board.complete(worker, slot, 0)
+        self.control_block.complete(worker, slot, 0)
 
     def call(self, worker: int, slot: int, op: int, number: int, a: int) -> None:
         if op == 17:  # answered only when the test releases it
             self.held.append((worker, slot))
         else:
-            self.board.complete(worker, slot, op - 16, (number << 32) + a)
+            self.control_block.complete(worker, slot, op - 16, (number << 32) + a)
 
     def lower(self, number: int, page: int, count: int, level: int) -> None:
         """Revoke access, and wait until all workers have acknowledged."""
@@ -238,7 +242,7 @@ class Manager:
         deadline = time.monotonic() + timeout_s
         while any(self.done[worker] < sequence for worker, sequence in revoked):
             assert time.monotonic() < deadline, "a worker does not acknowledge a revocation"
-            events, _ = self.board.wait(self.epoll.fileno(), self.spin_ns, 100_000_000)
+            events, _ = self.control_block.wait(self.epoll.fileno(), self.spin_ns, 100_000_000)
             for at in range(0, len(events), _native.EVENT_WORDS):
                 self.event(events[at : at + _native.EVENT_WORDS])
 
@@ -269,21 +273,21 @@ class Manager:
         return log
 
     def do_statistics(self, worker: int = 0) -> tuple[dict[str, int], list[int]]:
-        return self.board.statistics(worker)
+        return self.control_block.statistics(worker)
 
     def do_held(self) -> int:
         return len(self.held)
 
     def do_release(self, status: int, result: int = 0) -> None:
         for worker, slot in self.held:
-            self.board.complete(worker, slot, status, result)
+            self.control_block.complete(worker, slot, status, result)
         self.held = []
 
     def do_release_first(self, status: int) -> None:
-        self.board.complete(*self.held.pop(0), status)
+        self.control_block.complete(*self.held.pop(0), status)
 
     def do_unapplied(self, worker: int, slot: int) -> bool:
-        return self.board.unapplied(worker, slot)
+        return self.control_block.unapplied(worker, slot)
 
     def do_toggle(self, number: int, rounds: int) -> int:
         """Grant and revoke a page many times.  Return how often it changed after its revocation."""
@@ -334,7 +338,7 @@ class Manager:
         return changed
 
     def poll(self) -> None:
-        events, _ = self.board.wait(self.epoll.fileno(), 0, 0)
+        events, _ = self.control_block.wait(self.epoll.fileno(), 0, 0)
         for at in range(0, len(events), _native.EVENT_WORDS):
             self.event(events[at : at + _native.EVENT_WORDS])
 

@@ -1,6 +1,6 @@
 /* Random streams through the manager's wait, for test_link_steps.py.  This program plays Python, a worker and the peer.
  *
- * The peer sends numbered messages in random pieces, and the worker posts numbered calls.  Two short paths take some of
+ * The peer sends numbered messages in random pieces, and the worker posts numbered calls.  Two fast paths take some of
  * them.  Each message is echoed by the side that handles it.  All items must be handled in order, and
  * the peer must get back exactly what it sent.  Some streams end with a damaged header.  The paths also begin to
  * receive long payloads, which Python may adopt halfway, and they interrupt the wait between two passes.
@@ -79,12 +79,12 @@ static uint64_t on_pass(struct dsm_path *path) {
   return alarm_time;
 }
 
-/* Like Board.wait. */
-static int wait_and_advise(struct dsm_board *board, struct dsm_wait *wait, int epoll, int64_t timeout_ns) {
-  int found = dsm_board_wait(board, wait, epoll, 0, timeout_ns);
+/* Like ControlBlock.wait. */
+static int wait_and_advise(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll, int64_t timeout_ns) {
+  int found = dsm_control_block_wait(control_block, wait, epoll, 0, timeout_ns);
   for (; wait->wants_advice; advised++) {
     assert(!found && !wait->ready_count);
-    found = dsm_board_continue(board, wait);
+    found = dsm_control_block_continue(control_block, wait);
   }
   return found;
 }
@@ -141,7 +141,7 @@ static void write_stream(void) {
 }
 
 /* Post a call without a reply and then one with a reply, in slots of the opposite order. */
-static void post(struct dsm_node_board *node, struct dsm_worker_board *worker) {
+static void post(struct dsm_node_control_block *node, struct dsm_worker_control_block *worker) {
   for (int slot = 1; slot >= 0; slot--) {
     worker->slots[slot].op = DSM_OP_CALL | (slot ? DSM_OP_NO_REPLY : 0);
     worker->slots[slot].a = calls_posted++;
@@ -151,15 +151,15 @@ static void post(struct dsm_node_board *node, struct dsm_worker_board *worker) {
 }
 
 int main(int argc, char **argv) {
-  int node_fd = memory_file(dsm_node_board_bytes()), worker_fd = memory_file(dsm_worker_board_bytes());
-  struct dsm_node_board *node = dsm_map_file(node_fd, sizeof *node, true);
-  struct dsm_worker_board *worker = dsm_map_file(worker_fd, sizeof *worker, true);
-  struct dsm_board *board = dsm_board_new(node_fd, eventfd(0, 0));
-  struct dsm_links *links = dsm_board_links(board);
+  int node_fd = memory_file(dsm_node_control_block_bytes()), worker_fd = memory_file(dsm_worker_control_block_bytes());
+  struct dsm_node_control_block *node = dsm_map_file(node_fd, sizeof *node, true);
+  struct dsm_worker_control_block *worker = dsm_map_file(worker_fd, sizeof *worker, true);
+  struct dsm_control_block *control_block = dsm_control_block_new(node_fd, eventfd(0, 0));
+  struct dsm_links *links = dsm_control_block_links(control_block);
   struct dsm_path first = {.event = on_event, .message = on_message, .header = on_header, .pass = on_pass};
   struct dsm_path second = first;
-  assert(argc == 2 && !dsm_board_add(board, 0, worker_fd, -1));
-  assert(!dsm_board_add_path(board, &first) && !dsm_board_add_path(board, &second));
+  assert(argc == 2 && !dsm_control_block_add(control_block, 0, worker_fd, -1));
+  assert(!dsm_control_block_add_path(control_block, &first) && !dsm_control_block_add_path(control_block, &second));
   assert(!dsm_links_configure(links, 1, 4, UINT64_MAX) && !dsm_links_allow(links, 1, 0, LONGEST));
   dsm_links_set_epoch(links, EPOCH);
   stream_fd = memory_file(sizeof stream);
@@ -187,7 +187,7 @@ int main(int argc, char **argv) {
       if (count > 0) sent += count;
       if (calls_seen == calls_posted && !below(4)) post(node, worker);
       uint32_t before = taken;
-      int found = wait_and_advise(board, &wait, epoll, 0);
+      int found = wait_and_advise(control_block, &wait, epoll, 0);
       assert(wait.has_records == (taken != before));
       if (link->receiver && (wait.ready_count || !below(8))) adopt(link);
       for (int i = 0; i < found; i++) assert(events[8 * i + 4] == calls_seen++);
@@ -208,6 +208,6 @@ int main(int argc, char **argv) {
 
   /* A wait that would sleep for an hour calls the hook again at its deadline. */
   alarm_time = dsm_now() + 2000000;
-  while (dsm_now() < alarm_time) wait_and_advise(board, &wait, epoll, INT64_C(3600000000000));
-  dsm_board_free(board);
+  while (dsm_now() < alarm_time) wait_and_advise(control_block, &wait, epoll, INT64_C(3600000000000));
+  dsm_control_block_free(control_block);
 }

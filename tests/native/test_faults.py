@@ -159,7 +159,7 @@ def test_a_grant_that_was_revoked_before_it_was_applied_is_not_applied(run):
                 rounds[0] += 1
                 if rounds[0] <= 2:
                     self.wait_until_revoked(self.tables[number].lower(page, 1, rounds[0] - 1))
-                self.board.complete(worker, slot, 0)
+                self.control_block.complete(worker, slot, 0)
             self.fault = fault
             self.run()
 

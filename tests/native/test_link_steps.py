@@ -1,4 +1,4 @@
-"""Links and short paths under AddressSanitizer and UBSan.  link_steps.c describes the checks."""
+"""Links and fast paths under AddressSanitizer and UBSan.  link_steps.c describes the checks."""
 
 from __future__ import annotations
 

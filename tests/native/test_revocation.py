@@ -231,8 +231,8 @@ def test_only_workers_that_may_have_more_access_get_a_command(run):
 def test_runs_outside_the_region_raise_an_error_and_lower_nothing(run):
     run("""
         node = Node(); r = node.region(pages=10)
-        board = _native.Board(node.node_fd, node.bell_fd)
-        tables = _native.Tables(board, 1, 10, r.wanted_fd)
+        control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
+        tables = _native.Tables(control_block, 1, 10, r.wanted_fd)
         tables.raise_(0, 10, _native.WRITE)
         for runs in ([[0, 2], [9, 2]], [[0, 2], [10, 1]], [[0, 2], [3, -1]], [[-1, 1]]):
             try:
@@ -252,11 +252,11 @@ def test_a_revocation_does_not_wait_for_a_dead_worker(run):
         from dsm.manager.storage.access import WorkerAccess
         from dsm.base.types import RegionInfo, RegionOptions
         node = Node(workers=2); r = node.region(pages=32)
-        board = _native.Board(node.node_fd, node.bell_fd)
+        control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
         for worker in (0, 1):
-            board.add(worker, node.boards[worker], node.nudges[worker])
+            control_block.add(worker, node.control_blocks[worker], node.nudges[worker])
         done = []
-        access = WorkerAccess(board, done.append)
+        access = WorkerAccess(control_block, done.append)
         frames = Frames(RegionInfo(1, RegionOptions(nbytes=32 * PAGE), r.address, (0,)))
         access.add_region(frames)
         for worker in (0, 1):
@@ -273,16 +273,16 @@ def test_a_revocation_does_not_wait_for_a_dead_worker(run):
         assert done == [77]
         access.lower_runs(1, np.empty((0, 2), np.int64), 1, 78)
         assert done == [77, 78]
-        board.close()
+        control_block.close()
     """)
 
 
 def test_a_worker_that_has_locked_a_page_gets_a_command(run):
     run("""
         node = Node(); r = node.region(pages=32)
-        board = _native.Board(node.node_fd, node.bell_fd)
-        board.add(0, node.boards[0], node.nudges[0])
-        tables = _native.Tables(board, 1, 32, r.wanted_fd)
+        control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
+        control_block.add(0, node.control_blocks[0], node.nudges[0])
+        tables = _native.Tables(control_block, 1, 32, r.wanted_fd)
         tables.add(0, r.applied_fds[0])
         for page in range(32):
             os.pwrite(r.applied_fds[0], bytes([_native.LOCKED]), page)
@@ -293,7 +293,7 @@ def test_a_worker_that_has_locked_a_page_gets_a_command(run):
             assert len(tables.lower_runs(np.array([[0, 32]]), _native.READ)) == 0
             assert len(tables.lower_runs(np.array([[0, 32]]), _native.NONE)) == 1
             os.pwrite(r.applied_fds[0], bytes([0]), page)
-        board.close()
+        control_block.close()
     """)
 
 

@@ -16,7 +16,7 @@ checked at every step.
 `cluster`       one cluster from a seed, checked after every round
 `bounded`       what differs under bounded staleness
 `release`       what differs under release consistency
-`pages`         versioned pages and transactions: the depot and its clients
+`pages`         versioned pages and transactions: the store and its clients
 `sync`          programs with locks, barriers and other objects; with dying workers: `deaths`
 `litmus`        litmus tests of memory models
 `script`        scripted traces: engines driven step by step from a text file

@@ -17,7 +17,7 @@ from dsm.base.types import RegionInfo, RegionOptions
 from dsm.protocol.coherence.engine import AnyRegion, Engine
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 from simulator.eviction import RandomEvictions
 from simulator.failures import Faults, Losses, SimulatedMembership
 from simulator.network import SimulatedNetwork
@@ -146,7 +146,7 @@ class SimulatedCluster:
         for region in self.shape.regions:
             self.add_region(region)
         if self.shape.replicas:
-            self.membership.roster = Roster(self.shape.replicas)
+            self.membership.group_config = GroupConfig(self.shape.replicas)
             self.announce_members()
 
     def announce_members(self) -> None:
@@ -157,11 +157,11 @@ class SimulatedCluster:
 
     def _add_node(self, position: int) -> None:
         number = self.network.numbers[position]
-        engine = Engine(number, self.faults.patience)
+        engine = Engine(number, self.faults.timeout_ticks)
         node = self.parts.node(self.world, self.network, number, engine)
         node.losses = self.losses
         node.membership = self.membership
-        node.patience = self.faults.patience
+        node.timeout_ticks = self.faults.timeout_ticks
         node.age_interval = self.faults.age_interval
         self.losses.engines[number] = engine
         self.nodes.append(node)

@@ -16,7 +16,7 @@ from dsm.errors import WireError
 from dsm.protocol.replication.ledger import Ledger
 from dsm.protocol.replication.planning import plan, survives
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.wire.companies import NO_LEADER, ChainMessage, Roster, Topic
+from dsm.protocol.wire.companies import NO_LEADER, ChainMessage, GroupConfig, Topic
 from simulator.trace import What
 from simulator.world import TRACE_TAIL, Violation, World
 
@@ -76,9 +76,9 @@ class CompanyNode:
                 self.cluster.note(self.number, f"from {sender}: {message[:4]}", message.position)
                 self.replicator.receive(sender, message)
         elif message[0] > self.epoch:
-            self.epoch, self.nodes, roster = message
+            self.epoch, self.nodes, group_config = message
             self.forward(message)
-            self.replicator.update(roster)
+            self.replicator.update(group_config)
 
     def forward(self, announcement):
         for node in sorted(self.nodes - {self.number}):
@@ -92,7 +92,7 @@ class CompaniesCluster:
         self.world = World(seed, timing=parts.timing, keep=keep)
         self.coverage, self.tally = {}, Counter()
         self.nodes = []
-        self.roster = Roster(self.world.random.choice((1, 1, 2, 3)))
+        self.group_config = GroupConfig(self.world.random.choice((1, 1, 2, 3)))
         self._epoch = 0
         self._hosts = {}
         #: Nodes that have failed or are about to be declared dead.
@@ -113,33 +113,35 @@ class CompaniesCluster:
 
     def report_filled(self, company, term):
         def arrived(_):
-            if self.roster.companies[company].term == term:
+            if self.group_config.companies[company].term == term:
                 self._decide(filled=company)
 
         self.world.after(3 * self.world.flight(), arrived)
 
     def plan(self, filled):
-        return plan(self.roster, self._hosts, filled)
+        return plan(self.group_config, self._hosts, filled)
 
     def _decide(self, filled=None):
-        before, self.roster = self.roster, self.plan(filled)
+        before, self.group_config = self.group_config, self.plan(filled)
         self._epoch += 1
-        self.note(COORDINATOR, f"epoch {self._epoch}: {[each.chain for each in self.roster.companies]}")
-        for old, new in zip(before.companies, self.roster.companies, strict=False):
+        self.note(COORDINATOR, f"epoch {self._epoch}: {[each.chain for each in self.group_config.companies]}")
+        for old, new in zip(before.companies, self.group_config.companies, strict=False):
             living = len({old.leader, *old.backups} & self._hosts.keys())
             if living and (new.leader == NO_LEADER or len(new.backups) < min(living - 1, len(new.wanted))):
                 raise Violation(f"complete backups were dropped: {old} became {new}")
             self.tally["company lost" if new.leader == NO_LEADER else "takeover"] += old.leader != new.leader
             self._check_safe(new.number)
         for node in self._hosts:
-            self.send(COORDINATOR, node, (self._epoch, set(self._hosts), self.roster))
+            self.send(COORDINATOR, node, (self._epoch, set(self._hosts), self.group_config))
 
     def _join(self):
         self._hosts[len(self.nodes)] = self.world.random.choice("abc")
         self.nodes.append(CompanyNode(self, len(self.nodes)))
         self._decide()
-        if self.roster.companies[-1].filling:
-            raise Violation(f"{self.roster.companies[-1]} would be lost with the node that has just joined")
+        if self.group_config.companies[-1].filling:
+            raise Violation(
+                f"{self.group_config.companies[-1]} would be lost with the node that has just joined"
+            )
 
     def _declare_dead(self, node):
         del self._hosts[node]
@@ -155,7 +157,9 @@ class CompaniesCluster:
             self._join()
             return
         node, other = random.sample(healthy, 2)
-        if kind == "join" or not (survives(self.roster, set(healthy) - {node}) or random.random() < 0.2):
+        if kind == "join" or not (
+            survives(self.group_config, set(healthy) - {node}) or random.random() < 0.2
+        ):
             return
         self.note(node, kind)
         self.tally[kind] += 1
@@ -164,7 +168,7 @@ class CompaniesCluster:
         elif kind == "partition":
             self._cut.add(frozenset((node, other)))
         elif kind == "drain":
-            self.roster = replace(self.roster, draining=(node,))
+            self.group_config = replace(self.group_config, draining=(node,))
             self._decide()
         else:
             world.stop(self.nodes[node], 20 * world.flight())
@@ -199,7 +203,7 @@ class CompaniesCluster:
         self._check_safe(company)
 
     def _check_safe(self, number):
-        company, safe = self.roster.companies[number], self._safe[number]
+        company, safe = self.group_config.companies[number], self._safe[number]
         for node in {company.leader, *company.backups} - {NO_LEADER}:
             values = self.nodes[node].values(number)
             if any(value < least for value, least in zip(values, safe, strict=True)):
@@ -208,8 +212,10 @@ class CompaniesCluster:
     def _check_settled(self):
         if stuck := [node for node in self._hosts if self.nodes[node].unanswered]:
             raise Violation(f"writes on nodes {stuck} wait forever")
-        for company in self.roster.companies:
-            if company.chain and len(company.backups) != min(self.roster.replicas, len(self._hosts) - 1):
+        for company in self.group_config.companies:
+            if company.chain and len(company.backups) != min(
+                self.group_config.replicas, len(self._hosts) - 1
+            ):
                 raise Violation(f"{company} does not have all its backups")
             if len({tuple(self.nodes[node].values(company.number)) for node in company.chain}) > 1:
                 raise Violation(f"the members of {company} differ")

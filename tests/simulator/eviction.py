@@ -89,7 +89,7 @@ class NodeEvictions:
         node.losses.tally["evictions of scattered copies" if len(runs) > 1 else "evictions of a run"] += 1
         options = node.options[region.number]
         if options.consistency == "bounded" or options.replicas:
-            return  # the owner's frame or an archive is the copy that counts
+            return  # the owner's frame or a backup store is the copy that counts
         gone = self.running[ticket][3]
         others = [
             other.engine.regions.get(region.number)

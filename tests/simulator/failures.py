@@ -20,7 +20,7 @@ from dsm.protocol.coherence.messages import TURN_KINDS, Effect, Kind, Message, S
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction
 from dsm.protocol.replication.planning import plan
-from dsm.protocol.wire.companies import NO_LEADER, Roster
+from dsm.protocol.wire.companies import NO_LEADER, GroupConfig
 from simulator.network import SimulatedNetwork
 from simulator.trace import What
 from simulator.truth import Truth
@@ -54,7 +54,7 @@ class Faults:
         #: Most failures in a round.
         self.most = random.choice((1, 2, 4))
         #: Calls of `Engine.age` that a wait may last (0: any number), and the nanoseconds between two calls.
-        self.patience = random.choice((0, 1, 1, 3)) if self.active else 0
+        self.timeout_ticks = random.choice((0, 1, 1, 3)) if self.active else 0
         self.age_interval = random.choice((2_000_000, 10_000_000))
 
     def prepare(self, cluster: Any) -> None:
@@ -152,7 +152,7 @@ class EpochBegan(NamedTuple):
 
     epoch: int
     nodes: tuple[int, ...]
-    roster: Roster
+    group_config: GroupConfig
 
 
 class BackupsComplete(NamedTuple):
@@ -180,7 +180,7 @@ class SimulatedMembership:
         self.notice = 1_000_000
         #: Nanoseconds of silence after which one of two nodes is declared dead.
         self.silence = 1_000_000
-        self.roster = Roster()
+        self.group_config = GroupConfig()
         network.crash_watchers.append(self.crashed)
 
     @property
@@ -195,15 +195,15 @@ class SimulatedMembership:
     @property
     def lost_companies(self) -> list[int]:
         """The companies whose leader and complete backups were all declared dead."""
-        return [each.number for each in self.roster.companies if each.leader == NO_LEADER]
+        return [each.number for each in self.group_config.companies if each.leader == NO_LEADER]
 
     def replan(self, filled: BackupsComplete | None = None) -> None:
         """With replicas: begin a new epoch.  This is an event of node 0."""
-        if filled and all((each.number, each.term) != filled for each in self.roster.companies):
+        if filled and all((each.number, each.term) != filled for each in self.group_config.companies):
             return
         hosts = {node.number: "host" for node in self.nodes if node.number not in self.declared}
-        self.roster = plan(self.roster, hosts, filled.company if filled else None)
-        self.nodes[0].adopt(EpochBegan(self.nodes[0].epoch + 1, tuple(hosts), self.roster))
+        self.group_config = plan(self.group_config, hosts, filled.company if filled else None)
+        self.nodes[0].adopt(EpochBegan(self.nodes[0].epoch + 1, tuple(hosts), self.group_config))
 
     def crashed(self, number: int) -> None:
         """Let the other nodes see their connections close, and node 0 notice the crash."""
@@ -254,7 +254,7 @@ class SimulatedMembership:
         self.losses.tally["zombies" if zombie else "crashes declared"] += 1
         self.declared.append(number)
         self.losses.node_gone(number)
-        if self.roster.replicas:
+        if self.group_config.replicas:
             self.replan()
         else:
             for node in self.survivors():

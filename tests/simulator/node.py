@@ -118,7 +118,7 @@ class SimulatedNode:
         #: Nodes that this one knows to be dead.  It neither sends them messages nor accepts any.
         self.closed: set[int] = set()
         #: Calls of `Engine.age` that a wait may last (0: any number), and the calls so far.
-        self.patience = 0
+        self.timeout_ticks = 0
         self.ages = 0
         #: Nanoseconds between two calls of `Engine.age`.
         self.age_interval = 0
@@ -188,7 +188,7 @@ class SimulatedNode:
         self._waiters += 1
         waiter = self._waiters
         self.slots[waiter] = thread
-        if self.patience and not self._aging:
+        if self.timeout_ticks and not self._aging:
             self._aging = True
             self.world.after(self.age_interval, self._age_due)
         return waiter
@@ -284,7 +284,7 @@ class SimulatedNode:
     def check_ages(self) -> None:
         """Check that no wait has lasted longer than allowed."""
         for waiter, thread in self.slots.items():
-            if thread.waits_for_page and 0 <= thread.asked < self.ages - self.patience - 1:
+            if thread.waits_for_page and 0 <= thread.asked < self.ages - self.timeout_ticks - 1:
                 raise Violation(f"node {self.number}: waiter {waiter} waits too long: {thread.describe()}")
 
     def poll(self) -> None:
@@ -353,7 +353,7 @@ class SimulatedNode:
         self._note_pin(thread, effect.status)
         if effect.status == Status.PAGE_LOST:
             self.losses.check(self.number, thread, effect)
-        elif effect.status == Status.PAGE_TIMEOUT and not 0 < self.patience <= self.ages - thread.asked:
+        elif effect.status == Status.PAGE_TIMEOUT and not 0 < self.timeout_ticks <= self.ages - thread.asked:
             raise Violation(f"node {self.number}: {effect} early, at age {self.ages}: {thread.describe()}")
         elif effect.status == Status.PAGE_TIMEOUT:
             self.losses.tally["waits that timed out"] += 1
@@ -662,8 +662,8 @@ class SimulatedNode:
             self.lost(number)
 
     def take_epoch(self, began: EpochBegan) -> None:
-        """Pass a new roster to the node's services."""
-        self.replicator.update(began.roster)
+        """Pass a new group configuration to the node's services."""
+        self.replicator.update(began.group_config)
 
     # -- dead nodes --------------------------------------------------------------------------------------
 

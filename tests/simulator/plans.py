@@ -19,8 +19,8 @@ from dsm.base.types import RegionInfo
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Flag, Kind, Message, StepDone, SwitchStep
 from dsm.protocol.coherence.prefetch.planner import MAX_PERIOD, Access, Planner, Run, RunKind
+from simulator.fast_path import FAST_PARTS, FastCluster, FastNode, FastReleaseNode
 from simulator.release.adaptive import BUSY_PARTS, AdaptiveCluster, AdaptiveNode
-from simulator.short import SHORT_PARTS, ShortCluster, ShortNode, ShortReleaseNode
 from simulator.thread import Thread
 from simulator.truth import Truth
 from simulator.world import Violation
@@ -49,7 +49,7 @@ class ArbitraryPlanner(Planner):
         ]
 
 
-class PlanningNode(ShortNode):
+class PlanningNode(FastNode):
     """A node that runs plans."""
 
     GATE_CHANCES = (0, 0, 0, 0, 0, 0, 0.3)
@@ -116,7 +116,7 @@ class PlanningNode(ShortNode):
         if self.is_parked:
             return True
         if self.is_in_c:
-            self.call_c(lib.dsm_short_called, self.native, worker, self._poll_holds())
+            self.call_c(lib.dsm_fast_called, self.native, worker, self._poll_holds())
             self._end_task()
             if random.random() < 0.3:
                 self._announce_pages(worker)
@@ -151,7 +151,7 @@ class PlanningNode(ShortNode):
             migration.may_request = True
 
     def _announce_pages(self, worker: int) -> None:
-        """Announce runs of one region.  A worker can write anything to its board, so some do not ascend."""
+        """Announce runs of one region.  A worker can announce anything, so some do not ascend."""
         accesses = [self.draw_access() for _ in range(self.random.choice((1, 5, 200)))]
         if self.random.random() < 0.9:
             accesses.sort(key=lambda access: access.page)
@@ -199,7 +199,7 @@ class PlanningNode(ShortNode):
         self.pass_at(self.call_c(lib.dsm_early_advance, plans, self.world.now))
         if self.random.random() < 0.5:
             logged = native.record_count
-            is_taken = self.call_c(lib.dsm_short_touched, native, *page, 0, self.world.now)
+            is_taken = self.call_c(lib.dsm_fast_touched, native, *page, 0, self.world.now)
             self.losses.tally["upgrades served after a read"] += is_taken and native.record_count == logged
 
     def _check_deferrals(self) -> None:
@@ -270,7 +270,7 @@ class PlanningNode(ShortNode):
     def _watch(self, pages: Message, window: int) -> None:
         region = self.handover.regions[pages.region].native
         run = {"page": pages.page, "count": pages.count, "flags": pages.flags}
-        lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_short_message *", run), window)
+        lib.dsm_plans_watch(self.plans, region, ffi.new("struct dsm_fast_message *", run), window)
 
     def _check_pages(self, pages: Message, _: int) -> None:
         if not 0 < pages.count <= self.live(pages.region, "a hint").pages - pages.page:
@@ -298,7 +298,7 @@ class GatedNode(PlanningNode):
     GATE_CHANCES = (1,)
 
 
-class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
+class SwitchingNode(PlanningNode, FastReleaseNode, AdaptiveNode):
     """A node whose `release` regions leave C during their switch, as in `SwitchDriver`."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -326,16 +326,16 @@ class SwitchingNode(PlanningNode, ShortReleaseNode, AdaptiveNode):
         super()._step_done(effect)
 
 
-class SwitchingCluster(ShortCluster, AdaptiveCluster):
+class SwitchingCluster(FastCluster, AdaptiveCluster):
     """A cluster of `SwitchingNode`."""
 
-    def _ask(self, what: tuple[ShortNode, int]) -> None:
+    def _ask(self, what: tuple[FastNode, int]) -> None:
         """Ask for a switch only now and then, so that C runs for longer and contention can cause it."""
         if self.plans.random() < 0.3:
             super()._ask(what)
 
 
 SWITCHING_PARTS = replace(BUSY_PARTS, node=SwitchingNode)
-PLANS_PARTS = replace(SHORT_PARTS, node=PlanningNode)
+PLANS_PARTS = replace(FAST_PARTS, node=PlanningNode)
 #: For tests that bring their own programs.
-SHORT_VARIANTS = {"short": SHORT_PARTS, "plans": PLANS_PARTS, "gated": replace(SHORT_PARTS, node=GatedNode)}
+FAST_VARIANTS = {"short": FAST_PARTS, "plans": PLANS_PARTS, "gated": replace(FAST_PARTS, node=GatedNode)}

@@ -43,7 +43,7 @@ class Touch:
 class ProgramCall:
     """One call of the manager.  `MERGE` is done by the worker alone."""
 
-    __slots__ = ("count", "kind", "page", "patience", "region", "skip", "write")
+    __slots__ = ("count", "kind", "page", "region", "skip", "timeout_ns", "write")
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class ProgramCall:
         page: int,
         count: int,
         write: bool = False,
-        patience: int = 0,
+        timeout_ns: int = 0,
         skip: int = 0,
     ) -> None:
         self.kind = kind
@@ -61,7 +61,7 @@ class ProgramCall:
         self.count = count
         self.write = write
         #: Nanoseconds after which the thread cancels the call; 0 for never.
-        self.patience = patience
+        self.timeout_ns = timeout_ns
         #: How many of the next operations to skip if the call fails.
         self.skip = skip
 
@@ -131,7 +131,7 @@ class ProgramWriter:
                 case "prefetch":
                     page, count = self._range(region, 24)
                     write = random.random() < style.write_chance
-                    program.append(ProgramCall(PREFETCH, region, page, count, write, self._patience()))
+                    program.append(ProgramCall(PREFETCH, region, page, count, write, self._timeout_ns()))
                 case _:
                     page, count = self._range(region, 8)
                     program.append(ProgramCall(MERGE, region, page, count))
@@ -147,7 +147,7 @@ class ProgramWriter:
         page = self._page(region)
         return page, self.random.randint(1, min(most, self.pages[region] - page))
 
-    def _patience(self) -> int:
+    def _timeout_ns(self) -> int:
         return self.random.choice((0, 0, 0, 2_000, 40_000, 400_000))
 
     def _value(self, region: int) -> int | None:
@@ -182,5 +182,5 @@ class ProgramWriter:
             )
             for _ in range(random.randint(1, 4))
         ]
-        pin = ProgramCall(PIN, region, page, count, write, self._patience(), len(body) + 1)
+        pin = ProgramCall(PIN, region, page, count, write, self._timeout_ns(), len(body) + 1)
         return [pin, *body, ProgramCall(UNPIN, region, page, count, write)]

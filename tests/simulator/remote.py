@@ -18,8 +18,8 @@ from dsm.errors import Status
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.remote_access import RemoteAccess, RowCall
 from simulator.cluster import Parts
+from simulator.fast_path import CalmShape, FastCluster, FastNode
 from simulator.node import NodeRegion, SimulatedNode
-from simulator.short import CalmShape, ShortCluster, ShortNode
 from simulator.thread import Thread
 from simulator.truth import READ, WRITE
 from simulator.worker import LEVEL
@@ -83,7 +83,7 @@ class CheckedFrames:
                 home.truth.stored(self._node.number, page, word, value)
 
 
-class RemoteAccessNode(ShortNode):
+class RemoteAccessNode(FastNode):
     """A node that often starts a remote access when one of its threads faults."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -181,7 +181,7 @@ class RemoteAccessNode(ShortNode):
         super()._drop(number)
 
 
-class RemoteAccessCluster(ShortCluster):
+class RemoteAccessCluster(FastCluster):
     """A cluster of `RemoteAccessNode`."""
 
     def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:

@@ -21,26 +21,33 @@ from dsm.protocol.coherence.page_table.states import (
     TRANSITIONS,
     State,
 )
+from simulator.backup_batches import (
+    BACKUP_BATCH_PARTS,
+    BOUNDED_BACKUP_BATCH_PARTS,
+    BackupBatchCluster,
+    BoundedBackupBatchCluster,
+)
 from simulator.bounded import BOUNDED_PARTS, BoundedCluster
 from simulator.cluster import Coverage, Parts, SimulatedCluster
 from simulator.companies import CompaniesCluster
 from simulator.failures import AlwaysFaults, Faults, NoFaults
+from simulator.fast_path import FAST_PARTS, FAST_RELEASE_PARTS, FastCluster, FastReleaseCluster
 from simulator.metadata.cluster import MetadataCluster
 from simulator.mutants import (
     Mutants,
     adaptive,
+    backup_batches,
     bounded,
     carried,  # noqa: F401 (adds mutants to the model "release")
     companies,
     eviction,  # noqa: F401 (adds mutants to several models)
+    fast_path,
     metadata,
     pages,
     release,
     release_eviction,
     remote,
-    savepoints,
     sequential,
-    short,
     turns,
 )
 from simulator.pages.cluster import PagesCluster
@@ -51,13 +58,6 @@ from simulator.release.cluster import RELEASE_PARTS, ReleaseCluster
 from simulator.release.eviction import CRAMPED_PARTS
 from simulator.release.exchanges import EXCHANGE_PARTS
 from simulator.remote import REMOTE_PARTS, RemoteAccessCluster
-from simulator.savepoints import (
-    BOUNDED_SAVEPOINT_PARTS,
-    SAVEPOINT_PARTS,
-    BoundedSavepointCluster,
-    SavepointCluster,
-)
-from simulator.short import SHORT_PARTS, SHORT_RELEASE_PARTS, ShortCluster, ShortReleaseCluster
 from simulator.turns import TURNS_PARTS, TurnsCluster
 from simulator.world import TRACE_TAIL, Violation
 
@@ -92,19 +92,21 @@ MODELS = {
         3_000,
         RELEASE_ONLY | {"downgrade", "downgraded", "invalidate", "invalidated"},
     ),
-    "savepoints": Model(SavepointCluster, SAVEPOINT_PARTS, savepoints.mutant, 4_000, frozenset(TRANSITIONS)),
+    "savepoints": Model(
+        BackupBatchCluster, BACKUP_BATCH_PARTS, backup_batches.mutant, 4_000, frozenset(TRANSITIONS)
+    ),
     "bounded_savepoints": Model(
-        BoundedSavepointCluster,
-        BOUNDED_SAVEPOINT_PARTS,
-        savepoints.bounded_mutant,
+        BoundedBackupBatchCluster,
+        BOUNDED_BACKUP_BATCH_PARTS,
+        backup_batches.bounded_mutant,
         4_000,
         frozenset(TRANSITIONS),
     ),
-    "short": Model(ShortCluster, SHORT_PARTS, short.mutant, 3_000, frozenset(TRANSITIONS)),
+    "short": Model(FastCluster, FAST_PARTS, fast_path.mutant, 3_000, frozenset(TRANSITIONS)),
     "short_release": Model(
-        ShortReleaseCluster, SHORT_RELEASE_PARTS, short.release_mutant, 2_000, frozenset(TRANSITIONS)
+        FastReleaseCluster, FAST_RELEASE_PARTS, fast_path.release_mutant, 2_000, frozenset(TRANSITIONS)
     ),
-    "plans": Model(ShortCluster, PLANS_PARTS, short.plans_mutant, 3_000, frozenset(TRANSITIONS)),
+    "plans": Model(FastCluster, PLANS_PARTS, fast_path.plans_mutant, 3_000, frozenset(TRANSITIONS)),
     "adaptive_plans": Model(SwitchingCluster, SWITCHING_PARTS, Mutants(), 3_000, frozenset(TRANSITIONS)),
     "turns": Model(TurnsCluster, TURNS_PARTS, turns.mutant, 3_000, frozenset(TRANSITIONS)),
     "remote": Model(RemoteAccessCluster, REMOTE_PARTS, remote.mutant, 3_000, frozenset(TRANSITIONS)),

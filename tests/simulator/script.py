@@ -6,7 +6,7 @@ payload between ``header`` and ``end``, a `Lower` until ``lowered``, and the clo
 ``time``.
 
 ========================================  =========================================================
-``cluster nodes=3 pages=4 home=0``         start; also ``page_size=``, ``fill=``, ``patience=``
+``cluster nodes=3 pages=4 home=0``         start; also ``page_size=``, ``fill=``, ``timeout_ticks=``
 ``fault n1 p0 read w7 [worker=1 ip=5]``    a thread of n1 faults and waits as waiter 7
 ``prefetch n1 p0+4 read w8``               also ``pin``; ``unpin n1 p0+4 read``; ``cancel n1 w8``
 ``touched n1 p4``                          a worker has used a marked page
@@ -145,7 +145,14 @@ class Script:
     # -- commands -----------------------------------------------------------------------------------
 
     def do_cluster(self, words: list[str]) -> None:
-        options = {"nodes": "2", "pages": "1", "page_size": "4096", "home": "0", "fill": "", "patience": "1"}
+        options = {
+            "nodes": "2",
+            "pages": "1",
+            "page_size": "4096",
+            "home": "0",
+            "fill": "",
+            "timeout_ticks": "1",
+        }
         for word in words:
             name, _, value = word.partition("=")
             options[name] = value
@@ -160,7 +167,7 @@ class Script:
         )
         region = RegionInfo(REGION, chosen, ADDRESS_LOW, tuple(range(count)))
         for node in range(count):
-            engine = Engine(node, int(options["patience"]))
+            engine = Engine(node, int(options["timeout_ticks"]))
             engine.nodes = region.members
             engine.add_region(region)
             engine.regions[REGION].table.taken = self.coverage

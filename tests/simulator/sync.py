@@ -57,9 +57,9 @@ class SyncCall(ProgramCall):
     __slots__ = ("a", "b", "object")
 
     def __init__(
-        self, op: Op, number: int, a: int = 0, b: int = 0, *, patience: int = 0, skip: int = 0
+        self, op: Op, number: int, a: int = 0, b: int = 0, *, timeout_ns: int = 0, skip: int = 0
     ) -> None:
-        super().__init__(int(op), _REGION, 0, 1, False, patience, skip)
+        super().__init__(int(op), _REGION, 0, 1, False, timeout_ns, skip)
         self.object = number
         self.a = a
         self.b = b
@@ -315,8 +315,8 @@ class SyncThread(Thread):
         self.node.sync_truth.begins(self.number, call)
         self._began = self.world.now
         self.post(self.node.sync_call, (call,))
-        if call.patience:
-            self.world.after(call.patience, self._cancel, self.waiter)
+        if call.timeout_ns:
+            self.world.after(call.timeout_ns, self._cancel, self.waiter)
 
     def _answered(self, call: ProgramCall) -> None:
         if isinstance(call, SyncCall) and self.status == _OK:
@@ -416,7 +416,7 @@ def _increment(lock: int, random: Random) -> list[Operation]:
 
 
 def _sync_program(random: Random, number: int, threads: int, rounds: int) -> list[Operation]:
-    """Return a program of sections under locks, additions, and meetings at the barrier."""
+    """Return a program of sections under locks, additions, and local barriers at the barrier."""
     program: list[Operation] = []
     for round_ in range(1, rounds + 1):
         for _ in range(random.randint(1, 5)):
@@ -424,9 +424,9 @@ def _sync_program(random: Random, number: int, threads: int, rounds: int) -> lis
                 program.append(SyncCall(Op.ATOMIC_ADD, CELL, 1))
                 continue
             lock = random.choice(LOCKS)
-            patience = random.choice((0, 0, 0, 20_000, 500_000))
+            timeout_ns = random.choice((0, 0, 0, 20_000, 500_000))
             program += [
-                SyncCall(Op.LOCK_ACQUIRE, lock, number, patience=patience, skip=3),
+                SyncCall(Op.LOCK_ACQUIRE, lock, number, timeout_ns=timeout_ns, skip=3),
                 *_increment(lock, random),
                 SyncCall(Op.LOCK_RELEASE, lock, number),
             ]
@@ -479,24 +479,24 @@ def _object_program(random: Random, number: int, threads: int, rounds: int) -> l
     """Return a program.  Every wait that depends on another thread may time out."""
     program: list[Operation] = []
     for _ in range(rounds):
-        patience = random.choice((0, 0, 20_000, 500_000))
+        timeout_ns = random.choice((0, 0, 20_000, 500_000))
         match random.choice(("write", "read", "read", "units", "wait", "notify", "notify")):
             case "write":
                 program += [
-                    SyncCall(Op.RW_WRITE, RWLOCK, number, patience=patience, skip=3),
+                    SyncCall(Op.RW_WRITE, RWLOCK, number, timeout_ns=timeout_ns, skip=3),
                     *_increment(RWLOCK, random),
                     SyncCall(Op.RW_RELEASE, RWLOCK, number),
                 ]
             case "read":
                 program += [
-                    SyncCall(Op.RW_READ, RWLOCK, number, patience=patience, skip=2),
+                    SyncCall(Op.RW_READ, RWLOCK, number, timeout_ns=timeout_ns, skip=2),
                     Touch(_REGION, ((RWLOCK, 0, None),), 3, random.choice((0, 5_000))),
                     SyncCall(Op.RW_RELEASE, RWLOCK, number),
                 ]
             case "units":
                 semaphore, units = random.choice((SEMAPHORE, BOUNDED)), random.randint(1, UNITS)
                 program += [
-                    SyncCall(Op.SEMAPHORE_ACQUIRE, semaphore, number, units, patience=patience, skip=2),
+                    SyncCall(Op.SEMAPHORE_ACQUIRE, semaphore, number, units, timeout_ns=timeout_ns, skip=2),
                     Touch(_REGION, ((8, 0, None),), 4, random.choice((0, 5_000))),
                     SyncCall(Op.SEMAPHORE_RELEASE, semaphore, number, units),
                 ]
@@ -504,16 +504,16 @@ def _object_program(random: Random, number: int, threads: int, rounds: int) -> l
                 first = _increment(LOCK, random)
                 wait = random.choice((30_000, 800_000))
                 program += [
-                    SyncCall(Op.LOCK_ACQUIRE, LOCK, number, patience=patience, skip=6),
+                    SyncCall(Op.LOCK_ACQUIRE, LOCK, number, timeout_ns=timeout_ns, skip=6),
                     *first,
-                    SyncCall(Op.CONDITION_WAIT, LOCK, number, CONDITION, patience=wait, skip=3),
+                    SyncCall(Op.CONDITION_WAIT, LOCK, number, CONDITION, timeout_ns=wait, skip=3),
                     *_increment(LOCK, random),
                     SyncCall(Op.LOCK_RELEASE, LOCK, number),
                 ]
             case _:
                 count = random.choice((1, 1, 2, NOTIFY_ALL))
                 program += [
-                    SyncCall(Op.LOCK_ACQUIRE, LOCK, number, patience=patience, skip=4),
+                    SyncCall(Op.LOCK_ACQUIRE, LOCK, number, timeout_ns=timeout_ns, skip=4),
                     *_increment(LOCK, random),
                     SyncCall(Op.CONDITION_NOTIFY, LOCK, number, notify_word(CONDITION, count)),
                     SyncCall(Op.LOCK_RELEASE, LOCK, number),

@@ -63,7 +63,7 @@ class WithTimeout(NoFaults):
 
     def __init__(self, seed):
         super().__init__(seed)
-        self.patience = 3
+        self.timeout_ticks = 3
         self.age_interval = MILLISECOND
         self.span = MILLISECOND
 

@@ -7,6 +7,7 @@ import pytest
 from dsm.errors import InternalError
 from helpers.matrix import repeats
 from simulator.cluster import Parts
+from simulator.fast_path import FastCluster
 from simulator.litmus import (
     LITMUS,
     NEVER_RELAXED,
@@ -16,8 +17,7 @@ from simulator.litmus import (
     run_release_litmus,
 )
 from simulator.mutants.sequential import mutant as mutants
-from simulator.plans import SHORT_VARIANTS
-from simulator.short import ShortCluster
+from simulator.plans import FAST_VARIANTS
 from simulator.truth import Truth
 from simulator.world import Violation
 
@@ -67,10 +67,10 @@ def test_sequential_consistency_never_shows_a_forbidden_outcome(name):
     assert len(seen) >= 3, "the threads never raced, so the test shows nothing"
 
 
-@pytest.mark.parametrize("variant", SHORT_VARIANTS)
+@pytest.mark.parametrize("variant", FAST_VARIANTS)
 @pytest.mark.parametrize("name", LITMUS)
-def test_the_short_path_never_shows_a_forbidden_outcome(name, variant):
-    options = dict(parts=replace(SHORT_VARIANTS[variant], truth=UncheckedTruth), cluster_class=ShortCluster)
+def test_the_fast_path_never_shows_a_forbidden_outcome(name, variant):
+    options = dict(parts=replace(FAST_VARIANTS[variant], truth=UncheckedTruth), cluster_class=FastCluster)
     threads = len(LITMUS[name].threads)
     chosen = list(placements(threads))[:: -6 if threads > 3 else -1] * repeats(6 if threads < 3 else 1)
     seen = set()

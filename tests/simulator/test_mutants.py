@@ -89,8 +89,8 @@ KNOWN_SEEDS = {
     ("remote", "pinned-row-served"): 9,
     ("remote", "unanswered-store-repeated"): 73,
     ("metadata", "support-assumed"): 3,
-    ("pages", "commit-stamped-late"): 8,
-    ("pages", "stamp-of-last-arrival"): 24,
+    ("pages", "commit-timestamped-late"): 8,
+    ("pages", "timestamp-of-last-arrival"): 24,
     ("pages", "revoked-while-committing"): 16,
     ("pages", "request-executed-again"): 12,
 }

@@ -6,7 +6,7 @@ from helpers.matrix import EVERYTHING
 from simulator import report, run_seed
 
 REACHED = {
-    "client killed", "client stopped", "depot stopped", "connection broken", "call interrupted",
+    "client killed", "client stopped", "store stopped", "connection broken", "call interrupted",
     "session closed", "node declared dead", "read: UsageError", "resize: done", "lock: LeaseExpiredError",
     *(
         f"{kind}: {outcome}"

@@ -6,18 +6,18 @@ from dsm.base.limits import ADDRESS_LOW
 from dsm.base.types import RegionInfo, RegionOptions
 from helpers.matrix import repeats
 from simulator import Shape, SimulatedCluster
-from simulator.plans import SHORT_VARIANTS
+from simulator.fast_path import FastCluster
+from simulator.plans import FAST_VARIANTS
 from simulator.program import UNIQUE, Touch
-from simulator.short import ShortCluster
 
 MILLISECOND = 1_000_000
 
 
-@pytest.fixture(params=["engine", *SHORT_VARIANTS])
+@pytest.fixture(params=["engine", *FAST_VARIANTS])
 def make_cluster(request):
     if request.param == "engine":
         return SimulatedCluster
-    return lambda seed, shape: ShortCluster(seed, shape, SHORT_VARIANTS[request.param])
+    return lambda seed, shape: FastCluster(seed, shape, FAST_VARIANTS[request.param])
 
 
 def compete(make_cluster, nodes, pages_each, rounds, seed, workers=1):

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from dsm.base.limits import MAX_REPLICATED_NODES, MESH_NODES
-from dsm.manager.coordinator.broadcast import Bulletin
+from dsm.manager.coordinator.broadcast import MembershipBroadcast
 from dsm.manager.coordinator.ranks import JobRanks
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.peering import Peering
@@ -45,7 +45,7 @@ def test_messages_arrive_in_order_and_survivors_agree():
         run_seed(seed)
 
 
-def _keeps_knock(real, self, node, sock, leftover):
+def _keeps_dial_back(real, self, node, sock, leftover):
     if node in self._members.unconnected:
         self._attach(node, sock, leftover)
     else:
@@ -64,14 +64,14 @@ def _overtakes_news(real, self, members, *rest):
 
 
 BUGS = {
-    "knock-becomes-link": (Peering, "accepted", _keeps_knock),
+    "knock-becomes-link": (Peering, "accepted", _keeps_dial_back),
     "no-knock": (Peering, "_start", lambda real, self, node: node < self._members.node and real(self, node)),
     "new-node-never-dialed": (Peering, "_review", lambda *_: None),
     "dead-node-admitted": (Membership, "_is_gone", lambda *_: False),
     "failed-dial-not-reported": (Membership, "_report", lambda *_: None),
     "epoch-only-on-open-links": (Membership, "update", _forwards_on_open_links),
-    "news-overtaken": (Bulletin, "__init__", _overtakes_news),
-    "news-never-flushed": (Bulletin, "_flush", lambda *_: None),
+    "news-overtaken": (MembershipBroadcast, "__init__", _overtakes_news),
+    "news-never-flushed": (MembershipBroadcast, "_flush", lambda *_: None),
 }
 
 

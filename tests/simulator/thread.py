@@ -311,8 +311,8 @@ class Thread:
             for page in range(call.page, call.page + call.count):
                 self.worker.unpin(region, page, WRITE if call.write else READ)
         self.post(self.node.call, (call,))
-        if call.patience:
-            self.world.after(call.patience, self._cancel, self.waiter)
+        if call.timeout_ns:
+            self.world.after(call.timeout_ns, self._cancel, self.waiter)
 
     def _cancel(self, waiter: int) -> None:
         if self.waiter == waiter and self.waiting:
@@ -336,7 +336,7 @@ class Thread:
         elif (
             self.status in (_PAGE_LOST, _PAGE_TIMEOUT)
             or (self.status == _CLOSED and region.home.dropped)
-            or (self.status == _CANCELLED and call.patience)
+            or (self.status == _CANCELLED and call.timeout_ns)
         ):
             self._skip(call)
         else:

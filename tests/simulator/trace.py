@@ -78,8 +78,8 @@ class What(IntEnum):
     AGE = 38
     DIFF = 39
     FENCE = 40
-    DEPOT_IN = 41
-    DEPOT_OUT = 42
+    STORE_IN = 41
+    STORE_OUT = 42
 
 
 _TEXT = {
@@ -123,8 +123,8 @@ _TEXT = {
     What.AGE: "ages, time {a}",
     What.DIFF: "has received {more} from n{a}",
     What.FENCE: "{more}",
-    What.DEPOT_IN: "receives on connection {a}: {more}",
-    What.DEPOT_OUT: "sends on connection {a}: {more}",
+    What.STORE_IN: "receives on connection {a}: {more}",
+    What.STORE_OUT: "sends on connection {a}: {more}",
 }
 
 

@@ -1,4 +1,4 @@
-"""Nodes that take turns at the slightest sign of thrashing, with the short path in front of their engines.
+"""Nodes that take turns at the slightest sign of thrashing, with the fast path in front of their engines.
 
 Besides the usual checks, no two nodes may run at the same time unless a node has died, no node may wait for
 its turn beyond the deadline, and no arbiter may have a queue once all programs have ended.
@@ -13,12 +13,12 @@ from typing import Any
 from dsm.base.limits import TURN_WAIT_MAX_NS
 from dsm.protocol.coherence.sequential.turns import TurnPhase
 from simulator.cluster import Parts
+from simulator.fast_path import CalmShape, FastCluster, FastNode
 from simulator.node import SimulatedNode
-from simulator.short import CalmShape, ShortCluster, ShortNode
 from simulator.world import Violation
 
 
-class TurnsNode(ShortNode):
+class TurnsNode(FastNode):
     """A node whose workers seem to spend all their time in faults, and which sometimes synchronize."""
 
     def __init__(self, *arguments: Any) -> None:
@@ -47,7 +47,7 @@ class TurnsNode(ShortNode):
         super().collect()
 
 
-class TurnsCluster(ShortCluster):
+class TurnsCluster(FastCluster):
     """A cluster of `TurnsNode`."""
 
     def unfinished(self, node: SimulatedNode) -> Iterator[tuple[int, str]]:

@@ -183,10 +183,10 @@ def test_without_a_detailed_log_faults_have_no_overhead(level):
     traced = [getattr(function, "__self__", None) is not pages for function in on_the_way]
     assert traced == [level == "debug"] * 4
     manager.sessions.close()
-    manager.office.coordinator.close()
-    manager.board.close()
+    manager.role.coordinator.close()
+    manager.control_block.close()
     manager.loop.close()
-    for fd in (manager.node_fd, manager.bell_fd):
+    for fd in (manager.node_fd, manager.doorbell_fd):
         os.close(fd)
 
 

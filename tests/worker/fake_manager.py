@@ -1,6 +1,6 @@
 """A small manager for tests of the worker: it has one node and serves every fault, or fails on demand.
 
-It uses the same messages and boards as the real manager.  The name of a region selects a failure:
+It uses the same messages and control blocks as the real manager.  The name of a region selects a failure:
 
 * ``status-<n>…``  every fault ends with that status of `dsm.errors.Status`;
 * ``hang-…``       the manager does not answer prefetches and pins, it only cancels them.
@@ -29,11 +29,11 @@ from dsm._native import (
     OP_TOUCHED,
     READ,
     WRITE,
-    Board,
+    ControlBlock,
     Tables,
-    node_board_bytes,
+    node_control_block_bytes,
     wanted_bytes,
-    worker_board_bytes,
+    worker_control_block_bytes,
 )
 from dsm.base import limits
 from dsm.base.types import RegionInfo, SyncObject
@@ -59,7 +59,7 @@ class Session:
 class Held:
     """A region: its description, frames and tables."""
 
-    def __init__(self, board, region):
+    def __init__(self, control_block, region):
         self.region = region
         self.ready = True
         self.closed = False
@@ -70,7 +70,7 @@ class Held:
             os.pwrite(self.frames, pattern[: region.size], 0)
         self.wanted = os.memfd_create("fake-wanted")
         os.ftruncate(self.wanted, wanted_bytes(region.pages, False))
-        self.tables = Tables(board, region.region, region.pages, self.wanted)
+        self.tables = Tables(control_block, region.region, region.pages, self.wanted)
         name = region.options.name or ""
         found = re.match(r"status-(\d+)", name)
         self.status = int(found[1]) if found else Status.OK
@@ -80,8 +80,11 @@ class Held:
 class Manager:
     def __init__(self, options):
         self.options = options
-        self.node_fd, self.bell_fd = self.memory(node_board_bytes()), os.eventfd(0, os.EFD_NONBLOCK)
-        self.board = Board(self.node_fd, self.bell_fd)
+        self.node_fd, self.doorbell_fd = (
+            self.memory(node_control_block_bytes()),
+            os.eventfd(0, os.EFD_NONBLOCK),
+        )
+        self.control_block = ControlBlock(self.node_fd, self.doorbell_fd)
         self.pidfd = os.pidfd_open(os.getpid())
         self.cluster = secrets.token_hex(16)
         if options.socket_fd is None:
@@ -109,7 +112,7 @@ class Manager:
 
     def run(self):
         while self.running:
-            events, ready = self.board.wait(self.epoll.fileno(), 0, 1_000_000_000)
+            events, ready = self.control_block.wait(self.epoll.fileno(), 0, 1_000_000_000)
             posted = [events[at : at + 7] for at in range(0, len(events), 8)]
             for event in sorted(posted, key=lambda event: not event[2] & OP_NO_REPLY):
                 self.posted(*event)
@@ -156,7 +159,7 @@ class Manager:
             for number in session.regions:
                 if number in self.regions:
                     self.regions[number].tables.remove(session.worker)
-            self.board.remove(session.worker)
+            self.control_block.remove(session.worker)
             os.close(session.nudge)
             del self.workers[session.worker]
             self.replies(self.home.remove_worker(0, session.worker, died=not session.left, rank=session.rank))
@@ -178,17 +181,19 @@ class Manager:
         if not self.workers:
             self.attached = 0  # a new job begins
         session.worker, self.workers[worker] = worker, session
-        board, nudge = self.memory(worker_board_bytes()), os.eventfd(0, os.EFD_NONBLOCK)
-        self.board.add(worker, board, nudge)
+        control_block, nudge = self.memory(worker_control_block_bytes()), os.eventfd(0, os.EFD_NONBLOCK)
+        self.control_block.add(worker, control_block, nudge)
         rank = session.rank = self.attached if body.rank is None else body.rank
         self.attached += 1
         ranks = self.options.ranks
         reply = control.Attached(
             0, worker, rank, ranks or self.attached, os.getpid(), self.cluster, bool(ranks)
         )
-        self.answer(session, number, reply, (self.node_fd, board, self.bell_fd, nudge, self.pidfd))
-        os.close(board)
-        session.nudge = nudge  # the board writes to it
+        self.answer(
+            session, number, reply, (self.node_fd, control_block, self.doorbell_fd, nudge, self.pidfd)
+        )
+        os.close(control_block)
+        session.nudge = nudge  # the control block writes to it
 
     def Leave(self, session, number, body):
         session.left = True
@@ -207,7 +212,7 @@ class Manager:
             return
         region = RegionInfo(len(self.regions) + 1, body.options, _ADDRESS, (0,))
         _ADDRESS += (region.size // limits.ADDRESS_ALIGNMENT + 2) * limits.ADDRESS_ALIGNMENT
-        held = self.regions[region.region] = Held(self.board, region)
+        held = self.regions[region.region] = Held(self.control_block, region)
         held.ready = body.ready
         if not body.ready:
             session.creating.add(region.region)
@@ -300,7 +305,7 @@ class Manager:
         self.answer(session, number, control.NodeList([0]))
 
     def GetStatistics(self, session, number, body):
-        counters, latency = self.board.statistics(session.worker)
+        counters, latency = self.control_block.statistics(session.worker)
         self.answer(
             session, number, control.NodeCounters(counters | {"unknown_to_users": 1, "pages_in": 0}, latency)
         )
@@ -323,7 +328,7 @@ class Manager:
             status = Status.CLOSED if held.closed else held.status
             if status == Status.OK:
                 held.tables.raise_(a, 1, WRITE)
-            self.board.complete(worker, slot, status)
+            self.control_block.complete(worker, slot, status)
         elif op in (Op.PREFETCH, Op.PIN, Op.UNPIN):
             held = self.regions[number]
             if held.hangs and op != Op.UNPIN:
@@ -331,11 +336,11 @@ class Manager:
                 return
             if held.status == Status.OK and op != Op.UNPIN:
                 held.tables.raise_(a, b, WRITE if c else READ)
-            self.board.complete(worker, slot, held.status)
+            self.control_block.complete(worker, slot, held.status)
         elif op == Op.CANCEL and (worker, a) in self.hanging:
             self.hanging.discard((worker, a))
-            self.board.complete(worker, a, Status.CANCELLED)
-            self.board.complete(worker, slot)
+            self.control_block.complete(worker, a, Status.CANCELLED)
+            self.control_block.complete(worker, slot)
         else:
             self.tickets += 1
             self.calls[self.tickets] = (worker, slot)
@@ -349,7 +354,7 @@ class Manager:
                 continue
             worker, slot = self.calls.pop(reply.ticket)
             if worker in self.workers:
-                self.board.complete(worker, slot, reply.status, reply.result)
+                self.control_block.complete(worker, slot, reply.status, reply.result)
 
 
 def main():

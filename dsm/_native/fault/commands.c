@@ -99,7 +99,7 @@ SIGNAL_SAFE static bool try_command(const struct dsm_command *command) {
 /* Guard the pages of the commands [first, end) in batches, so that the commands find little left to do. */
 SIGNAL_SAFE static void guard_together(uint64_t first, uint64_t end) {
   if (end - first < FEWEST_BATCHED) return;
-  const struct dsm_command *ring = dsm_worker.board->commands;
+  const struct dsm_command *ring = dsm_worker.control_block->commands;
   struct dsm_batch batch = {.region = try_enter(ring[first % DSM_COMMANDS].region), .level = DSM_NONE};
   if (!batch.region) return;
   for (uint64_t i = first; i != end; i++) {
@@ -124,7 +124,8 @@ static void sweep(void) {
 }
 
 SIGNAL_SAFE bool dsm_has_commands(void) {
-  return load_ordered(&dsm_worker.board->commands_posted) != load_ordered(&dsm_worker.board->commands_done);
+  return load_ordered(&dsm_worker.control_block->commands_posted) !=
+         load_ordered(&dsm_worker.control_block->commands_done);
 }
 
 /* Running commands costs each wait two system calls, so a thread offers it only if there have been some recently.  This
@@ -132,7 +133,7 @@ SIGNAL_SAFE bool dsm_has_commands(void) {
 SIGNAL_SAFE bool dsm_expects_commands(void) {
   /* A thread that is preempted during a command would keep the service thread from expiring pages. */
   if (load_relaxed(&dsm_worker.service_realtime)) return false;
-  uint64_t posted = load_relaxed(&dsm_worker.board->commands_posted);
+  uint64_t posted = load_relaxed(&dsm_worker.control_block->commands_posted);
   uint64_t left = load_relaxed(&dsm_worker.expectant_waits);
   if (posted != load_relaxed(&dsm_worker.commands_seen)) left = EXPECTANT_WAITS;
   store_relaxed(&dsm_worker.commands_seen, posted);
@@ -145,33 +146,33 @@ void dsm_lock_commands(void) {
 }
 
 void dsm_run_commands(void) {
-  struct dsm_worker_board *board = dsm_worker.board;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   dsm_lock_commands();
-  uint64_t posted = load_ordered(&board->commands_posted);
-  if (atomic_exchange(&board->sweep, 0)) { /* after loading `posted`, so that the sweep covers all of them */
+  uint64_t posted = load_ordered(&control_block->commands_posted);
+  if (atomic_exchange(&control_block->sweep, 0)) { /* after loading `posted`, so that the sweep covers all of them */
     sweep();
   } else {
-    guard_together(load_relaxed(&board->commands_done), posted);
-    for (uint64_t i = load_relaxed(&board->commands_done); i != posted; i++) {
-      struct dsm_command command = board->commands[i % DSM_COMMANDS];
+    guard_together(load_relaxed(&control_block->commands_done), posted);
+    for (uint64_t i = load_relaxed(&control_block->commands_done); i != posted; i++) {
+      struct dsm_command command = control_block->commands[i % DSM_COMMANDS];
       run_command(&command);
     }
   }
-  store_ordered(&board->commands_done, posted);
+  store_ordered(&control_block->commands_done, posted);
   store_release(&dsm_worker.commands_unlocked, 1);
 }
 
 SIGNAL_SAFE bool dsm_try_commands(void) {
-  struct dsm_worker_board *board = dsm_worker.board;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   if (!atomic_exchange(&dsm_worker.commands_unlocked, 0)) return false;
-  uint64_t done = load_relaxed(&board->commands_done), posted = load_ordered(&board->commands_posted);
-  bool succeeds = !load_ordered(&board->sweep);
+  uint64_t done = load_relaxed(&control_block->commands_done), posted = load_ordered(&control_block->commands_posted);
+  bool succeeds = !load_ordered(&control_block->sweep);
   if (succeeds) guard_together(done, posted);
   for (; succeeds && done != posted; done++) {
-    struct dsm_command command = board->commands[done % DSM_COMMANDS];
+    struct dsm_command command = control_block->commands[done % DSM_COMMANDS];
     succeeds = try_command(&command);
   }
-  if (succeeds) store_ordered(&board->commands_done, posted);
+  if (succeeds) store_ordered(&control_block->commands_done, posted);
   store_release(&dsm_worker.commands_unlocked, 1);
   return succeeds;
 }

@@ -213,12 +213,12 @@ SIGNAL_SAFE static void finish(const struct fault *fault, enum outcome outcome) 
 /* ---- asking for the page ---- */
 
 SIGNAL_SAFE static void count_fault(uint32_t need, uint64_t ns) {
-  struct dsm_worker_board *board = dsm_worker.board;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint32_t bucket = 63u - (uint32_t)__builtin_clzll(ns | 1);
-  add_relaxed(need == DSM_WRITE ? &board->faults_write : &board->faults_read, 1);
-  add_relaxed(&board->fault_ns, ns);
-  add_relaxed(&board->latency_sum_ns, ns);
-  add_relaxed(&board->latency[bucket < DSM_BUCKETS ? bucket : DSM_BUCKETS - 1], 1);
+  add_relaxed(need == DSM_WRITE ? &control_block->faults_write : &control_block->faults_read, 1);
+  add_relaxed(&control_block->fault_ns, ns);
+  add_relaxed(&control_block->latency_sum_ns, ns);
+  add_relaxed(&control_block->latency[bucket < DSM_BUCKETS ? bucket : DSM_BUCKETS - 1], 1);
 }
 
 SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
@@ -238,7 +238,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
   const uint64_t abc[3] = {fault->page, (uint64_t)&escape, 0}; /* the address identifies the thread */
   uint32_t op = fault->need == DSM_WRITE ? DSM_OP_FAULT_WRITE : DSM_OP_FAULT_READ;
   dsm_post_fault((uint32_t)slot, op, fault->region->number, abc, fault->ip);
-  if (start < load_relaxed(&dsm_worker.board->sample_until)) {
+  if (start < load_relaxed(&dsm_worker.control_block->sample_until)) {
     dsm_sample_fault(fault->region->number, fault->page, fault->need == DSM_WRITE, start);
   }
   dsm_fault_wait((uint32_t)slot, generation, fault->mask, &status, &result);
@@ -252,7 +252,7 @@ SIGNAL_SAFE static void ask_manager(const struct fault *fault) {
    * mapped: the manager calls dsm_unapplied to learn whether the thread has its page. */
   if (load_ordered(&dsm_worker.generation) == generation) {
     uint64_t end = dsm_now();
-    store_relaxed(&dsm_worker.board->slots[slot].mapped_at, end);
+    store_relaxed(&dsm_worker.control_block->slots[slot].mapped_at, end);
     dsm_slot_free((uint32_t)slot);
     count_fault(fault->need, end - start);
     dsm_subscripts_restore();
@@ -281,7 +281,7 @@ SIGNAL_SAFE static void serve_fault(const struct fault *fault) {
     ask_manager(fault);
     return;
   }
-  if (outcome == MAPPED) add_relaxed(&dsm_worker.board->faults_local, 1);
+  if (outcome == MAPPED) add_relaxed(&dsm_worker.control_block->faults_local, 1);
   if (marked) dsm_report_touched(fault->region->number, fault->page);
   finish(fault, outcome);
 }

@@ -12,10 +12,10 @@
 
 #include <sys/mman.h>
 
-#define PART_PAGES 1024       /* most pages locked at the same time */
-#define LONG_RUN 64           /* a run of one level that is longer stays mapped: it costs only one map */
-#define PATIENCE_NS 10000000u /* after a search that freed too little, wait this long for the next one */
-#define FIRST_TARGET 64       /* maps to free after the first -ENOMEM; twice as many after each further one */
+#define PART_PAGES 1024    /* most pages locked at the same time */
+#define LONG_RUN 64        /* a run of one level that is longer stays mapped: it costs only one map */
+#define RETRY_NS 10000000u /* after a search that freed too little, wait this long for the next one */
+#define FIRST_TARGET 64    /* maps to free after the first -ENOMEM; twice as many after each further one */
 #define RESERVE_PAGES 128
 
 SIGNAL_SAFE static uint8_t applied_to(struct dsm_region *region, uint64_t page) {
@@ -127,11 +127,11 @@ SIGNAL_SAFE static void merge(int64_t target) {
   if (saved == 0) saved = merge_ranges(target, UINT64_MAX / 2);
   if (saved < target) {
     recount();
-    store_relaxed(&dsm_worker.no_merge_until, dsm_now() + PATIENCE_NS);
+    store_relaxed(&dsm_worker.no_merge_until, dsm_now() + RETRY_NS);
   } else {
     atomic_fetch_sub(&dsm_worker.maps, saved);
   }
-  add_relaxed(&dsm_worker.board->merges, (uint64_t)saved);
+  add_relaxed(&dsm_worker.control_block->merges, (uint64_t)saved);
   store_release(&dsm_worker.merging, 0);
 }
 

@@ -160,7 +160,7 @@ SIGNAL_SAFE static void advise_disk(struct dsm_region *region, uint64_t page, ui
 SIGNAL_SAFE static int protect_map(struct dsm_region *region, uint64_t page, uint64_t count, uint32_t level) {
   int protection = level == DSM_WRITE ? PROT_READ | PROT_WRITE : level == DSM_READ ? PROT_READ : PROT_NONE;
   if (load_ordered(&region->refusal)) protection &= ~PROT_WRITE;
-  add_relaxed(&dsm_worker.board->mprotects, 1);
+  add_relaxed(&dsm_worker.control_block->mprotects, 1);
   void *start = (void *)(region->address + (page << region->page_shift));
   int result = mprotect(start, count << region->page_shift, protection) ? -errno : 0;
   if (result < 0) dsm_guards_distrust(region, page, page + count);

@@ -1,8 +1,8 @@
 /* Remote access: a thread lets other nodes load or store short rows, instead of fetching their pages
  * (docs/internals/remote-access.md).
  *
- * The rows pass through the worker's board.  As in a fault, no exception can interrupt the wait, so a store cannot take
- * effect after its thread has moved on (ordering rule 85).
+ * The rows pass through the worker's control block.  As in a fault, no exception can interrupt the wait, so a store
+ * cannot take effect after its thread has moved on (ordering rule 85).
  */
 #include "worker.h"
 
@@ -14,8 +14,9 @@
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
 /* A gated node has no announcements or turns, and must evict a page for each one that it fetches. */
 #define FEWEST_GATED_PAGES 16
-#define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
-#define RECHECK_NS 100000000 /* a thread that waits for the board checks this often whether the worker has stopped */
+#define PAUSED_ACCESSES 64 /* after the program has needed the pages anyway */
+#define RECHECK_NS \
+  100000000 /* a thread that waits for the control block checks this often whether the worker has stopped */
 
 struct access {
   struct dsm_region *region;
@@ -88,9 +89,9 @@ int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, i
   return is_faster;
 }
 
-/* Copy the absent rows from `*next` on to the board, as many as fit, and return their number. */
+/* Copy the absent rows from `*next` on to the control block, as many as fit, and return their number. */
 static uint32_t list_absent(const struct access *access, uint64_t *next) {
-  struct dsm_remote_area *area = &dsm_worker.board->remote;
+  struct dsm_remote_area *area = &dsm_worker.control_block->remote;
   uint32_t count = 0;
   for (; *next < access->count && count < sizeof area->served; ++*next) {
     if ((count + 1) * access->bytes > sizeof area->rows) break;
@@ -106,7 +107,7 @@ static uint32_t list_absent(const struct access *access, uint64_t *next) {
 }
 
 static void take_served(const struct access *access, uint32_t count) {
-  const struct dsm_remote_area *area = &dsm_worker.board->remote;
+  const struct dsm_remote_area *area = &dsm_worker.control_block->remote;
   for (uint32_t i = 0; i < count; i++) {
     uint64_t at = area->positions[i];
     if (!area->served[i] || at >= access->count) continue;
@@ -118,7 +119,7 @@ static void take_served(const struct access *access, uint32_t count) {
 }
 
 /* Post the next rows, and set their number.  Returns the slot, or -1.  The thread stays in the region meanwhile, so
- * that the worker cannot get another board. */
+ * that the worker cannot get another control block. */
 static int post_rows(const struct access *access, uint64_t *next, uint32_t *count) {
   struct dsm_region *region = access->region;
   sigset_t mask;
@@ -127,7 +128,7 @@ static int post_rows(const struct access *access, uint64_t *next, uint32_t *coun
   bool is_refused = load_ordered(&region->refusal) || !is_attached(access);
   *count = is_refused ? 0 : list_absent(access, next);
   int slot = *count ? dsm_slot_take(&status) : -1;
-  const uint64_t abc[3] = {dsm_worker.board->remote.offsets[0] >> region->page_shift, *count, access->bytes};
+  const uint64_t abc[3] = {dsm_worker.control_block->remote.offsets[0] >> region->page_shift, *count, access->bytes};
   uint32_t op = access->is_store ? DSM_OP_REMOTE_STORE : DSM_OP_REMOTE_LOAD;
   if (slot >= 0) dsm_slot_post((uint32_t)slot, op, region->number, abc, 0);
   dsm_leave_and_unblock(region, &mask);
@@ -147,7 +148,7 @@ static uint32_t access_rows(const struct access *access, uint64_t expiry_ns, uin
     if (slot < 0) break;
     dsm_slot_wait((uint32_t)slot, access->generation, -1, false, &status, node);
     if (!status) take_served(access, count);
-    bool is_detached = !is_attached(access); /* a stop replaces the board with zeros */
+    bool is_detached = !is_attached(access); /* a stop replaces the control block with zeros */
     if (load_ordered(&dsm_worker.generation) == access->generation) dsm_slot_free((uint32_t)slot);
     if (is_detached && access->is_store) await_expiry(expiry_ns);
     if (is_detached && !status) status = load_relaxed(&dsm_worker.status_closed);
@@ -161,7 +162,7 @@ uint32_t dsm_access_remote(const uint64_t *starts, uint64_t count, uint64_t byte
   uint32_t generation = load_ordered(&dsm_worker.generation);
   const struct access access = {dsm_registry_find(starts[0]), starts, count, bytes, rows, served, is_store, generation};
   if (!access.region || !is_attached(&access)) return DSM_STATUS_CANCELLED;
-  _Atomic uint32_t *lock = &dsm_worker.board->remote_locked;
+  _Atomic uint32_t *lock = &dsm_worker.control_block->remote_locked;
   while (atomic_exchange(lock, 1)) {
     dsm_futex_wait(lock, 1, RECHECK_NS);
     if (!is_attached(&access)) return DSM_STATUS_CANCELLED;

@@ -1,7 +1,7 @@
 /* Samples of page faults with their Python source lines, for the dashboard.
  *
- * While a dashboard is watching, the worker keeps a uniform sample of its faults on its board (reservoir sampling:
- * Vitter, 1985).  The manager empties the sample each time it answers the dashboard.
+ * While a dashboard is watching, the worker keeps a uniform sample of its faults on its control block (reservoir
+ * sampling: Vitter, 1985).  The manager empties the sample each time it answers the dashboard.
  *
  * The handler cannot run Python code or wait for the interpreter's lock, so it reads the frames of its own thread
  * directly.  They cannot change while the thread is in the handler, and they keep their code objects alive.  Python
@@ -43,16 +43,16 @@ SIGNAL_SAFE static void record_stack(struct dsm_sample *sample) {
 }
 
 SIGNAL_SAFE void dsm_sample_fault(uint32_t region, uint64_t page, bool is_write, uint64_t now) {
-  struct dsm_worker_board *board = dsm_worker.board;
-  if (atomic_exchange(&board->samples_locked, 1)) return;
-  uint64_t place = board->samples_seen++;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
+  if (atomic_exchange(&control_block->samples_locked, 1)) return;
+  uint64_t place = control_block->samples_seen++;
   if (place >= DSM_SAMPLES) place = (now * UINT64_C(0x9e3779b97f4a7c15) >> 32) % (place + 1);
   if (place < DSM_SAMPLES) {
-    struct dsm_sample *sample = &board->samples[place];
+    struct dsm_sample *sample = &control_block->samples[place];
     sample->page = page;
     sample->region = region;
     sample->is_write = is_write;
     record_stack(sample);
   }
-  store_release(&board->samples_locked, 0);
+  store_release(&control_block->samples_locked, 0);
 }

@@ -3,7 +3,7 @@
  * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
  * while every Python thread waits in a fault or computes.  It does five things:
  *
- *   - When the manager revokes access with a command on the board, it runs the command (commands.c).
+ *   - When the manager revokes access with a command on the control block, it runs the command (commands.c).
  *   - It unmaps and reports a marked page after a thread has read it (marks.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do
@@ -52,7 +52,7 @@ static uint64_t expire(struct dsm_region *region, uint64_t time) {
     /* A page whose expiry was extended stays mapped, and the loop finds it again. */
     dsm_reduce_access(region, page, end - page, time);
     uint64_t now = dsm_now(), deadline = earliest + region->expiry_guard_ns;
-    if (now > deadline) add_relaxed(&dsm_worker.board->expired_late_ns, now - deadline);
+    if (now > deadline) add_relaxed(&dsm_worker.control_block->expired_late_ns, now - deadline);
   }
   return first;
 }
@@ -69,8 +69,8 @@ static void close_if_lost(bool *closed) {
   dsm_unlock(&old);
 }
 
-static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool closed) {
-  store_ordered(&board->service_sleeping, 1);
+static void sleep_until(struct dsm_worker_control_block *control_block, uint64_t until, bool closed) {
+  store_ordered(&control_block->service_sleeping, 1);
   fence_ordered();
   bool work = dsm_has_commands();
   struct pollfd fds[3] = {{.fd = dsm_worker.options.nudge_fd, .events = POLLIN},
@@ -82,7 +82,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
     ppoll(fds, 3, &timeout, NULL);
   }
   dsm_expiry_awake();
-  store_ordered(&board->service_sleeping, 0);
+  store_ordered(&control_block->service_sleeping, 0);
   uint64_t count;
   if ((fds[0].revents & POLLIN) && read(fds[0].fd, &count, sizeof count) < 0) { /* another read emptied it */
   }
@@ -93,7 +93,7 @@ static void sleep_until(struct dsm_worker_board *board, uint64_t until, bool clo
 static void *serve(void *unused) {
   prctl(PR_SET_NAME, "dsm-service");
   prctl(PR_SET_TIMERSLACK, 1); /* the default lets sleeps last longer, which would delay expiries */
-  struct dsm_worker_board *board = dsm_worker.board;
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
   uint64_t last_work = 0, last_upkeep = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
   struct dsm_burst burst = dsm_burst_init();
   bool closed = false;
@@ -121,7 +121,7 @@ static void *serve(void *unused) {
     may_poll &= !dsm_has_delayed_marks(); /* only a sleep notices their timer */
     if (may_poll && dsm_poll_again(&now, last_work + spin_ns)) continue;
     dsm_burst_end(&burst);
-    sleep_until(board, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
+    sleep_until(control_block, next_expiry < now + SECOND ? next_expiry : now + SECOND, closed);
   }
   return unused;
 }
@@ -150,6 +150,6 @@ void dsm_service_stop(void) {
   dsm_notify(dsm_worker.options.nudge_fd);
   pthread_join(dsm_worker.service, NULL);
   dsm_marks_close();
-  dsm_lock_commands(); /* until the next start, because the boards are about to be replaced */
+  dsm_lock_commands(); /* until the next start, because the control blocks are about to be replaced */
   dsm_worker.service_runs = false;
 }

@@ -1,5 +1,5 @@
-/* Questions to the manager.  A thread posts its question in a slot of its worker's board and waits for the answer
- * there.
+/* Questions to the manager.  A thread posts its question in a slot of its worker's control block and waits for the
+ * answer there.
  *
  * The signal handler asks for pages in this way (handler.c), and Python code for everything else (dsm_call_begin).
  *
@@ -19,7 +19,7 @@
 
 SIGNAL_SAFE static int take_free_slot(void) {
   for (uint32_t word = 0; word < DSM_SLOTS / 64; word++) {
-    _Atomic uint64_t *used = &dsm_worker.board->used[word];
+    _Atomic uint64_t *used = &dsm_worker.control_block->used[word];
     uint64_t old = load_relaxed(used);
     while (~old) {
       uint32_t bit = (uint32_t)__builtin_ctzll(~old);
@@ -42,17 +42,17 @@ SIGNAL_SAFE int dsm_slot_take(uint32_t *status) {
 }
 
 SIGNAL_SAFE void dsm_slot_free(uint32_t slot) {
-  store_release(&dsm_worker.board->slots[slot].state, DSM_SLOT_FREE);
-  atomic_fetch_and(&dsm_worker.board->used[slot / 64], ~(UINT64_C(1) << slot % 64));
+  store_release(&dsm_worker.control_block->slots[slot].state, DSM_SLOT_FREE);
+  atomic_fetch_and(&dsm_worker.control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
 }
 
-/* See dsm_board_wait for the manager's side. */
+/* See dsm_control_block_wait for the manager's side. */
 SIGNAL_SAFE void dsm_ring(void) {
-  struct dsm_node_board *node = dsm_worker.node;
+  struct dsm_node_control_block *node = dsm_worker.node;
   atomic_fetch_add(&node->doorbell, 1);
   fence_ordered();
   if (!load_ordered(&node->sleeping) || !atomic_exchange(&node->sleeping, 0)) return;
-  dsm_notify(dsm_worker.options.bell_fd);
+  dsm_notify(dsm_worker.options.doorbell_fd);
 }
 
 /* Saves a system call for each question.  The id changes only in a forked child, which starts a new generation. */
@@ -67,7 +67,7 @@ SIGNAL_SAFE static uint64_t cached_thread_id(void) {
 }
 
 SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
-  struct dsm_slot *slot = &dsm_worker.board->slots[number];
+  struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
   store_relaxed(&slot->sleeping, 0);
   store_relaxed(&slot->since, 0);
   slot->op = op;
@@ -77,13 +77,13 @@ SIGNAL_SAFE static void fill_slot(uint32_t number, uint32_t op, uint32_t object,
   slot->c = abc[2];
   slot->ip = ip;
   slot->thread = cached_thread_id();
-  if (load_relaxed(&dsm_worker.node->has_peers)) store_relaxed(&dsm_worker.board->processor, sched_getcpu());
+  if (load_relaxed(&dsm_worker.node->has_peers)) store_relaxed(&dsm_worker.control_block->processor, sched_getcpu());
   store_release(&slot->state, DSM_SLOT_POSTED);
 }
 
 SIGNAL_SAFE void dsm_slot_post(uint32_t number, uint32_t op, uint32_t object, const uint64_t abc[3], uint64_t ip) {
   fill_slot(number, op, object, abc, ip);
-  atomic_fetch_or(&dsm_worker.board->pending[number / 64], UINT64_C(1) << number % 64);
+  atomic_fetch_or(&dsm_worker.control_block->pending[number / 64], UINT64_C(1) << number % 64);
   dsm_ring();
 }
 
@@ -95,12 +95,12 @@ SIGNAL_SAFE void dsm_report_touched(uint32_t region, uint64_t page) {
   dsm_slot_post((uint32_t)slot, DSM_OP_TOUCHED, region, abc, 0);
 }
 
-/* ---- calls that wait in a meeting (local_barrier.h) ---- */
+/* ---- calls that wait in a local barrier (local_barrier.h) ---- */
 
 /* Returns false if the slot's call cannot have a seat. */
 SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter) {
-  uint32_t identity = load_relaxed(&dsm_worker.board->identity);
-  *waiter = (uint16_t)((identity - 1) * DSM_SLOTS + (slot - dsm_worker.board->slots));
+  uint32_t identity = load_relaxed(&dsm_worker.control_block->identity);
+  *waiter = (uint16_t)((identity - 1) * DSM_SLOTS + (slot - dsm_worker.control_block->slots));
   return identity && slot->op == DSM_OP_BARRIER_WAIT;
 }
 
@@ -108,8 +108,8 @@ SIGNAL_SAFE static bool find_seat(const struct dsm_slot *slot, uint16_t *waiter)
 static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], struct dsm_lazy_mask *mask) {
   fill_slot(number, DSM_OP_BARRIER_WAIT, object, abc, 0);
   uint16_t waiter;
-  if (!find_seat(&dsm_worker.board->slots[number], &waiter)) return false;
-  int arrival = dsm_meeting_arrive(&dsm_worker.node->meetings, waiter, object, abc[0], abc[1], dsm_now());
+  if (!find_seat(&dsm_worker.control_block->slots[number], &waiter)) return false;
+  int arrival = dsm_local_barrier_arrive(&dsm_worker.node->local_barriers, waiter, object, abc[0], abc[1], dsm_now());
   if (arrival <= 0) return arrival == 0;
   /* The report needs its own slot, because the manager may answer the call before it collects the report. */
   int report = take_free_slot();
@@ -125,12 +125,12 @@ static bool take_seat(uint32_t number, uint32_t object, const uint64_t abc[3], s
 /* The arrival index, if this is a call whose local round is complete; otherwise negative. */
 SIGNAL_SAFE static int local_index(const struct dsm_slot *slot) {
   uint16_t waiter;
-  return find_seat(slot, &waiter) ? dsm_seat_index(&dsm_worker.node->meetings, waiter) : -ENOENT;
+  return find_seat(slot, &waiter) ? dsm_seat_index(&dsm_worker.node->local_barriers, waiter) : -ENOENT;
 }
 
 SIGNAL_SAFE static int sleep_at(struct dsm_slot *slot, uint64_t timeout_ns) {
   uint16_t waiter;
-  int woken = find_seat(slot, &waiter) ? dsm_seat_sleep(&dsm_worker.node->meetings, waiter, timeout_ns) : -ENOENT;
+  int woken = find_seat(slot, &waiter) ? dsm_seat_sleep(&dsm_worker.node->local_barriers, waiter, timeout_ns) : -ENOENT;
   return woken == -ENOENT ? dsm_futex_wait(&slot->state, DSM_SLOT_POSTED, timeout_ns) : woken;
 }
 
@@ -138,7 +138,7 @@ SIGNAL_SAFE static int sleep_at(struct dsm_slot *slot, uint64_t timeout_ns) {
 
 SIGNAL_SAFE void dsm_slots_wake(void) {
   for (uint32_t i = 0; i < DSM_SLOTS; i++) {
-    struct dsm_slot *slot = &dsm_worker.board->slots[i];
+    struct dsm_slot *slot = &dsm_worker.control_block->slots[i];
     if (load_ordered(&slot->state) == DSM_SLOT_POSTED) dsm_futex_wake(&slot->state);
   }
 }
@@ -156,7 +156,7 @@ SIGNAL_SAFE void dsm_check_manager(void) {
 SIGNAL_SAFE static bool is_hopeless(uint32_t *status) {
   if (load_ordered(&dsm_worker.forked) || load_ordered(&dsm_worker.lost)) {
     *status = load_relaxed(&dsm_worker.status_lost);
-  } else if (load_ordered(&dsm_worker.ended) || !dsm_worker.board) {
+  } else if (load_ordered(&dsm_worker.ended) || !dsm_worker.control_block) {
     *status = load_relaxed(&dsm_worker.status_closed);
   } else {
     return false;
@@ -188,13 +188,13 @@ SIGNAL_SAFE static bool stand_in_for_service(void) {
   if (dsm_try_commands()) {
     dsm_ring();
   } else {
-    dsm_nudge(dsm_worker.board, dsm_worker.options.nudge_fd);
+    dsm_nudge(dsm_worker.control_block, dsm_worker.options.nudge_fd);
   }
   return true;
 }
 
 SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
-  /* If the worker has attached again meanwhile, this is another board. */
+  /* If the worker has attached again meanwhile, this is another control block. */
   uint32_t count = load_ordered(pollers);
   while (count && !atomic_compare_exchange_weak(pollers, &count, count - 1)) continue;
   stand_in_for_service();
@@ -202,7 +202,7 @@ SIGNAL_SAFE static void stop_standing_in(_Atomic uint32_t *pollers) {
 
 /* Count the thread as a poller before it rings, because the manager may preempt it immediately. */
 SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, const uint64_t abc[3], uint64_t ip) {
-  _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
+  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
   bool stands_in = load_relaxed(&dsm_worker.expectant_waits) && !load_relaxed(&dsm_worker.service_realtime);
   if (stands_in) atomic_fetch_add(pollers, 1);
   dsm_slot_post(number, op, region, abc, ip);
@@ -212,7 +212,7 @@ SIGNAL_SAFE void dsm_post_fault(uint32_t number, uint32_t op, uint32_t region, c
 /* Poll for the answer.  If commands are likely, also run them (commands.c). */
 SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, uint64_t start, uint64_t spin_ns,
                                   uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
-  _Atomic uint32_t *pollers = &dsm_worker.board->pollers;
+  _Atomic uint32_t *pollers = &dsm_worker.control_block->pollers;
   bool stands_in = dsm_expects_commands(), has_ended = false;
   if (stands_in) {
     dsm_block_lazily(mask);
@@ -228,7 +228,7 @@ SIGNAL_SAFE static bool poll_slot(struct dsm_slot *slot, uint32_t generation, ui
 
 /* With replicas or multiple writers, most answers need Python in several managers, which polling would slow down. */
 SIGNAL_SAFE static bool expects_quick_peers(void) {
-  const struct dsm_node_board *node = dsm_worker.node;
+  const struct dsm_node_control_block *node = dsm_worker.node;
   return load_relaxed(&node->has_peers) && !load_relaxed(&node->replicated) &&
          !load_relaxed(&node->has_multiple_writers);
 }
@@ -239,8 +239,8 @@ SIGNAL_SAFE static bool expects_quick_peers(void) {
 SIGNAL_SAFE static int wait_at_slot(uint32_t number, uint32_t generation, int64_t timeout_ns, bool once,
                                     uint32_t *status, uint64_t *result, struct dsm_lazy_mask *mask) {
   *result = 0;
-  if (is_hopeless(status) && !dsm_worker.board) return 1;
-  struct dsm_slot *slot = &dsm_worker.board->slots[number];
+  if (is_hopeless(status) && !dsm_worker.control_block) return 1;
+  struct dsm_slot *slot = &dsm_worker.control_block->slots[number];
   if (is_over(slot, generation, status, result)) return 1;
   uint64_t start = dsm_now(), spin_ns = (uint64_t)dsm_worker.options.spin_ns;
   if (expects_quick_peers()) spin_ns *= PEER_SPIN_FACTOR;
@@ -320,8 +320,8 @@ static int await_call(uint32_t call, int64_t timeout_ns, uint32_t *status, uint6
     return 1;
   }
   int outcome = wait_at_slot(slot, generation, timeout_ns, true, status, result, mask);
-  if (outcome != 1 || *status || !dsm_worker.board) return outcome;
-  uint32_t op = dsm_worker.board->slots[slot].op;
+  if (outcome != 1 || *status || !dsm_worker.control_block) return outcome;
+  uint32_t op = dsm_worker.control_block->slots[slot].op;
   if (dsm_is_among(op, DSM_WAITING_CALLS)) dsm_map_passing(op == DSM_OP_BARRIER_WAIT, mask);
   return outcome;
 }
@@ -335,11 +335,11 @@ int dsm_call_wait(uint32_t call, int64_t timeout_ns, uint32_t *status, uint64_t 
 
 void dsm_call_end(uint32_t call) {
   uint32_t slot;
-  if (!dsm_worker.board || !find_slot(call, load_ordered(&dsm_worker.generation), &slot)) return;
+  if (!dsm_worker.control_block || !find_slot(call, load_ordered(&dsm_worker.generation), &slot)) return;
   /* Until the manager has answered, it may still write to the slot.  So the slot stays taken, unless it never
    * answers. */
-  bool answered = load_acquire(&dsm_worker.board->slots[slot].state) == DSM_SLOT_DONE;
-  answered |= local_index(&dsm_worker.board->slots[slot]) >= 0;
+  bool answered = load_acquire(&dsm_worker.control_block->slots[slot].state) == DSM_SLOT_DONE;
+  answered |= local_index(&dsm_worker.control_block->slots[slot]) >= 0;
   if (answered || load_ordered(&dsm_worker.lost) || load_ordered(&dsm_worker.ended)) dsm_slot_free(slot);
 }
 
@@ -359,7 +359,7 @@ static int call_briefly(uint32_t op, uint32_t object, const uint64_t abc[3], uin
 
 uint64_t dsm_call_try(uint32_t op, uint32_t object, int64_t a, int64_t b, uint64_t c) {
   /* Python limits the number of waiting threads. */
-  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.board->used[1])) return 0;
+  if (!dsm_worker_runs() || load_relaxed(&dsm_worker.control_block->used[1])) return 0;
   uint64_t result = UINT64_C(1) << 63; /* becomes 0 below, so a call without a result goes to Python */
   int call = call_briefly(op, object, (const uint64_t[]){(uint64_t)a, (uint64_t)b, c}, &result);
   if (call < 0) return 0;
@@ -376,7 +376,7 @@ void dsm_party_init(struct dsm_party *party, uint32_t object, uint64_t token, ui
 int dsm_party_meet(struct dsm_party *party) {
   if (!dsm_worker_runs() || party->generation != load_ordered(&dsm_worker.generation)) return -EAGAIN;
   /* Python keeps track of absent ranks, and limits the number of waiting threads. */
-  if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN;
+  if (load_relaxed(&dsm_worker.node->replicated) || load_relaxed(&dsm_worker.control_block->used[1])) return -EAGAIN;
   if (party->unfinished >= 0) return -EAGAIN; /* this is a signal handler */
   uint64_t result = UINT64_MAX;
   int call =

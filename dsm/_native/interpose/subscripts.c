@@ -14,8 +14,8 @@
 /* So that other subscripts only compare some types and jump to numpy. */
 #define OUT_OF_LINE __attribute__((noinline))
 
-#define LEAST_PATIENCE 4096 /* subscripts; they cost less than a fault */
-#define MOST_PATIENCE (1 << 24)
+#define MIN_PERIOD 4096 /* subscripts; they cost less than a fault */
+#define MAX_PERIOD (1 << 24)
 #define MOST_CHECKED 32768 /* pages; checking a larger region would cost about as much as an announcement */
 
 static struct dsm_subscript_abi abi;
@@ -27,8 +27,8 @@ static struct {
   _Atomic bool is_removed;
   _Atomic int32_t countdown;    /* subscripts until the next review */
   _Atomic uint64_t first_fault; /* the number of the fault that restored the wrappers; 0 after the next review */
-  int32_t patience;             /* the countdown after a review or a fancy index */
-} wrappers = {.countdown = LEAST_PATIENCE, .patience = LEAST_PATIENCE};
+  int32_t period;               /* the countdown after a review or a fancy index */
+} wrappers = {.countdown = MIN_PERIOD, .period = MIN_PERIOD};
 
 static void *load_items(void *array, void *index);
 static int store_items(void *array, void *index, void *values);
@@ -56,7 +56,7 @@ static struct dsm_region *region_of(const void *array) {
 }
 
 SIGNAL_SAFE static uint64_t count_faults(void) {
-  return load_relaxed(&dsm_worker.board->faults_read) + load_relaxed(&dsm_worker.board->faults_write);
+  return load_relaxed(&dsm_worker.control_block->faults_read) + load_relaxed(&dsm_worker.control_block->faults_write);
 }
 
 /* Leave the slots alone if another library has changed them. */
@@ -80,11 +80,11 @@ static void review(void) {
     replace_slots(load_items, store_items, abi.load, abi.store);
     store_ordered(&wrappers.is_removed, true);
   } else if (count_faults() - first_fault >= DSM_FEWEST_ANNOUNCED) {
-    if (wrappers.patience < MOST_PATIENCE) wrappers.patience *= 8;
-  } else if (wrappers.patience > LEAST_PATIENCE) {
-    wrappers.patience /= 8;
+    if (wrappers.period < MAX_PERIOD) wrappers.period *= 8;
+  } else if (wrappers.period > MIN_PERIOD) {
+    wrappers.period /= 8;
   }
-  store_relaxed(&wrappers.countdown, wrappers.patience);
+  store_relaxed(&wrappers.countdown, wrappers.period);
 }
 
 static inline bool is_review_due(void) {
@@ -96,7 +96,7 @@ static inline bool is_review_due(void) {
 /* The region for which to announce this subscript, or NULL. */
 static struct dsm_region *examine(const void *array, const void *index) {
   struct dsm_region *region = is_fancy(index) ? region_of(array) : NULL;
-  if (region && !load_relaxed(&wrappers.first_fault)) store_relaxed(&wrappers.countdown, wrappers.patience);
+  if (region && !load_relaxed(&wrappers.first_fault)) store_relaxed(&wrappers.countdown, wrappers.period);
   if (load_relaxed(&wrappers.countdown) <= 0) review();
   return region;
 }

@@ -1,6 +1,6 @@
 /* The sockets to other nodes: one queue of output for each, and a buffer in which its input is split into messages.
  *
- * Python and the short paths append to the same queue, so messages leave in the order in which they were sent (ordering
+ * Python and the fast paths append to the same queue, so messages leave in the order in which they were sent (ordering
  * rule 31).  A part of the queue either holds copies of messages or refers to memory, such as frames.  Python keeps
  * that memory alive if it queued the part, and otherwise as long as the link is blocked: the wait always flushes before
  * it returns.
@@ -9,7 +9,7 @@
  * wait reports the end of the link after the messages that the peer has already sent.
  *
  * The buffer does not wrap around.  It is empty after almost every read; otherwise the incomplete message moves to the
- * front.  A long payload bypasses the buffer: Python or a short path names a sink, and the kernel writes the rest
+ * front.  A long payload bypasses the buffer: Python or a fast path names a sink, and the kernel writes the rest
  * there.  Only a payload for unallocated frames passes through the buffer, on its way into their file.
  */
 #include "manager/links.h"
@@ -38,8 +38,8 @@ struct dsm_part {
   uint8_t own[];
 };
 
-struct dsm_stray {
-  struct dsm_stray *next;
+struct dsm_pending_message {
+  struct dsm_pending_message *next;
   int node;
   struct dsm_header header;
   char payload[];
@@ -68,34 +68,41 @@ int dsm_links_allow(struct dsm_links *links, uint8_t family, uint8_t kind, uint3
 void dsm_links_set_epoch(struct dsm_links *links, uint32_t epoch) { links->epoch = epoch; }
 
 void dsm_links_clear(struct dsm_links *links) {
-  for (struct dsm_stray *stray; (stray = links->strays); free(stray)) links->strays = stray->next;
+  for (struct dsm_pending_message *pending_message; (pending_message = links->pending_messages); free(pending_message))
+    links->pending_messages = pending_message->next;
   free(links->by_node);
   free(links->by_fd);
 }
 
 /* ---- messages without a link ---- */
 
-void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_header *header, const void *payload) {
-  struct dsm_stray *stray = malloc(sizeof *stray + header->length), **at = &links->strays;
-  if (!stray) abort(); /* the cluster recovers from a dead node, but not from a dropped message */
-  *stray = (struct dsm_stray){.node = node, .header = *header};
-  if (header->length) memcpy(stray->payload, payload, header->length);
+void dsm_links_add_pending_message(struct dsm_links *links, int node, const struct dsm_header *header,
+                                   const void *payload) {
+  struct dsm_pending_message *pending_message = malloc(sizeof *pending_message + header->length),
+                             **at = &links->pending_messages;
+  if (!pending_message) abort(); /* the cluster recovers from a dead node, but not from a dropped message */
+  *pending_message = (struct dsm_pending_message){.node = node, .header = *header};
+  if (header->length) memcpy(pending_message->payload, payload, header->length);
   while (*at) at = &(*at)->next;
-  *at = stray;
+  *at = pending_message;
 }
 
-int dsm_links_stray_node(const struct dsm_links *links) { return links->strays ? links->strays->node : -1; }
+int dsm_links_pending_message_node(const struct dsm_links *links) {
+  return links->pending_messages ? links->pending_messages->node : -1;
+}
 
-void dsm_links_settle_strays(struct dsm_links *links, int node) {
+void dsm_links_settle_pending_messages(struct dsm_links *links, int node) {
   struct dsm_link *link = links->by_node[node];
-  for (struct dsm_stray **at = &links->strays, *stray; (stray = *at);) {
-    if (stray->node != node) {
-      at = &stray->next;
+  for (struct dsm_pending_message **at = &links->pending_messages, *pending_message; (pending_message = *at);) {
+    if (pending_message->node != node) {
+      at = &pending_message->next;
       continue;
     }
-    if (link) dsm_link_send(link, (const char *)&stray->header, stray->payload, stray->header.length, false);
-    *at = stray->next;
-    free(stray);
+    if (link)
+      dsm_link_send(link, (const char *)&pending_message->header, pending_message->payload,
+                    pending_message->header.length, false);
+    *at = pending_message->next;
+    free(pending_message);
   }
 }
 
@@ -138,7 +145,7 @@ void dsm_link_set_node(struct dsm_link *link, int node) {
   link->node = (uint32_t)node < links->nodes ? node : -1;
   if (link->node < 0) return;
   links->by_node[node] = link;
-  dsm_links_settle_strays(links, node); /* they are older than anything that Python will send */
+  dsm_links_settle_pending_messages(links, node); /* they are older than anything that Python will send */
 }
 
 static void drop_first(struct dsm_link *link) {

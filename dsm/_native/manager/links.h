@@ -18,17 +18,18 @@
 /* All links of a node.  All zeros is a valid state without links. */
 struct dsm_links {
   uint32_t version, epoch;
-  uint32_t nodes, fds;                  /* lengths of the two tables */
-  struct dsm_link **by_node, **by_fd;   /* NULL where there is no link */
-  struct dsm_link *unflushed;           /* a list of the links that may have new output */
-  struct dsm_stray *strays;             /* oldest first */
-  uint64_t max_unread;                  /* a link fails if its queue needs more memory */
-  uint32_t too_long[DSM_FAMILIES][256]; /* by family and kind: the shortest invalid payload */
+  uint32_t nodes, fds;                          /* lengths of the two tables */
+  struct dsm_link **by_node, **by_fd;           /* NULL where there is no link */
+  struct dsm_link *unflushed;                   /* a list of the links that may have new output */
+  struct dsm_pending_message *pending_messages; /* oldest first */
+  uint64_t max_unread;                          /* a link fails if its queue needs more memory */
+  uint32_t too_long[DSM_FAMILIES][256];         /* by family and kind: the shortest invalid payload */
 };
 
 void dsm_links_clear(struct dsm_links *links);
 /* Keep a message for a node without a link. */
-void dsm_links_add_stray(struct dsm_links *links, int node, const struct dsm_header *header, const void *payload);
+void dsm_links_add_pending_message(struct dsm_links *links, int node, const struct dsm_header *header,
+                                   const void *payload);
 /* Send new output, including the delayed messages if `all` is set. */
 void dsm_links_flush(struct dsm_links *links, bool all);
 /* Send and receive, as far as the epoll events allow.  Returns DSM_LINK_DRAINED or 0. */
@@ -42,7 +43,7 @@ bool dsm_link_peek(const struct dsm_link *link, struct dsm_header *header);
 
 #define DSM_PATHS 8
 
-/* The short paths of a node. */
+/* The fast paths of a node. */
 struct dsm_paths {
   struct dsm_links *links;
   struct dsm_path *added[DSM_PATHS];

@@ -1,14 +1,14 @@
 /* The manager's side of the shared memory: waiting for questions and answering them.
  *
- * dsm_board_wait returns what the workers have posted and which sockets are ready.  Before the manager sleeps, it
- * stores `sleeping` and then loads the doorbell once more.  A worker posts, increments the doorbell and then loads
+ * dsm_control_block_wait returns what the workers have posted and which sockets are ready.  Before the manager sleeps,
+ * it stores `sleeping` and then loads the doorbell once more.  A worker posts, increments the doorbell and then loads
  * `sleeping`.  All of this is sequentially consistent, so either the manager sees the doorbell or the worker wakes the
  * manager.
  *
  * A worker may post a question and then write to a socket.  The manager must not see the socket first.  So whenever a
  * socket is ready, the slots are collected again, as far as there is room.
  *
- * The wait also serves the links to other nodes (links.c) and offers all work to the short paths first (paths.h).
+ * The wait also serves the links to other nodes (links.c) and offers all work to the fast paths first (paths.h).
  */
 #include "manager/links.h"
 #include "manager/member.h"
@@ -28,11 +28,11 @@ enum work { GOT_MESSAGE, GOT_EVENT, WOKE_THREAD, KINDS_OF_WORK };
 /* Where this node runs, compared with its peers. */
 enum affinity { UNCONFINED, OWN_PROCESSORS, ONE_SHARED_PROCESSOR };
 
-struct dsm_board {
-  struct dsm_node_board *node;
-  int bell_fd;  /* wakes the manager */
-  int timer_fd; /* ends its sleep at `timer_at` */
-  int epoll_fd; /* where both are registered */
+struct dsm_control_block {
+  struct dsm_node_control_block *node;
+  int doorbell_fd; /* wakes the manager */
+  int timer_fd;    /* ends its sleep at `timer_at` */
+  int epoll_fd;    /* where both are registered */
   uint64_t timer_at;
   uint32_t doorbell_seen;
   uint32_t interval; /* counts the workers' synchronization calls */
@@ -47,7 +47,7 @@ struct dsm_board {
   uint32_t numbers[DSM_WORKERS]; /* the first `count`: workers that are attached */
   struct dsm_member members[DSM_WORKERS];
   uint64_t spin_ns, end; /* of the current wait */
-  uint64_t late_end;     /* the same while a short path is busy */
+  uint64_t late_end;     /* the same while a fast path is busy */
   enum work last_work;
   uint8_t long_pauses[KINDS_OF_WORK]; /* after each kind of work: how often polling has recently been in vain */
   uint64_t idle_since;                /* when the wait ran out of work; 0: it has just had some */
@@ -59,111 +59,121 @@ struct dsm_board {
   struct dsm_paths paths;
 };
 
-/* ---- boards ---- */
+/* ---- control blocks ---- */
 
-uint64_t dsm_node_board_bytes(void) { return sizeof(struct dsm_node_board); }
-uint64_t dsm_worker_board_bytes(void) { return sizeof(struct dsm_worker_board); }
+uint64_t dsm_node_control_block_bytes(void) { return sizeof(struct dsm_node_control_block); }
+uint64_t dsm_worker_control_block_bytes(void) { return sizeof(struct dsm_worker_control_block); }
 
-struct dsm_board *dsm_board_new(int node_fd, int bell_fd) {
-  struct dsm_board *board = calloc(1, sizeof *board);
-  if (!board) return NULL;
-  board->timer_fd = timerfd_create(CLOCK_MONOTONIC, TFD_CLOEXEC);
-  if (board->timer_fd >= 0) board->node = dsm_map_file(node_fd, sizeof *board->node, true);
-  if (!board->node) {
-    if (board->timer_fd >= 0) close(board->timer_fd);
-    free(board);
+struct dsm_control_block *dsm_control_block_new(int node_fd, int doorbell_fd) {
+  struct dsm_control_block *control_block = calloc(1, sizeof *control_block);
+  if (!control_block) return NULL;
+  control_block->timer_fd = timerfd_create(CLOCK_MONOTONIC, TFD_CLOEXEC);
+  if (control_block->timer_fd >= 0) control_block->node = dsm_map_file(node_fd, sizeof *control_block->node, true);
+  if (!control_block->node) {
+    if (control_block->timer_fd >= 0) close(control_block->timer_fd);
+    free(control_block);
     return NULL;
   }
-  board->node->magic = DSM_MAGIC;
-  board->bell_fd = bell_fd;
-  board->epoll_fd = -1;
-  board->paths.links = &board->links;
-  return board;
+  control_block->node->magic = DSM_MAGIC;
+  control_block->doorbell_fd = doorbell_fd;
+  control_block->epoll_fd = -1;
+  control_block->paths.links = &control_block->links;
+  return control_block;
 }
 
-void dsm_board_free(struct dsm_board *board) {
-  if (!board) return;
-  while (board->count) dsm_board_remove(board, board->numbers[0]);
-  munmap(board->node, sizeof *board->node);
-  close(board->timer_fd);
-  dsm_links_clear(&board->links);
-  dsm_priority_restore(&board->priority);
-  free(board);
+void dsm_control_block_free(struct dsm_control_block *control_block) {
+  if (!control_block) return;
+  while (control_block->count) dsm_control_block_remove(control_block, control_block->numbers[0]);
+  munmap(control_block->node, sizeof *control_block->node);
+  close(control_block->timer_fd);
+  dsm_links_clear(&control_block->links);
+  dsm_priority_restore(&control_block->priority);
+  free(control_block);
 }
 
-void dsm_board_set_replicated(struct dsm_board *board) { store_ordered(&board->node->replicated, 1); }
-
-void dsm_board_set_multiple_writers(struct dsm_board *board, int exist) {
-  store_relaxed(&board->node->has_multiple_writers, exist);
+void dsm_control_block_set_replicated(struct dsm_control_block *control_block) {
+  store_ordered(&control_block->node->replicated, 1);
 }
 
-int dsm_board_add(struct dsm_board *board, uint32_t worker, int worker_fd, int nudge_fd) {
+void dsm_control_block_set_multiple_writers(struct dsm_control_block *control_block, int exist) {
+  store_relaxed(&control_block->node->has_multiple_writers, exist);
+}
+
+int dsm_control_block_add(struct dsm_control_block *control_block, uint32_t worker, int worker_fd, int nudge_fd) {
   if (worker >= DSM_WORKERS) return -EINVAL;
-  struct dsm_member *member = &board->members[worker];
-  if (member->board) return -EEXIST;
-  member->board = dsm_map_file(worker_fd, sizeof *member->board, true);
-  if (!member->board) return -errno;
-  member->board->magic = DSM_MAGIC;
-  store_ordered(&member->board->identity, worker + 1);
+  struct dsm_member *member = &control_block->members[worker];
+  if (member->control_block) return -EEXIST;
+  member->control_block = dsm_map_file(worker_fd, sizeof *member->control_block, true);
+  if (!member->control_block) return -errno;
+  member->control_block->magic = DSM_MAGIC;
+  store_ordered(&member->control_block->identity, worker + 1);
   member->nudge_fd = nudge_fd;
   member->uses_seen = 0;
-  member->done_seen = load_ordered(&member->board->commands_done);
-  board->numbers[board->count++] = worker;
-  board->unfinished = true;
+  member->done_seen = load_ordered(&member->control_block->commands_done);
+  control_block->numbers[control_block->count++] = worker;
+  control_block->unfinished = true;
   return 0;
 }
 
-int dsm_board_remove(struct dsm_board *board, uint32_t worker) {
-  if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
-  store_ordered(&board->members[worker].board->identity, 0);
-  munmap(board->members[worker].board, sizeof(struct dsm_worker_board));
-  board->members[worker].board = NULL;
-  for (uint32_t i = 0; i < board->count; i++) {
-    if (board->numbers[i] == worker) board->numbers[i] = board->numbers[--board->count];
+int dsm_control_block_remove(struct dsm_control_block *control_block, uint32_t worker) {
+  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
+  store_ordered(&control_block->members[worker].control_block->identity, 0);
+  munmap(control_block->members[worker].control_block, sizeof(struct dsm_worker_control_block));
+  control_block->members[worker].control_block = NULL;
+  for (uint32_t i = 0; i < control_block->count; i++) {
+    if (control_block->numbers[i] == worker) control_block->numbers[i] = control_block->numbers[--control_block->count];
   }
   return 0;
 }
 
-struct dsm_links *dsm_board_links(struct dsm_board *board) { return &board->links; }
+struct dsm_links *dsm_control_block_links(struct dsm_control_block *control_block) { return &control_block->links; }
 
-uint32_t *dsm_board_interval(struct dsm_board *board) { return &board->interval; }
+uint32_t *dsm_control_block_interval(struct dsm_control_block *control_block) { return &control_block->interval; }
 
-int dsm_board_add_path(struct dsm_board *board, void *state) {
-  if (board->paths.count == DSM_PATHS) return -ENOSPC;
+int dsm_control_block_add_path(struct dsm_control_block *control_block, void *state) {
+  if (control_block->paths.count == DSM_PATHS) return -ENOSPC;
   struct dsm_path *path = state;
-  path->board = board;
-  path->paths = &board->paths;
-  board->paths.added[board->paths.count++] = path;
+  path->control_block = control_block;
+  path->paths = &control_block->paths;
+  control_block->paths.added[control_block->paths.count++] = path;
   return 0;
 }
 
-struct dsm_member *dsm_board_member(struct dsm_board *board, uint32_t worker) { return &board->members[worker]; }
+struct dsm_member *dsm_control_block_member(struct dsm_control_block *control_block, uint32_t worker) {
+  return &control_block->members[worker];
+}
 
-struct dsm_forecasts *dsm_board_forecasts(struct dsm_board *board) { return &board->node->forecasts; }
+struct dsm_forecasts *dsm_control_block_forecasts(struct dsm_control_block *control_block) {
+  return &control_block->node->forecasts;
+}
 
-struct dsm_remote_area *dsm_remote_area(struct dsm_board *board, uint32_t worker) {
-  return worker < DSM_WORKERS && board->members[worker].board ? &board->members[worker].board->remote : NULL;
+struct dsm_remote_area *dsm_remote_area(struct dsm_control_block *control_block, uint32_t worker) {
+  return worker < DSM_WORKERS && control_block->members[worker].control_block
+             ? &control_block->members[worker].control_block->remote
+             : NULL;
 }
 
 /* ---- waiting ---- */
 
-static void free_slot(struct dsm_worker_board *board, uint32_t slot) {
-  store_release(&board->slots[slot].state, DSM_SLOT_FREE);
-  atomic_fetch_and(&board->used[slot / 64], ~(UINT64_C(1) << slot % 64));
+static void free_slot(struct dsm_worker_control_block *control_block, uint32_t slot) {
+  store_release(&control_block->slots[slot].state, DSM_SLOT_FREE);
+  atomic_fetch_and(&control_block->used[slot / 64], ~(UINT64_C(1) << slot % 64));
 }
 
 /* Report one slot, and free it if no thread waits for an answer. */
-static void report_slot(struct dsm_worker_board *board, uint32_t worker, uint32_t slot, uint64_t *event) {
-  struct dsm_slot *from = &board->slots[slot];
+static void report_slot(struct dsm_worker_control_block *control_block, uint32_t worker, uint32_t slot,
+                        uint64_t *event) {
+  struct dsm_slot *from = &control_block->slots[slot];
   const uint64_t values[8] = {worker, slot, from->op, from->object, from->a, from->b, from->c, from->ip};
   memcpy(event, values, sizeof values);
-  if (from->op == DSM_OP_TOUCHED || from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY) free_slot(board, slot);
+  if (from->op == DSM_OP_TOUCHED || from->op == DSM_OP_GATHERED || from->op & DSM_OP_NO_REPLY)
+    free_slot(control_block, slot);
 }
 
 static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, uint64_t *events, uint32_t room) {
-  struct dsm_worker_board *board = member->board;
+  struct dsm_worker_control_block *control_block = member->control_block;
   uint32_t found = 0;
-  uint64_t done = load_acquire(&board->commands_done);
+  uint64_t done = load_acquire(&control_block->commands_done);
   if (done != member->done_seen && found < room) {
     const uint64_t values[8] = {worker, 0, DSM_OP_DONE, 0, done, 0, 0, 0};
     memcpy(events, values, sizeof values);
@@ -171,34 +181,34 @@ static uint32_t collect_worker(struct dsm_member *member, uint32_t worker, uint6
     found++;
   }
   for (uint32_t word = 0; word < DSM_SLOTS / 64; word++) {
-    uint64_t bits = load_acquire(&board->pending[word]);
+    uint64_t bits = load_acquire(&control_block->pending[word]);
     while (bits && found < room) {
       uint32_t bit = (uint32_t)__builtin_ctzll(bits);
       bits &= bits - 1;
-      atomic_fetch_and(&board->pending[word], ~(UINT64_C(1) << bit));
-      report_slot(board, worker, word * 64 + bit, events + 8 * (size_t)found++);
+      atomic_fetch_and(&control_block->pending[word], ~(UINT64_C(1) << bit));
+      report_slot(control_block, worker, word * 64 + bit, events + 8 * (size_t)found++);
     }
   }
   return found;
 }
 
 /* Report what was posted since the last call.  Events that do not fit are reported by the next call. */
-static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room) {
-  uint32_t doorbell = load_ordered(&board->node->doorbell);
-  if (doorbell == board->doorbell_seen && !board->unfinished) return 0;
-  board->doorbell_seen = doorbell;
+static uint32_t collect(struct dsm_control_block *control_block, uint64_t *events, uint32_t room) {
+  uint32_t doorbell = load_ordered(&control_block->node->doorbell);
+  if (doorbell == control_block->doorbell_seen && !control_block->unfinished) return 0;
+  control_block->doorbell_seen = doorbell;
   uint32_t found = 0;
-  for (uint32_t i = 0; i < board->count && found < room; i++) {
-    uint32_t worker = board->numbers[(board->first + i) % board->count];
-    found += collect_worker(&board->members[worker], worker, events + 8 * (size_t)found, room - found);
+  for (uint32_t i = 0; i < control_block->count && found < room; i++) {
+    uint32_t worker = control_block->numbers[(control_block->first + i) % control_block->count];
+    found += collect_worker(&control_block->members[worker], worker, events + 8 * (size_t)found, room - found);
   }
   for (uint32_t i = 0; i < found; i++) {
     uint64_t op = events[8 * (size_t)i + 2];
-    board->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
-    if (op == DSM_OP_GATHERED) add_relaxed(&board->node->forecasts.arrivals, 1);
+    control_block->interval += op == DSM_OP_GATHERED || op >= DSM_OP_SYNC;
+    if (op == DSM_OP_GATHERED) add_relaxed(&control_block->node->forecasts.arrivals, 1);
   }
-  board->first++; /* so that no worker is always the last one */
-  board->unfinished = found == room;
+  control_block->first++; /* so that no worker is always the last one */
+  control_block->unfinished = found == room;
   return found;
 }
 
@@ -208,70 +218,74 @@ static uint32_t collect(struct dsm_board *board, uint64_t *events, uint32_t room
 #define POLL_EVERY 8   /* poll all sockets at least in every eighth pass, even if questions keep coming */
 #define DELAY_NS 30000 /* how long a delayed message waits for another one */
 #define SOON_NS 600000 /* a timer that would expire needlessly within this time is set again */
-#define OWN_FDS 2      /* the bell and the timer */
+#define OWN_FDS 2      /* the doorbell and the timer */
 
-/* The bell and the timer are edge-triggered, so they need not be read, which saves a system call. */
-static int use_epoll(struct dsm_board *board, int epoll_fd) {
-  if (board->epoll_fd == epoll_fd) return 0;
-  const int fds[OWN_FDS] = {board->bell_fd, board->timer_fd};
+/* The doorbell and the timer are edge-triggered, so they need not be read, which saves a system call. */
+static int use_epoll(struct dsm_control_block *control_block, int epoll_fd) {
+  if (control_block->epoll_fd == epoll_fd) return 0;
+  const int fds[OWN_FDS] = {control_block->doorbell_fd, control_block->timer_fd};
   for (int i = 0; i < OWN_FDS; i++) {
     struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.fd = fds[i]};
     if (epoll_ctl(epoll_fd, EPOLL_CTL_ADD, fds[i], &event) != 0 && errno != EEXIST) return -errno;
   }
-  board->epoll_fd = epoll_fd;
+  control_block->epoll_fd = epoll_fd;
   return 0;
 }
 
 /* Make the next sleep end at `until` or earlier.  Most sleeps are brief, and a timeout for each would add 2 % to a
  * fault.  So the timer keeps running, unless it would expire after `until`, or needlessly within SOON_NS. */
-static void set_timer(struct dsm_board *board, uint64_t until, uint64_t now) {
-  if (board->timer_at == until || (board->timer_at < until && board->timer_at > now + SOON_NS)) return;
-  board->timer_at = until;
+static void set_timer(struct dsm_control_block *control_block, uint64_t until, uint64_t now) {
+  if (control_block->timer_at == until || (control_block->timer_at < until && control_block->timer_at > now + SOON_NS))
+    return;
+  control_block->timer_at = until;
   struct itimerspec timer = {0};
   if (until != UINT64_MAX) timer.it_value = dsm_timespec(until);
-  timerfd_settime(board->timer_fd, TFD_TIMER_ABSTIME, &timer, NULL);
+  timerfd_settime(control_block->timer_fd, TFD_TIMER_ABSTIME, &timer, NULL);
 }
 
 /* Poll the sockets, or sleep until one is ready, a worker rings or the timer expires.  Returns the number of sockets or
  * a negative errno. */
-static int poll_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, bool sleeps) {
+static int poll_ready(struct dsm_control_block *control_block, struct epoll_event *ready, uint32_t room, bool sleeps) {
   bool rung = false;
   if (sleeps) {
-    store_ordered(&board->node->sleeping, 1);
+    store_ordered(&control_block->node->sleeping, 1);
     fence_ordered();
-    rung = load_ordered(&board->node->doorbell) != board->doorbell_seen;
+    rung = load_ordered(&control_block->node->doorbell) != control_block->doorbell_seen;
   }
   if (room > MOST_READY) room = MOST_READY;
-  int count = epoll_wait(board->epoll_fd, ready, (int)room + OWN_FDS, sleeps && !rung ? -1 : 0);
-  if (sleeps) store_ordered(&board->node->sleeping, 0);
+  int count = epoll_wait(control_block->epoll_fd, ready, (int)room + OWN_FDS, sleeps && !rung ? -1 : 0);
+  if (sleeps) store_ordered(&control_block->node->sleeping, 0);
   if (count < 0) return -errno;
   uint32_t kept = 0;
   for (int i = 0; i < count && kept < room; i++) { /* level-triggered: the rest will be reported again */
-    if (ready[i].data.fd != board->bell_fd && ready[i].data.fd != board->timer_fd) ready[kept++] = ready[i];
+    if (ready[i].data.fd != control_block->doorbell_fd && ready[i].data.fd != control_block->timer_fd)
+      ready[kept++] = ready[i];
   }
   return (int)kept;
 }
 
-static struct dsm_link *link_of(struct dsm_board *board, int fd) {
-  return (uint32_t)fd < board->links.fds ? board->links.by_fd[fd] : NULL;
+static struct dsm_link *link_of(struct dsm_control_block *control_block, int fd) {
+  return (uint32_t)fd < control_block->links.fds ? control_block->links.by_fd[fd] : NULL;
 }
 
 /* Receive from the links that are ready.  Returns the number of sockets or a negative errno. */
-static int transfer_ready(struct dsm_board *board, struct epoll_event *ready, uint32_t room, bool sleeps) {
-  board->unpolled = 0;
-  int count = poll_ready(board, ready, room, sleeps);
+static int transfer_ready(struct dsm_control_block *control_block, struct epoll_event *ready, uint32_t room,
+                          bool sleeps) {
+  control_block->unpolled = 0;
+  int count = poll_ready(control_block, ready, room, sleeps);
   for (int i = 0; i < count; i++) {
-    struct dsm_link *link = link_of(board, ready[i].data.fd);
+    struct dsm_link *link = link_of(control_block, ready[i].data.fd);
     if (link) ready[i].events = dsm_link_transfer(link, ready[i].events);
-    board->last_ready.is_steady = board->last_ready.fd == ready[i].data.fd;
-    board->last_ready.fd = ready[i].data.fd;
+    control_block->last_ready.is_steady = control_block->last_ready.fd == ready[i].data.fd;
+    control_block->last_ready.fd = ready[i].data.fd;
   }
   return count;
 }
 
 /* The link that will probably bring the next message, or NULL. */
-static struct dsm_link *likely_link(struct dsm_board *board) {
-  struct dsm_link *link = board->last_ready.is_steady ? link_of(board, board->last_ready.fd) : NULL;
+static struct dsm_link *likely_link(struct dsm_control_block *control_block) {
+  struct dsm_link *link =
+      control_block->last_ready.is_steady ? link_of(control_block, control_block->last_ready.fd) : NULL;
   return link && link->node >= 0 && !link->blocked ? link : NULL;
 }
 
@@ -288,38 +302,39 @@ static bool runs_elsewhere(struct dsm_link *link) {
   return link->samples;
 }
 
-static enum affinity affinity_of(struct dsm_board *board, uint64_t now) {
-  if (now < board->affinity_checked + RECHECK_NS) return board->affinity;
-  board->affinity_checked = now;
-  board->affinity = UNCONFINED;
-  for (uint32_t node = 0; node < board->links.nodes; node++) {
-    struct dsm_link *link = board->links.by_node[node];
+static enum affinity affinity_of(struct dsm_control_block *control_block, uint64_t now) {
+  if (now < control_block->affinity_checked + RECHECK_NS) return control_block->affinity;
+  control_block->affinity_checked = now;
+  control_block->affinity = UNCONFINED;
+  for (uint32_t node = 0; node < control_block->links.nodes; node++) {
+    struct dsm_link *link = control_block->links.by_node[node];
     if (!link) continue;
     if (!runs_elsewhere(link)) {
-      board->affinity = dsm_shares_one_processor(link->fd) ? ONE_SHARED_PROCESSOR : UNCONFINED;
+      control_block->affinity = dsm_shares_one_processor(link->fd) ? ONE_SHARED_PROCESSOR : UNCONFINED;
       break;
     }
-    board->affinity = OWN_PROCESSORS;
+    control_block->affinity = OWN_PROCESSORS;
   }
-  return board->affinity;
+  return control_block->affinity;
 }
 
 /* Polling takes the processor from a worker that computes, and if the manager yields to it, no message can wake the
  * manager.  So the wait polls only after the kinds of work that were recently followed by more.  With a raised
  * priority, it would not even yield to a worker on the same processor.  all_are_waiting is the exception. */
-static bool polling_pays(struct dsm_board *board, uint64_t now) {
+static bool polling_pays(struct dsm_control_block *control_block, uint64_t now) {
   /* The next work must come from a process that needs this processor, so each poll would add a context switch. */
-  if (board->last_work != WOKE_THREAD && affinity_of(board, now) == ONE_SHARED_PROCESSOR) return false;
+  if (control_block->last_work != WOKE_THREAD && affinity_of(control_block, now) == ONE_SHARED_PROCESSOR) return false;
   int processor = sched_getcpu();
-  for (uint32_t i = 0; board->priority.is_raised && i < board->count; i++) {
-    if (load_relaxed(&board->members[board->numbers[i]].board->processor) == processor) return false;
+  for (uint32_t i = 0; control_block->priority.is_raised && i < control_block->count; i++) {
+    if (load_relaxed(&control_block->members[control_block->numbers[i]].control_block->processor) == processor)
+      return false;
   }
-  return board->long_pauses[board->last_work] < 2;
+  return control_block->long_pauses[control_block->last_work] < 2;
 }
 
 /* True if this worker has no commands to run, and its first slots all have threads that have recently begun to wait.
  * Its other threads may still compute. */
-static bool is_waiting(const struct dsm_worker_board *worker, uint64_t now) {
+static bool is_waiting(const struct dsm_worker_control_block *worker, uint64_t now) {
   uint64_t used = load_relaxed(&worker->used[0]);
   if (!used || load_relaxed(&worker->commands_posted) != load_relaxed(&worker->commands_done)) return false;
   for (; used; used &= used - 1) {
@@ -331,55 +346,58 @@ static bool is_waiting(const struct dsm_worker_board *worker, uint64_t now) {
 }
 
 /* While all workers wait for other nodes, the manager may keep the processor.  A message then needs no wake-up. */
-static bool all_are_waiting(struct dsm_board *board, uint64_t now) {
-  if (!board->priority.is_raised || !board->spin_ns || now - board->idle_since >= WAITING_SPIN_NS) return false;
-  for (uint32_t i = 0; i < board->count; i++) {
-    if (!is_waiting(board->members[board->numbers[i]].board, now)) return false;
+static bool all_are_waiting(struct dsm_control_block *control_block, uint64_t now) {
+  if (!control_block->priority.is_raised || !control_block->spin_ns ||
+      now - control_block->idle_since >= WAITING_SPIN_NS)
+    return false;
+  for (uint32_t i = 0; i < control_block->count; i++) {
+    if (!is_waiting(control_block->members[control_block->numbers[i]].control_block, now)) return false;
   }
-  return board->count && affinity_of(board, now) == OWN_PROCESSORS;
+  return control_block->count && affinity_of(control_block, now) == OWN_PROCESSORS;
 }
 
 /* On its own processors, the manager competes only with its workers, and all_are_waiting replaces its polling. */
-static void adjust_priority(struct dsm_board *board, uint64_t pause_ns) {
-  bool was_raised = board->priority.is_raised;
-  if (affinity_of(board, board->idle_since + pause_ns) == OWN_PROCESSORS) {
-    dsm_priority_raise(&board->priority);
+static void adjust_priority(struct dsm_control_block *control_block, uint64_t pause_ns) {
+  bool was_raised = control_block->priority.is_raised;
+  if (affinity_of(control_block, control_block->idle_since + pause_ns) == OWN_PROCESSORS) {
+    dsm_priority_raise(&control_block->priority);
   } else {
-    dsm_priority_paused(&board->priority, pause_ns);
+    dsm_priority_paused(&control_block->priority, pause_ns);
   }
-  if (board->priority.is_raised != was_raised) store_relaxed(&board->node->preempts, !was_raised);
+  if (control_block->priority.is_raised != was_raised) store_relaxed(&control_block->node->preempts, !was_raised);
 }
 
-static void end_pause(struct dsm_board *board, enum work work) {
-  uint8_t *count = &board->long_pauses[board->last_work];
-  if (board->idle_since) {
-    uint64_t pause_ns = dsm_now() - board->idle_since;
-    *count = (uint8_t)(pause_ns > board->spin_ns ? *count + (*count < 3) : *count - (*count > 0));
-    if (board->links.fds) adjust_priority(board, pause_ns);
+static void end_pause(struct dsm_control_block *control_block, enum work work) {
+  uint8_t *count = &control_block->long_pauses[control_block->last_work];
+  if (control_block->idle_since) {
+    uint64_t pause_ns = dsm_now() - control_block->idle_since;
+    *count = (uint8_t)(pause_ns > control_block->spin_ns ? *count + (*count < 3) : *count - (*count > 0));
+    if (control_block->links.fds) adjust_priority(control_block, pause_ns);
   }
-  board->idle_since = 0;
-  board->last_work = work;
+  control_block->idle_since = 0;
+  control_block->last_work = work;
 }
 
-/* Gather events and messages once, and offer them to the short paths.  Returns the number of events for Python. */
-static int serve(struct dsm_board *board, struct dsm_wait *wait, bool sleeps, bool is_polling) {
+/* Gather events and messages once, and offer them to the fast paths.  Returns the number of events for Python. */
+static int serve(struct dsm_control_block *control_block, struct dsm_wait *wait, bool sleeps, bool is_polling) {
   struct epoll_event ready[MOST_READY + OWN_FDS];
   int count = 0;
-  uint32_t found = collect(board, wait->events, wait->max_events);
-  bool is_due = ++board->unpolled == POLL_EVERY;
+  uint32_t found = collect(control_block, wait->events, wait->max_events);
+  bool is_due = ++control_block->unpolled == POLL_EVERY;
   if (!found || is_due) { /* usually, no system call delays a fault */
-    struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(board) : NULL;
-    count = likely ? transfer_from(likely, ready) : transfer_ready(board, ready, wait->max_ready, sleeps && !found);
+    struct dsm_link *likely = is_polling && !is_due && wait->max_ready ? likely_link(control_block) : NULL;
+    count =
+        likely ? transfer_from(likely, ready) : transfer_ready(control_block, ready, wait->max_ready, sleeps && !found);
     if (count < 0 && !found) return count;
-    found += collect(board, wait->events + 8 * (size_t)found, wait->max_events - found);
+    found += collect(control_block, wait->events + 8 * (size_t)found, wait->max_events - found);
   }
-  if (found || count > 0) end_pause(board, found ? GOT_EVENT : GOT_MESSAGE);
-  found = dsm_offer_events(&board->paths, (struct dsm_event *)wait->events, found);
+  if (found || count > 0) end_pause(control_block, found ? GOT_EVENT : GOT_MESSAGE);
+  found = dsm_offer_events(&control_block->paths, (struct dsm_event *)wait->events, found);
   for (int i = 0; i < count; i++) {
-    struct dsm_link *link = link_of(board, ready[i].data.fd);
-    if (link) ready[i].events |= dsm_offer_messages(&board->paths, link);
+    struct dsm_link *link = link_of(control_block, ready[i].data.fd);
+    if (link) ready[i].events |= dsm_offer_messages(&control_block->paths, link);
     if (!ready[i].events) continue;
-    board->paths.to_python = true;
+    control_block->paths.to_python = true;
     wait->ready[2 * wait->ready_count] = (uint32_t)ready[i].data.fd;
     wait->ready[2 * wait->ready_count++ + 1] = ready[i].events;
   }
@@ -387,130 +405,135 @@ static int serve(struct dsm_board *board, struct dsm_wait *wait, bool sleeps, bo
 }
 
 /* Send new output, and the delayed messages if they have waited long enough. */
-static void flush(struct dsm_board *board, bool all) {
-  if (board->paths.is_corked) return;
-  dsm_links_flush(&board->links, all || (board->delayed_until && dsm_now() >= board->delayed_until));
-  if (!board->links.unflushed) {
-    board->delayed_until = 0;
-  } else if (!board->delayed_until) {
-    board->delayed_until = dsm_now() + DELAY_NS;
+static void flush(struct dsm_control_block *control_block, bool all) {
+  if (control_block->paths.is_corked) return;
+  dsm_links_flush(&control_block->links,
+                  all || (control_block->delayed_until && dsm_now() >= control_block->delayed_until));
+  if (!control_block->links.unflushed) {
+    control_block->delayed_until = 0;
+  } else if (!control_block->delayed_until) {
+    control_block->delayed_until = dsm_now() + DELAY_NS;
   }
 }
 
 /* Call the `idle` hooks, unless a peer needs this manager's only processor. */
-static bool work_ahead(struct dsm_board *board, bool was_idle) {
-  return board->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&board->paths, was_idle);
+static bool work_ahead(struct dsm_control_block *control_block, bool was_idle) {
+  return control_block->affinity != ONE_SHARED_PROCESSOR && dsm_offer_idle(&control_block->paths, was_idle);
 }
 
-static int serve_until_end(struct dsm_board *board, struct dsm_wait *wait) {
-  struct dsm_paths *paths = &board->paths;
+static int serve_until_end(struct dsm_control_block *control_block, struct dsm_wait *wait) {
+  struct dsm_paths *paths = &control_block->paths;
   for (bool is_first = true;; is_first = false) {
     uint64_t deadline = dsm_offer_pass(paths);
     if (paths->to_python) return 0;
-    flush(board, false);
-    uint64_t now = dsm_now(), end = paths->is_busy ? board->late_end : board->end;
+    flush(control_block, false);
+    uint64_t now = dsm_now(), end = paths->is_busy ? control_block->late_end : control_block->end;
     if (!is_first && now >= end) return 0;
     if (paths->wants_advice) {
       wait->wants_advice = true;
       return 0;
     }
-    bool was_idle = board->idle_since != 0;
-    if (!was_idle) board->idle_since = now;
-    bool may_rest = !is_first && !work_ahead(board, was_idle), sleeps = false;
-    bool is_polling =
-        may_rest && (all_are_waiting(board, now) ||
-                     (polling_pays(board, now) && dsm_poll_again(&now, board->idle_since + board->spin_ns)));
+    bool was_idle = control_block->idle_since != 0;
+    if (!was_idle) control_block->idle_since = now;
+    bool may_rest = !is_first && !work_ahead(control_block, was_idle), sleeps = false;
+    bool is_polling = may_rest && (all_are_waiting(control_block, now) ||
+                                   (polling_pays(control_block, now) &&
+                                    dsm_poll_again(&now, control_block->idle_since + control_block->spin_ns)));
     if (may_rest && !is_polling) {
-      flush(board, true);
+      flush(control_block, true);
       uint64_t until = deadline && deadline < end ? deadline : end;
       sleeps = until > now;
-      if (sleeps) set_timer(board, until, now);
+      if (sleeps) set_timer(control_block, until, now);
     }
-    int found = serve(board, wait, sleeps, is_polling);
+    int found = serve(control_block, wait, sleeps, is_polling);
     if (found < 0 || paths->to_python) return found;
   }
 }
 
-int dsm_board_continue(struct dsm_board *board, struct dsm_wait *wait) {
-  wait->wants_advice = board->paths.wants_advice = false;
-  int result = serve_until_end(board, wait);
-  dsm_links_flush(&board->links, false); /* delayed messages may still leave together with Python's */
-  wait->has_records = board->paths.has_records;
-  board->paths.has_records &= wait->wants_advice;
-  board->paths.to_python = false;
+int dsm_control_block_continue(struct dsm_control_block *control_block, struct dsm_wait *wait) {
+  wait->wants_advice = control_block->paths.wants_advice = false;
+  int result = serve_until_end(control_block, wait);
+  dsm_links_flush(&control_block->links, false); /* delayed messages may still leave together with Python's */
+  wait->has_records = control_block->paths.has_records;
+  control_block->paths.has_records &= wait->wants_advice;
+  control_block->paths.to_python = false;
   return result == -EINTR ? 0 : result;
 }
 
-int dsm_board_wait(struct dsm_board *board, struct dsm_wait *wait, int epoll_fd, int64_t spin_ns, int64_t timeout_ns) {
+int dsm_control_block_wait(struct dsm_control_block *control_block, struct dsm_wait *wait, int epoll_fd,
+                           int64_t spin_ns, int64_t timeout_ns) {
   wait->ready_count = 0;
   wait->has_records = wait->wants_advice = false;
   if (epoll_fd < 0) {
     struct dsm_paths none = {.to_python = true};
-    uint32_t found = collect(board, wait->events, wait->max_events);
+    uint32_t found = collect(control_block, wait->events, wait->max_events);
     return (int)dsm_offer_events(&none, (struct dsm_event *)wait->events, found);
   }
-  int result = use_epoll(board, epoll_fd);
+  int result = use_epoll(control_block, epoll_fd);
   if (result < 0) return result;
-  if (board->links.fds && !load_relaxed(&board->node->has_peers)) store_relaxed(&board->node->has_peers, 1);
-  board->spin_ns = (uint64_t)spin_ns;
-  board->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
-  board->late_end = timeout_ns < 0 ? UINT64_MAX : board->end + (uint64_t)timeout_ns / 16;
-  return dsm_board_continue(board, wait);
+  if (control_block->links.fds && !load_relaxed(&control_block->node->has_peers))
+    store_relaxed(&control_block->node->has_peers, 1);
+  control_block->spin_ns = (uint64_t)spin_ns;
+  control_block->end = timeout_ns < 0 ? UINT64_MAX : dsm_now() + (uint64_t)timeout_ns;
+  control_block->late_end = timeout_ns < 0 ? UINT64_MAX : control_block->end + (uint64_t)timeout_ns / 16;
+  return dsm_control_block_continue(control_block, wait);
 }
 
 /* ---- answering ---- */
 
-static struct dsm_slot *slot_of(struct dsm_board *board, uint32_t worker, uint32_t slot) {
-  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !board->members[worker].board) return NULL;
-  return &board->members[worker].board->slots[slot];
+static struct dsm_slot *slot_of(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
+  if (worker >= DSM_WORKERS || slot >= DSM_SLOTS || !control_block->members[worker].control_block) return NULL;
+  return &control_block->members[worker].control_block->slots[slot];
 }
 
-static void wake(struct dsm_board *board, struct dsm_slot *slot) {
-  board->last_work = WOKE_THREAD;
+static void wake(struct dsm_control_block *control_block, struct dsm_slot *slot) {
+  control_block->last_work = WOKE_THREAD;
   slot->is_withheld = false;
   store_ordered(&slot->state, DSM_SLOT_DONE);
   fence_ordered(); /* see wait_at_slot in slots.c */
   if (load_ordered(&slot->sleeping)) dsm_futex_wake(&slot->state);
 }
 
-void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
-  struct dsm_slot *to = slot_of(board, worker, slot);
+void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status,
+                  uint64_t result) {
+  struct dsm_slot *to = slot_of(control_block, worker, slot);
   if (!to || load_acquire(&to->state) != DSM_SLOT_POSTED || to->is_withheld) return;
   to->status = status;
   to->result = result;
   bool is_grant = !status && dsm_is_among(to->op, DSM_WAITING_CALLS);
-  to->is_withheld = is_grant && dsm_offer_grant(&board->paths, to->object, worker, slot);
-  if (!to->is_withheld) wake(board, to);
+  to->is_withheld = is_grant && dsm_offer_grant(&control_block->paths, to->object, worker, slot);
+  if (!to->is_withheld) wake(control_block, to);
 }
 
-void dsm_resume(struct dsm_board *board, uint32_t worker, uint32_t slot) {
-  struct dsm_slot *to = slot_of(board, worker, slot);
-  if (to && to->is_withheld) wake(board, to);
+void dsm_resume(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *to = slot_of(control_block, worker, slot);
+  if (to && to->is_withheld) wake(control_block, to);
 }
 
-void dsm_set_refusal(struct dsm_board *board, uint32_t number, const char *text) {
-  strncpy(board->node->refusals[number % DSM_REFUSALS], text, sizeof board->node->refusals[0] - 1);
+void dsm_set_refusal(struct dsm_control_block *control_block, uint32_t number, const char *text) {
+  strncpy(control_block->node->refusals[number % DSM_REFUSALS], text, sizeof control_block->node->refusals[0] - 1);
 }
 
-int dsm_unapplied(struct dsm_board *board, uint32_t worker, uint32_t slot) {
-  struct dsm_slot *found = slot_of(board, worker, slot);
+int dsm_unapplied(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *found = slot_of(control_block, worker, slot);
   return found && load_ordered(&found->state) == DSM_SLOT_DONE;
 }
 
-uint64_t dsm_mapped_at(struct dsm_board *board, uint32_t worker, uint32_t slot) {
-  struct dsm_slot *found = slot_of(board, worker, slot);
-  if (dsm_unapplied(board, worker, slot)) return 0;
+uint64_t dsm_mapped_at(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot) {
+  struct dsm_slot *found = slot_of(control_block, worker, slot);
+  if (dsm_unapplied(control_block, worker, slot)) return 0;
   uint64_t now = dsm_now(), time = found ? load_relaxed(&found->mapped_at) : now;
   return time && time < now ? time : now;
 }
 
-void dsm_take_uses(struct dsm_board *board, void (*found)(void *, uint32_t, uint64_t, uint32_t, bool), void *context) {
-  for (uint32_t i = 0; i < board->count; i++) {
-    struct dsm_member *member = &board->members[board->numbers[i]];
-    uint64_t posted = load_acquire(&member->board->uses_posted);
+void dsm_take_uses(struct dsm_control_block *control_block, void (*found)(void *, uint32_t, uint64_t, uint32_t, bool),
+                   void *context) {
+  for (uint32_t i = 0; i < control_block->count; i++) {
+    struct dsm_member *member = &control_block->members[control_block->numbers[i]];
+    uint64_t posted = load_acquire(&member->control_block->uses_posted);
     if (posted - member->uses_seen > DSM_USES) member->uses_seen = posted - DSM_USES;
     for (; member->uses_seen != posted; member->uses_seen++) {
-      struct dsm_use *use = &member->board->uses[member->uses_seen % DSM_USES];
+      struct dsm_use *use = &member->control_block->uses[member->uses_seen % DSM_USES];
       uint32_t count = load_acquire(&use->count);
       found(context, load_relaxed(&use->region), load_relaxed(&use->page), count >> 1, count & 1);
     }
@@ -519,9 +542,9 @@ void dsm_take_uses(struct dsm_board *board, void (*found)(void *, uint32_t, uint
 
 /* ---- status ---- */
 
-int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max) {
-  if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
-  struct dsm_worker_board *from = board->members[worker].board;
+int dsm_worker_statistics(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max) {
+  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
+  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
   _Atomic uint64_t *const counters[] = {&from->faults_read,     &from->faults_write, &from->faults_local,
                                         &from->mprotects,       &from->merges,       &from->poisoned,
                                         &from->expired_late_ns, &from->fault_ns,     &from->latency_sum_ns};
@@ -532,9 +555,9 @@ int dsm_worker_statistics(struct dsm_board *board, uint32_t worker, uint64_t *ou
   return (int)count;
 }
 
-int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, uint32_t max_slots) {
-  if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
-  struct dsm_worker_board *from = board->members[worker].board;
+int dsm_worker_waits(struct dsm_control_block *control_block, uint32_t worker, uint64_t *out, uint32_t max_slots) {
+  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
+  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
   uint32_t found = 0;
   for (uint32_t i = 0; i < DSM_SLOTS && found < max_slots; i++) {
     struct dsm_slot *slot = &from->slots[i];
@@ -547,9 +570,10 @@ int dsm_worker_waits(struct dsm_board *board, uint32_t worker, uint64_t *out, ui
   return (int)found;
 }
 
-int dsm_worker_samples(struct dsm_board *board, uint32_t worker, uint64_t until, void *out, uint32_t max_samples) {
-  if (worker >= DSM_WORKERS || !board->members[worker].board) return -ENOENT;
-  struct dsm_worker_board *from = board->members[worker].board;
+int dsm_worker_samples(struct dsm_control_block *control_block, uint32_t worker, uint64_t until, void *out,
+                       uint32_t max_samples) {
+  if (worker >= DSM_WORKERS || !control_block->members[worker].control_block) return -ENOENT;
+  struct dsm_worker_control_block *from = control_block->members[worker].control_block;
   store_relaxed(&from->sample_until, until);
   if (atomic_exchange(&from->samples_locked, 1)) return 0;
   uint64_t count = from->samples_seen;

@@ -1,4 +1,4 @@
-/* Offers work to the short paths.  paths.h states the rules. */
+/* Offers work to the fast paths.  paths.h states the rules. */
 #include "manager/links.h"
 #include "shared.h"
 #include "system/os.h"
@@ -27,7 +27,7 @@ void dsm_path_send(struct dsm_path *path, uint32_t node, const struct dsm_header
   if (dsm_path_reaches(path, node)) {
     dsm_link_send(links->by_node[node], (const char *)&whole, payload, whole.length, later);
   } else {
-    dsm_links_add_stray(links, (int)node, &whole, payload);
+    dsm_links_add_pending_message(links, (int)node, &whole, payload);
     dsm_path_alert(path);
   }
 }

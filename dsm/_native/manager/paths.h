@@ -1,4 +1,5 @@
-/* Short paths: C code that handles common requests and messages inside dsm_board_wait, without returning to Python.
+/* Fast paths: C code that handles common requests and messages inside dsm_control_block_wait, without returning to
+ * Python.
  *
  * The wait offers each slot event and each whole message to the hooks of the paths.  A hook either handles the item and
  * returns true, or leaves it untouched and returns false.  If no hook takes an item, the wait offers nothing more and
@@ -43,7 +44,7 @@ struct dsm_extent {
   uint64_t offset;
 };
 
-/* A short path makes this the first member of its state, and sets the hooks that it needs. */
+/* A fast path makes this the first member of its state, and sets the hooks that it needs. */
 struct dsm_path {
   /* Of the events that were collected together, those with DSM_OP_NO_REPLY come first. */
   bool (*event)(struct dsm_path *path, const struct dsm_event *event);
@@ -69,11 +70,11 @@ struct dsm_path {
   bool is_busy;   /* Python would have to adopt unfinished work, so timers that are not urgent should wait */
   bool is_corked; /* more messages are about to follow, so the wait should send none yet */
   /* Set when the path is added: */
-  struct dsm_board *board; /* for dsm_complete */
+  struct dsm_control_block *control_block; /* for dsm_complete */
   struct dsm_paths *paths;
 };
 
-/* True for a call from Python and for the report of a full meeting. */
+/* True for a call from Python and for the report of a full local barrier. */
 bool dsm_is_call(const struct dsm_event *event);
 /* True if this node has a link to `node`. */
 bool dsm_path_reaches(const struct dsm_path *path, uint32_t node);

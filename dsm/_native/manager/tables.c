@@ -15,7 +15,7 @@ struct sharer {
 };
 
 struct dsm_tables {
-  struct dsm_board *board;
+  struct dsm_control_block *control_block;
   uint32_t region;
   uint32_t count;
   uint64_t pages;
@@ -34,11 +34,11 @@ struct dsm_tables {
 
 uint64_t dsm_wanted_bytes(uint64_t pages, int expires) { return DSM_WANTED_BYTES(pages, expires); }
 
-struct dsm_tables *dsm_tables_new(struct dsm_board *board, uint32_t region, uint64_t pages, int wanted_fd,
-                                  int expires) {
+struct dsm_tables *dsm_tables_new(struct dsm_control_block *control_block, uint32_t region, uint64_t pages,
+                                  int wanted_fd, int expires) {
   struct dsm_tables *tables = calloc(1, sizeof *tables + pages * sizeof *tables->history);
   if (!tables) return NULL;
-  tables->board = board;
+  tables->control_block = control_block;
   tables->region = region;
   tables->pages = pages;
   tables->wanted_bytes = DSM_WANTED_BYTES(pages, expires);
@@ -182,19 +182,19 @@ static uint64_t next_exceeding(const _Atomic uint8_t *applied, uint64_t page, ui
 
 /* Returns the value of commands_done that acknowledges the command. */
 static uint64_t post_command(struct dsm_member *member, uint32_t region, uint64_t page, uint64_t count) {
-  struct dsm_worker_board *board = member->board;
-  uint64_t posted = load_relaxed(&board->commands_posted);
-  if (posted - load_acquire(&board->commands_done) < DSM_COMMANDS && count <= UINT32_MAX) {
-    board->commands[posted % DSM_COMMANDS] = (struct dsm_command){region, (uint32_t)count, page};
+  struct dsm_worker_control_block *control_block = member->control_block;
+  uint64_t posted = load_relaxed(&control_block->commands_posted);
+  if (posted - load_acquire(&control_block->commands_done) < DSM_COMMANDS && count <= UINT32_MAX) {
+    control_block->commands[posted % DSM_COMMANDS] = (struct dsm_command){region, (uint32_t)count, page};
   } else {
     /* The ring is full.  In this order, a worker that sees the new count also sees `sweep`.  If it sees `sweep`
      * earlier, it finds the new wanted levels, which were stored before.  The stale command in the ring does no harm.
      */
-    store_ordered(&board->sweep, 1);
+    store_ordered(&control_block->sweep, 1);
   }
-  store_ordered(&board->commands_posted, posted + 1);
+  store_ordered(&control_block->commands_posted, posted + 1);
   fence_ordered();
-  if (!load_ordered(&board->pollers)) dsm_nudge(board, member->nudge_fd);
+  if (!load_ordered(&control_block->pollers)) dsm_nudge(control_block, member->nudge_fd);
   return posted + 1;
 }
 
@@ -249,8 +249,8 @@ int dsm_revoke(struct dsm_tables *tables, const uint64_t *runs, uint64_t count, 
   fence_ordered();
   int workers = 0;
   for (uint32_t i = 0; i < tables->count; i++) {
-    struct dsm_member *member = dsm_board_member(tables->board, tables->sharers[i].worker);
-    if (!member->board) continue;
+    struct dsm_member *member = dsm_control_block_member(tables->control_block, tables->sharers[i].worker);
+    if (!member->control_block) continue;
     uint64_t sequence = revoke_from(member, tables->region, tables->sharers[i].applied, runs, count, level);
     if (!sequence) continue;
     awaited[2 * workers] = tables->sharers[i].worker;

@@ -1,7 +1,8 @@
 /* Announcements: a thread asks for many scattered pages together, before numpy touches them one by one
  * (docs/internals/announcements.md).
  *
- * The thread lists the missing pages on its board, waits for them and maps them.  The manager's side is gather.c.
+ * The thread lists the missing pages on its control block, waits for them and maps them.  The manager's side is
+ * gather.c.
  */
 #include "worker.h"
 
@@ -20,9 +21,10 @@ struct cursor {
   uint64_t page;  /* all pages before it have been examined */
 };
 
-/* Fill the board with the next runs of missing pages.  Returns their number, and adds their pages to `pages`. */
+/* Fill the control block with the next runs of missing pages.  Returns their number, and adds their pages to `pages`.
+ */
 static uint32_t list_missing(struct dsm_region *region, struct cursor *at, bool write, uint64_t *pages) {
-  struct dsm_page_run *runs = dsm_worker.board->announced;
+  struct dsm_page_run *runs = dsm_worker.control_block->announced;
   uint32_t count = 0;
   for (; at->starts < at->last_start; at->starts++) {
     uint64_t offset = *at->starts - region->address, size = region->end - region->address;
@@ -41,7 +43,7 @@ static uint32_t list_missing(struct dsm_region *region, struct cursor *at, bool 
   return count;
 }
 
-/* Returns how many of the board's runs the manager has requested. */
+/* Returns how many of the control block's runs the manager has requested. */
 static uint32_t await_runs(struct dsm_region *region, uint32_t count, bool write, uint32_t generation) {
   uint32_t done = 0, status = 0;
   uint64_t start = dsm_now(), requested;
@@ -58,7 +60,7 @@ static uint32_t await_runs(struct dsm_region *region, uint32_t count, bool write
     stalls = requested ? 0 : stalls + 1;
   }
   store_relaxed(&region->idle_subscripts, status ? DSM_MOST_IDLE_SUBSCRIPTS + REFUSED_SUBSCRIPTS : 0);
-  add_relaxed(&dsm_worker.board->fault_ns, dsm_now() - start);
+  add_relaxed(&dsm_worker.control_block->fault_ns, dsm_now() - start);
   return done;
 }
 
@@ -71,7 +73,7 @@ static bool is_mapped(struct dsm_region *region, const struct dsm_page_run *run)
 
 /* Spare the pages a fault each.  If this fails, the faults map them. */
 static void map_runs(struct dsm_region *region, uint32_t count, bool write) {
-  const struct dsm_page_run *runs = dsm_worker.board->announced;
+  const struct dsm_page_run *runs = dsm_worker.control_block->announced;
   struct dsm_batch batch = {.region = region, .level = write ? DSM_WRITE : DSM_READ};
   for (const struct dsm_page_run *run = runs; run < runs + count; run++) dsm_batch_add(&batch, run->page, run->end);
   dsm_batch_flush(&batch);
@@ -94,7 +96,7 @@ static void count_large(struct dsm_region *region, uint32_t idle) {
 int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int write) {
   struct dsm_region *region = count && bytes ? dsm_registry_find(starts[0]) : NULL;
   uint32_t generation = load_ordered(&dsm_worker.generation);
-  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.board->announced_locked, 1)) return false;
+  if (!region || !dsm_worker_runs() || atomic_exchange(&dsm_worker.control_block->announced_locked, 1)) return false;
   write = write && !load_relaxed(&region->refusal);
   if (write) dsm_expect_writes(region, count);
   uint32_t idle = load_relaxed(&region->idle_subscripts);
@@ -109,6 +111,6 @@ int dsm_announce(const uint64_t *starts, uint64_t count, uint64_t bytes, int wri
     if (pages < DSM_FEWEST_ANNOUNCED || !runs || !(runs = await_runs(region, runs, write, generation))) break;
   }
   if (!write && count > LARGE_RANGES * (region->end - region->address) / dsm_worker.os_page) count_large(region, idle);
-  if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.board->announced_locked, 0);
+  if (load_ordered(&dsm_worker.generation) == generation) store_release(&dsm_worker.control_block->announced_locked, 0);
   return pages >= DSM_FEWEST_ANNOUNCED;
 }

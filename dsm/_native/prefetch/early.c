@@ -85,7 +85,7 @@ static bool count_outcome(run_t *run) {
 }
 
 static void request_run(struct dsm_plans *plans, region_t *region, run_t *run) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   if (region->closed || !allows_bulk(path, region) || run->count > LONGEST_RUN) return;
   uint64_t first = run->page, end = first + run->count;
   while (first < end && !is_wanted(plans, region, run, first)) first++;
@@ -125,7 +125,7 @@ static void request_next_step(struct dsm_plans *plans) {
 }
 
 /* If the child is waiting to upgrade this page, let the thread that reads it report that (marks.c). */
-static void watch_read(struct dsm_short *path, region_t *region, uint64_t page) {
+static void watch_read(struct dsm_fast *path, region_t *region, uint64_t page) {
   if (region->closed || !allows_bulk(path, region)) return;
   if (region->states[page] != SHARED || !dsm_deferred_upgrade(path, region, page)) return;
   const message_t copy = {.region = region->number, .page = page, .count = 1, .flags = PLANNED};
@@ -149,7 +149,7 @@ static void request_last_turns(struct dsm_plans *plans, bool is_start) {
 }
 
 uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now) {
-  const struct dsm_short *path = plans->path;
+  const struct dsm_fast *path = plans->path;
   const struct dsm_plan *plan = plans->current;
   struct dsm_early *early = &plans->early;
   if (early->is_stalled) early->stalled_until = now;
@@ -176,7 +176,7 @@ uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now) {
 /* ---- this node's threads ---- */
 
 void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round, uint32_t children, uint64_t now) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   const struct dsm_early last = plans->early;
   uint64_t step_ns = now - last.arrived_at;
   bool is_late = path->defer_until && now >= path->defer_until;
@@ -201,16 +201,16 @@ void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round,
   perform(path, DSM_DO_TAKE_USES, 0, NULL, NULL); /* before new requests make the pages look planned */
 
   /* Other nodes' writes remain concurrent with this step until the round is complete. */
-  if (plans->current && plans->current->object == barrier) path->stamp = plans->stamp;
+  if (plans->current && plans->current->object == barrier) path->timestamp = plans->timestamp;
   path->next_round = round_key(barrier, round + 1);
   path->defer_until = now + MIN(plans->deferral_ns, 3 * early->longest_ns + MARGIN_NS + early->calm_ns / CALM_SHARE);
-  dsm_short_tick(path, now);
+  dsm_fast_tick(path, now);
 }
 
 /* If the root's upgrade crosses the child's and loses, it becomes a request for the last turn.  Otherwise, the
  * directory drops its round (serving.c). */
 void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t page) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   if (!plans->early.grant || plans->early.children != 1 || !plans->current) return;
   region_t *region = find_region(path, number);
   run_t *run = region ? dsm_find_run(plans, DSM_RUN_SHARED, region, page) : NULL;
@@ -222,7 +222,7 @@ void dsm_early_will_write(struct dsm_plans *plans, uint64_t number, uint64_t pag
 }
 
 /* The round that the open request for this page names; 0 without such a request. */
-static uint64_t requested_round(const struct dsm_short *path, const region_t *region, uint64_t page) {
+static uint64_t requested_round(const struct dsm_fast *path, const region_t *region, uint64_t page) {
   const message_t faulted = {.region = region->number, .page = page, .count = 1};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     if (overlap(&request->asked, &faulted)) return round_of(&request->asked);

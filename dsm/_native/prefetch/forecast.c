@@ -18,7 +18,7 @@ SIGNAL_SAFE static uint64_t losses_until(struct dsm_forecasts *all, uint32_t key
 }
 
 void dsm_record_loss(struct dsm_forecasts *all, uint32_t region, uint64_t page, uint64_t count, uint32_t level) {
-  if (count > DSM_SHORT_RUN) return;
+  if (count > DSM_FAST_RUN) return;
   uint32_t interval = load_relaxed(&all->arrivals);
   for (uint64_t end = page + count; page < end; page++) {
     uint32_t key = key_of(region, page);

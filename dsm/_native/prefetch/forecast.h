@@ -9,7 +9,7 @@
 
 #include "system/os.h"
 
-#define DSM_SHORT_RUN 16 /* pages */
+#define DSM_FAST_RUN 16 /* pages */
 #define DSM_HISTORIES 256
 
 struct dsm_forecasts {

@@ -18,7 +18,7 @@ static void answer(struct dsm_plans *plans, announcement_t *announcement) {
 }
 
 /* The region of an announcement, if C may request pages that no thread has faulted on. */
-static region_t *open_region(const struct dsm_short *path, uint64_t number) {
+static region_t *open_region(const struct dsm_fast *path, uint64_t number) {
   region_t *region = find_region(path, number);
   return region && !region->closed && !region->is_paused && allows_bulk(path, region) ? region : NULL;
 }
@@ -37,7 +37,7 @@ bool dsm_gather_add(struct dsm_plans *plans, announcement_t announcement, uint64
   return true;
 }
 
-static void request_runs(struct dsm_short *path, announcement_t *announcement) {
+static void request_runs(struct dsm_fast *path, announcement_t *announcement) {
   region_t *region = open_region(path, announcement->region);
   while (announcement->next_run < announcement->run_count) {
     if (path->is_stuck || !has_room(path) || (region && is_window_full(path, region))) return;
@@ -57,19 +57,19 @@ static void request_runs(struct dsm_short *path, announcement_t *announcement) {
     announcement->requests++;
     path->pages_announced += request->asked.count;
     /* Credit the page now, because the engine may adopt the request and would count its answer as a fault. */
-    if (region->stamps && announcement->write && request->asked.count == 1) {
+    if (region->timestamps && announcement->write && request->asked.count == 1) {
       add_contention(region, region->announced_weight);
     }
     /* The page table and the detection of thrashing must see the faults that this request avoids. */
     dsm_count(path, region, announcement->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, page, request->asked.count);
-    const struct dsm_short_record record = {DSM_DID_ANNOUNCE,     region->number,      page,
-                                            announcement->worker, announcement->write, 0};
+    const struct dsm_fast_record record = {DSM_DID_ANNOUNCE,     region->number,      page,
+                                           announcement->worker, announcement->write, 0};
     if (announcement->is_logged) dsm_log(path, record);
     dsm_drain(path);
   }
 }
 
-static uint64_t in_flight(const struct dsm_short *path, const announcement_t *announcement) {
+static uint64_t in_flight(const struct dsm_fast *path, const announcement_t *announcement) {
   uint64_t count = 0;
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     count += request->announcer == announcement->waiter + 1;

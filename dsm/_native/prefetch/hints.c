@@ -106,7 +106,7 @@ void dsm_follow_hint(struct dsm_region *region, uint64_t page) { apply_guess(reg
 /* Races between threads can only spoil a guess. */
 SIGNAL_SAFE void dsm_mapped_planned(struct dsm_region *region, uint64_t page, uint64_t end) {
   uint64_t previous = load_relaxed(&region->walk_end);
-  bool is_walk = end - page <= DSM_SHORT_RUN && page - previous <= WALK_STEP && !region->expiries && !region->on_disk;
+  bool is_walk = end - page <= DSM_FAST_RUN && page - previous <= WALK_STEP && !region->expiries && !region->on_disk;
   uint32_t runs = is_walk ? load_relaxed(&region->walk_runs) + 1 : 0;
   if (runs >= WALK_RUNS) {
     uint64_t reach = end + WALK_REACH < region->pages ? end + WALK_REACH : region->pages;
@@ -153,7 +153,7 @@ static void change_passing(enum occasion occasion, bool is_barrier, struct dsm_l
   for (uint32_t i = 0; i < load_relaxed(&dsm_worker.passing_count); i++) {
     struct dsm_passing run = dsm_worker.passing[i];
     if (!dsm_region_enter(run.region, DSM_OPEN)) continue;
-    bool is_short = run.end - run.page <= DSM_SHORT_RUN;
+    bool is_short = run.end - run.page <= DSM_FAST_RUN;
     enum occasion when = is_short && has_forecasts ? occasion | WITH_FORECAST : occasion;
     if (next_change(run.region, run.page, run.end, when) < run.end) {
       dsm_block_lazily(mask);

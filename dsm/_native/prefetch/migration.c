@@ -56,7 +56,7 @@ static void populate_ahead(struct dsm_plans *plans, region_t *region) {
 
 /* If the writes move forwards, the next page travels along, so that its first writer finds it present. */
 static void request_pages(struct dsm_plans *plans, region_t *region) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   uint64_t page = plans->migration.page, end = MIN(page + 1 + plans->migration.advances, region->pages);
   for (; page < end && !path->is_stuck && has_room(path); page++) {
     const message_t wanted = {.page = page, .count = 1, .flags = PLANNED | WRITE, .value = STANDING};
@@ -69,7 +69,7 @@ static void request_pages(struct dsm_plans *plans, region_t *region) {
 
 void dsm_migration_advance(struct dsm_plans *plans, uint64_t now) {
   struct dsm_migration *migration = &plans->migration;
-  const struct dsm_short *path = plans->path;
+  const struct dsm_fast *path = plans->path;
   if (migration->stalled_since) {
     migration->stall_ns += MIN(now - migration->stalled_since, LONGEST_STALL_NS);
   }

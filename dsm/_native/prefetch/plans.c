@@ -65,7 +65,7 @@ struct dsm_planned_run *dsm_find_run(const struct dsm_plans *plans, uint64_t kin
   return NULL;
 }
 
-/* True if the current step requests a run at its grant.  At a lent barrier, shared runs are left to early.c. */
+/* True if the current step requests a run at its grant.  At a tree barrier, shared runs are left to early.c. */
 static bool is_fetched(const struct dsm_plans *plans, const struct dsm_planned_run *run) {
   if (run->kind == DSM_RUN_SHARED) return !run->write && plans->current->object != plans->early.round >> 32;
   return run->kind != DSM_RUN_IRREGULAR;
@@ -95,7 +95,7 @@ struct span_counts {
 
 /* Join the next step's relayed runs into spans. */
 static struct span_counts find_spans(struct dsm_plans *plans, const struct dsm_plan *plan) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   message_t *span = NULL;
   struct span_counts counts = {0};
   for (const struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
@@ -119,7 +119,7 @@ static struct span_counts find_spans(struct dsm_plans *plans, const struct dsm_p
 static void keep_spans(struct dsm_plans *plans, uint64_t now) {
   uint32_t object = plans->grants[plans->begun_count].object;
   const struct dsm_plan *plan = place_of(plans, object);
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   uint64_t pages = 0, bytes = 0, lead_count = 0;
   path->relayed_count = 0;
   if (plan->object != object) return;
@@ -156,7 +156,7 @@ static void rewind_relay(struct dsm_plans *plans) {
 
 /* Return whether this node may request its relayed runs.  If not, request their lead page. */
 static bool take_lead(struct dsm_plans *plans) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   if (!path->relayed_count || !plans->needs_lead) return true;
   region_t *region = find_region(path, path->lead.region);
   bool may_ask = !region->closed && plans->attempts < MOST_ATTEMPTS;
@@ -321,7 +321,7 @@ static uint64_t timeout_of(const struct dsm_plans *plans) {
 
 /* A probe of a short run costs as much as its transfer, so its interval grows with its period. */
 static bool is_probe_due(const struct dsm_planned_run *run, uint64_t grant) {
-  return grant % PROBE_INTERVAL == 0 && (run->count > DSM_SHORT_RUN || grant / PROBE_INTERVAL % run->period == 0);
+  return grant % PROBE_INTERVAL == 0 && (run->count > DSM_FAST_RUN || grant / PROBE_INTERVAL % run->period == 0);
 }
 
 /* The threads that leave a barrier together share one step. */
@@ -335,7 +335,7 @@ static void begin_step(struct dsm_plans *plans, uint64_t now) {
   /* A program with more objects than places must not pay for a report at each grant. */
   if (plan->object != object) *plan = (struct dsm_plan){.object = object, .quiet_until = plan->object ? 2 : 0};
   plan->grant++;
-  plans->path->stamp = plans->stamp = plans->stamp % UINT8_MAX + 1;
+  plans->path->timestamp = plans->timestamp = plans->timestamp % UINT8_MAX + 1;
   plans->due_runs = plans->awaited_runs = 0;
   for (struct dsm_planned_run *run = plan->runs; run < plan->runs + plan->run_count; run++) {
     if (is_probe_due(run, plan->grant)) run->probes |= DSM_PROBE_PIECES;
@@ -388,7 +388,7 @@ struct flight {
 };
 
 /* The requests of the current step that have no answer yet. */
-static struct flight in_flight(const struct dsm_short *path) {
+static struct flight in_flight(const struct dsm_fast *path) {
   struct flight flight = {0};
   for (const struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     if (!(request->asked.flags & PLANNED) || is_for_next_round(path, &request->asked)) continue;
@@ -400,7 +400,7 @@ static struct flight in_flight(const struct dsm_short *path) {
 
 /* Request further runs.  Returns whether the plan is complete. */
 static bool request_runs(struct dsm_plans *plans) {
-  struct dsm_short *path = plans->path;
+  struct dsm_fast *path = plans->path;
   while (plans->current && plans->next_run < plans->current->run_count) {
     struct dsm_planned_run *run = &plans->current->runs[plans->next_run];
     region_t *region = due_region(plans, run);
@@ -453,7 +453,7 @@ void dsm_plans_resume(struct dsm_plans *plans) {
 uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now) {
   while (!plans->report && plans->begun_count < plans->grant_count) {
     keep_spans(plans, now);
-    plans->path->stamp = 0;
+    plans->path->timestamp = 0;
     if (plans->current) {
       end_step(plans);
     } else {

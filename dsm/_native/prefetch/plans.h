@@ -100,7 +100,7 @@ struct dsm_announcement {
 
 /* Starts as zeros. */
 struct dsm_plans {
-  struct dsm_short *path;
+  struct dsm_fast *path;
   uint64_t timeout_ns;      /* threads wait this long for the next planned page; see timeout_of */
   uint64_t deferral_ns;     /* an early request waits at most this long at its holder; also scales `relay_until` */
   struct dsm_plan *current; /* the plan of the latest grant; NULL once the findings of its step are complete */
@@ -109,7 +109,7 @@ struct dsm_plans {
   uint32_t due_runs;        /* that the step requests */
   uint32_t awaited_runs;    /* those of them that are not relayed */
   bool is_overtaken[2];     /* a thread has faulted while the step's reads [0] or writes [1] were not all requested */
-  uint8_t stamp;            /* identifies the step in `taken`; from 1 to 255 */
+  uint8_t timestamp;        /* identifies the step in `taken`; from 1 to 255 */
   bool needs_lead;          /* the node must own the lead page before it requests relayed runs */
   bool is_sparse;           /* over a quarter of the pages in the relayed spans are gaps */
   uint32_t attempts;        /* to get the relayed runs in this step */
@@ -140,7 +140,7 @@ uint64_t dsm_plans_advance(struct dsm_plans *plans, uint64_t now);
 /* Resume all threads now. */
 void dsm_plans_resume(struct dsm_plans *plans);
 /* Pages of a window of read-ahead have arrived.  Find out when they are used, if a plan could learn from that. */
-void dsm_plans_watch(struct dsm_plans *plans, struct dsm_short_region *region, const struct dsm_short_message *pages,
+void dsm_plans_watch(struct dsm_plans *plans, struct dsm_fast_region *region, const struct dsm_fast_message *pages,
                      uint64_t window);
 /* A thread has faulted on a page. */
 void dsm_plans_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page, bool write);
@@ -150,9 +150,9 @@ void dsm_plans_found(struct dsm_plans *plans, uint64_t kind, uint64_t region, ui
 
 /* ---- early requests (early.c) ---- */
 
-/* All threads of this node have arrived at a round of a lent barrier.  `children` is 0 except at the root. */
+/* All threads of this node have arrived at a round of a tree barrier.  `children` is 0 except at the root. */
 void dsm_early_arrive(struct dsm_plans *plans, uint32_t barrier, uint64_t round, uint32_t children, uint64_t now);
-/* Call this before dsm_short_fault for a write. */
+/* Call this before dsm_fast_fault for a write. */
 void dsm_early_will_write(struct dsm_plans *plans, uint64_t region, uint64_t page);
 /* A thread has faulted on a page. */
 void dsm_early_faulted(struct dsm_plans *plans, uint64_t region, uint64_t page);
@@ -164,7 +164,7 @@ uint64_t dsm_early_advance(struct dsm_plans *plans, uint64_t now);
 
 /* A worker has written to a single page that was fetched. */
 void dsm_migration_wrote(struct dsm_plans *plans, uint64_t region, uint64_t page);
-/* Call this after dsm_short_called. */
+/* Call this after dsm_fast_called. */
 void dsm_migration_called(struct dsm_plans *plans, bool is_atomic, uint64_t now);
 /* Call this after each event. */
 void dsm_migration_advance(struct dsm_plans *plans, uint64_t now);
@@ -187,12 +187,12 @@ struct dsm_discards {
   uint64_t entries[64][3]; /* region, page, count */
 };
 
-struct dsm_short_io; /* starts with a struct dsm_path */
+struct dsm_fast_io; /* starts with a struct dsm_path */
 
 /* NULL if there is no memory. */
-struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discards *discards);
-void dsm_short_io_free(struct dsm_short_io *io);
+struct dsm_fast_io *dsm_fast_io_new(struct dsm_plans *plans, struct dsm_discards *discards);
+void dsm_fast_io_free(struct dsm_fast_io *io);
 /* Call this before taking the pages back.  Returns the number of long payloads that C was receiving. */
-uint32_t dsm_short_io_stop(struct dsm_short_io *io);
+uint32_t dsm_fast_io_stop(struct dsm_fast_io *io);
 
 #endif

@@ -16,8 +16,8 @@
 typedef struct dsm_probe_sample sample_t;
 
 SIGNAL_SAFE void dsm_report_use(const struct dsm_region *region, uint64_t page, uint64_t end, bool write) {
-  struct dsm_worker_board *board = dsm_worker.board;
-  struct dsm_use *use = &board->uses[atomic_fetch_add(&board->uses_posted, 1) % DSM_USES];
+  struct dsm_worker_control_block *control_block = dsm_worker.control_block;
+  struct dsm_use *use = &control_block->uses[atomic_fetch_add(&control_block->uses_posted, 1) % DSM_USES];
   store_relaxed(&use->page, page);
   store_relaxed(&use->region, region->number);
   store_release(&use->count, (uint32_t)(end - page) << 1 | write);

@@ -81,12 +81,12 @@ static void send_next(struct dsm_exchanges *all, struct dsm_path *path) {
     all->next_index = 0;
   }
   if (!made.length) return;
-  made.request = ++all->short_path->last_request;
+  made.request = ++all->fast_path->last_request;
   all->window[slot] = made;
   all->in_flight |= 1u << slot;
   const struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                                     .kind = EXCHANGE,
-                                    .node = (uint16_t)all->short_path->node,
+                                    .node = (uint16_t)all->fast_path->node,
                                     .length = made.length,
                                     .region = made.region->table->number,
                                     .count = (uint32_t)(made.end - made.first),
@@ -164,13 +164,13 @@ static uint64_t note_received(struct dsm_carried_region *region, uint32_t partne
 static bool take_exchange(struct dsm_exchanges *all, struct dsm_path *path, uint32_t sender,
                           const struct dsm_header *header, const uint8_t *payload) {
   struct dsm_carried_region *region = find_carried(all, header->region);
-  if (!region || header->node != sender || !is_peer(all->short_path, sender)) return false;
+  if (!region || header->node != sender || !is_peer(all->fast_path, sender)) return false;
   if (header->flags || header->length > DSM_INLINE_BYTES) return false;
   const region_t *table = region->table;
   uint64_t runs[2 * PAYLOAD_RUNS], first = header->page, end = first + header->count;
   int64_t count = dsm_patch_runs(table->pages, shift_of(table), payload, header->length, runs);
   if (count <= 0 || first != runs[0] || end != runs[2 * count - 2] + runs[2 * count - 1]) return false;
-  if (!are_usable(table, all->short_path->node, sender, runs, count)) return false;
+  if (!are_usable(table, all->fast_path->node, sender, runs, count)) return false;
   if (crosses_own(all, region, first, end, payload, header->length)) return false;
 
   dsm_patch_both(table->frames, region->twins, region->twin_states, shift_of(table), payload, header->length);

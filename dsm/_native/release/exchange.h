@@ -11,7 +11,7 @@ struct dsm_header;
 
 /* A region with carried pages.  All pointers refer to Python's arrays, which have one element for each page. */
 struct dsm_carried_region {
-  struct dsm_short_region *table;
+  struct dsm_fast_region *table;
   uint64_t twins;
   const uint8_t *twin_states;
   uint16_t *sources;
@@ -43,7 +43,7 @@ struct dsm_exchange {
 /* Starts as zeros. */
 struct dsm_exchanges {
   /* Set by Python: */
-  struct dsm_short *short_path;
+  struct dsm_fast *fast_path;
   uint32_t group_count;
   struct dsm_exchange_group *groups; /* those of one region are adjacent */
   uint64_t review_period;            /* Python runs the rounds whose numbers are multiples of this; 0: none */

@@ -1,4 +1,5 @@
-/* Cells: the state of a lent lock in the node board, where workers acquire and release it without the manager.
+/* Cells: the state of a cached lock in the node control block, where workers acquire and release it without the
+ * manager.
  *
  * The whole state is one word, and every change is one atomic instruction.  So a worker can die anywhere: the word
  * either names it as the owner or does not.

@@ -1,4 +1,4 @@
-/* The short path for locks, semaphores and atomics, and the manager's side of cells (cell.h).
+/* The fast path for locks, semaphores and atomics, and the manager's side of cells (cell.h).
  *
  * Python delegates an object by filling in its record, and reads the record back before it uses the object again
  * (ordering rule 55).  In between, the hooks handle the calls that succeed.  At the object's home, they decide as
@@ -20,7 +20,7 @@
 
 struct dsm_records {
   struct dsm_path path;
-  struct dsm_node_board *board;
+  struct dsm_node_control_block *control_block;
   uint32_t node;
   uint32_t tickets;                    /* how many were issued */
   struct dsm_record *table[DSM_CELLS]; /* Python owns their memory */
@@ -55,7 +55,7 @@ static bool reaches(const struct dsm_records *records, uint32_t node) {
 static void reply(struct dsm_records *records, const struct dsm_record *record, const struct dsm_caller *caller,
                   uint64_t result) {
   if (caller->node == records->node) {
-    dsm_complete(records->path.board, caller->worker, caller->slot, 0, result);
+    dsm_complete(records->path.control_block, caller->worker, caller->slot, 0, result);
     return;
   }
   struct dsm_header header = {
@@ -310,8 +310,8 @@ static bool on_message(struct dsm_path *path, uint32_t sender, const struct dsm_
 struct dsm_records *dsm_records_new(int node_fd, uint32_t node) {
   struct dsm_records *records = calloc(1, sizeof *records);
   if (!records) return NULL;
-  records->board = dsm_map_file(node_fd, sizeof *records->board, true);
-  if (!records->board) {
+  records->control_block = dsm_map_file(node_fd, sizeof *records->control_block, true);
+  if (!records->control_block) {
     free(records);
     return NULL;
   }
@@ -322,7 +322,7 @@ struct dsm_records *dsm_records_new(int node_fd, uint32_t node) {
 }
 
 void dsm_records_free(struct dsm_records *records) {
-  munmap(records->board, sizeof *records->board);
+  munmap(records->control_block, sizeof *records->control_block);
   free(records);
 }
 
@@ -333,7 +333,7 @@ void dsm_records_set(struct dsm_records *records, uint32_t number, struct dsm_re
 }
 
 uint32_t dsm_records_swap_cell(struct dsm_records *records, uint32_t number, uint32_t state, struct dsm_caller *owner) {
-  struct dsm_cell *cell = &records->board->cells[number % DSM_CELLS];
+  struct dsm_cell *cell = &records->control_block->cells[number % DSM_CELLS];
   uint64_t word = dsm_cell_word(number, state, 0, 0);
   if (state == DSM_CELL_HELD) {
     word = dsm_cell_word(number, state, (uint8_t)owner->worker, (uint32_t)owner->a);

@@ -22,7 +22,7 @@ THREAD_LOCAL bool must_back_off; /* the result of this thread's latest acquire t
 
 /* The word that names this thread as the owner; 0 if the thread cannot use cells. */
 static uint64_t held_word(uint32_t number, uint64_t token) {
-  uint32_t identity = load_ordered(&dsm_worker.board->identity);
+  uint32_t identity = load_ordered(&dsm_worker.control_block->identity);
   if (!identity || token > UINT32_MAX) return 0;
   return dsm_cell_word(number, DSM_CELL_HELD, (uint8_t)(identity - 1), (uint32_t)token);
 }
@@ -62,7 +62,7 @@ static bool is_attached(bool has_just_answered) {
     dsm_check_manager();
     checked_at = now;
   }
-  return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.board->identity);
+  return !load_ordered(&dsm_worker.lost) && load_ordered(&dsm_worker.control_block->identity);
 }
 
 int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
@@ -72,7 +72,8 @@ int dsm_lock_acquire(uint32_t number, uint64_t token, int64_t timeout_ns) {
     if (is_attached(false)) return 0;
     release_cell(number, held);
   }
-  if (load_relaxed(&dsm_worker.board->used[1])) return -EAGAIN; /* Python limits the number of waiting threads */
+  if (load_relaxed(&dsm_worker.control_block->used[1]))
+    return -EAGAIN; /* Python limits the number of waiting threads */
   uint64_t start = dsm_now();
   bool is_looping = last_release.number == number && start - last_release.time < LOOP_NS;
   if (is_looping && must_back_off) { /* meanwhile, another node can borrow the lock */

@@ -1,10 +1,10 @@
-/* One node's part in the tree of a lent barrier (dsm/manager/sync/tree_barriers.py).
+/* One node's part in the tree of a tree barrier (dsm/manager/sync/tree_barriers.py).
  *
  * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
  * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their
  * indices back down.  Both list a node's own parties first, then those of each child.
  *
- * The dsm_tree functions do no I/O.  The short path at the end of this file calls them if rounds need no acquire, and
+ * The dsm_tree functions do no I/O.  The fast path at the end of this file calls them if rounds need no acquire, and
  * at most a steady memory release (exchange.c).  Python calls them on the same state, so there is nothing to log.
  */
 #include "manager/paths.h"
@@ -19,8 +19,8 @@ enum { ARRIVE = 13, PROCEED = 14 }; /* dsm/protocol/wire/calls.py */
 
 struct dsm_barriers {
   struct dsm_path path;
-  struct dsm_node_board *node;
-  struct dsm_tree *trees[DSM_MEETINGS]; /* those that the short path serves */
+  struct dsm_node_control_block *node;
+  struct dsm_tree *trees[DSM_LOCAL_BARRIERS]; /* those that the fast path serves */
   struct dsm_exchanges exchanges;
 };
 
@@ -29,7 +29,7 @@ struct dsm_barriers {
 int dsm_tree_gather(struct dsm_tree *tree) {
   uint32_t own = tree->first[0];
   if (!own || tree->stage != DSM_GATHERING) return 0;
-  if (dsm_meeting_list(tree->meetings, tree->object, tree->seated, own) < own) return 0;
+  if (dsm_local_barrier_list(tree->local_barriers, tree->object, tree->seated, own) < own) return 0;
   for (uint32_t i = 0; i < own; i++) tree->times[i] = tree->seated[i].since;
   tree->stage = DSM_RELEASING;
   return 1;
@@ -92,10 +92,10 @@ int dsm_tree_proceed(struct dsm_tree *tree, uint32_t sender, uint64_t round, uin
 
 void dsm_tree_restart(struct dsm_tree *tree) {
   tree->stage = tree->first[0] ? DSM_GATHERING : DSM_RELEASED;
-  dsm_meeting_restart(tree->meetings, tree->object);
+  dsm_local_barrier_restart(tree->local_barriers, tree->object);
 }
 
-/* ---- the short path ---- */
+/* ---- the fast path ---- */
 
 static void send_words(struct dsm_path *path, const struct dsm_tree *tree, uint32_t node, uint8_t kind,
                        const uint64_t *words, uint32_t count) {
@@ -118,7 +118,7 @@ static void let_proceed(struct dsm_path *path, struct dsm_tree *tree) {
   dsm_tree_restart(tree);
   for (uint32_t i = 0; i < tree->first[0]; i++) {
     uint16_t waiter = tree->seated[i].waiter;
-    dsm_complete(path->board, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i]);
+    dsm_complete(path->control_block, waiter / DSM_SLOTS, waiter % DSM_SLOTS, 0, tree->indices[i]);
   }
 }
 
@@ -132,7 +132,7 @@ static void advance(struct dsm_path *path, struct dsm_tree *tree) {
 }
 
 static struct dsm_tree *find_tree(struct dsm_path *path, uint64_t object) {
-  struct dsm_tree *tree = ((struct dsm_barriers *)path)->trees[object % DSM_MEETINGS];
+  struct dsm_tree *tree = ((struct dsm_barriers *)path)->trees[object % DSM_LOCAL_BARRIERS];
   return tree && tree->object == object ? tree : NULL;
 }
 
@@ -208,10 +208,12 @@ void dsm_barriers_free(struct dsm_barriers *barriers) {
   free(barriers);
 }
 
-struct dsm_meetings *dsm_barriers_meetings(struct dsm_barriers *barriers) { return &barriers->node->meetings; }
+struct dsm_local_barriers *dsm_barriers_local_barriers(struct dsm_barriers *barriers) {
+  return &barriers->node->local_barriers;
+}
 
 struct dsm_exchanges *dsm_barriers_exchanges(struct dsm_barriers *barriers) { return &barriers->exchanges; }
 
 void dsm_barriers_serve(struct dsm_barriers *barriers, uint32_t object, struct dsm_tree *tree) {
-  barriers->trees[object % DSM_MEETINGS] = tree;
+  barriers->trees[object % DSM_LOCAL_BARRIERS] = tree;
 }

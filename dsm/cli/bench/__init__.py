@@ -1,7 +1,7 @@
 """``dsm bench``: measure dsm on this machine and compare it with the best possible result.
 
-Absolute times mean little on shared machines, so every row has a baseline (its *floor*) that is measured in
-the same run.
+Absolute times mean little on shared machines, so every row has a baseline (its *baseline*) that is measured
+in the same run.
 """
 
 from __future__ import annotations
@@ -137,7 +137,7 @@ def run(options: argparse.Namespace) -> int:
             print(position + name, file=sys.stderr, flush=True)
         measure = importlib.import_module(f"dsm.cli.bench.{ROWS[name]}").ROWS[name]
         try:
-            # The floors use TCP too, and some rows share pages on purpose.
+            # The baselines use TCP too, and some rows share pages on purpose.
             with patch.dict(os.environ, DSM_DIRECT_COPY="off", DSM_HINTS="off"):
                 rows.extend(measure(partial(_show_progress, position=position)))
         except (DSMError, TimeoutExpired) as error:

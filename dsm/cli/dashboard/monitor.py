@@ -22,7 +22,7 @@ from dsm.errors import NodeLostError, PageTimeoutError, UnknownNameError, UsageE
 from dsm.protocol.wire.control import PageTableRows
 from dsm.protocol.wire.monitoring.observation import ActivityQuestion, MapQuestion, NodeActivity, Observation
 from dsm.protocol.wire.monitoring.status import ClusterStatus, with_lent
-from dsm.worker.arrays import page_table as pagetable
+from dsm.worker.arrays import page_table as page_rows
 
 #: Unless the user sets the interval, it grows until a manager spends at most this share of its time on it.
 _COST_SHARE = 0.002
@@ -94,7 +94,7 @@ class ClusterMonitor:
         count = self._clip(query)
         nodes = [peer.node for peer in self._view.peers if peer.state in ("alive", "draining")]
         with self.contact.connect() as manager:
-            rows, _ = pagetable.gather(
+            rows, _ = page_rows.gather(
                 lambda request: manager.ask(request, PageTableRows), query.region, query.page, count, nodes
             )
         return [dict(zip(rows.dtype.names or (), row, strict=True)) for row in rows.tolist()]
@@ -141,7 +141,7 @@ class ClusterMonitor:
             uptime_s=max(node.uptime_s for node in nodes),
             term=cluster.epoch,
             leader=newest.coordinator,
-            replicas=cluster.roster.replicas,
+            replicas=cluster.group_config.replicas,
             peers=list(self._peers(by_node, newest)),
             companies=summaries.companies(cluster),
             regions=summaries.regions(seen.regions, parts),
@@ -149,8 +149,8 @@ class ClusterMonitor:
             bouncing=self._finder.update(by_node, time.monotonic()),
             heaps=summaries.heaps(seen.regions, parts),
             leases=[it for node in nodes for it in node.leases],
-            pools=[it for node in nodes if node.depot for it in node.depot.pools],
-            types=[it for node in nodes if node.depot for it in node.depot.types],
+            pools=[it for node in nodes if node.store for it in node.store.pools],
+            types=[it for node in nodes if node.store for it in node.store.types],
             diagnosis=diagnose(cluster) if is_stuck or any(node.etcd_trouble for node in nodes) else [],
             left_out=sum(node.left_out for node in nodes),
         )
@@ -164,10 +164,10 @@ class ClusterMonitor:
         return view
 
     def _peers(self, parts: Mapping[int, NodeActivity], newest: NodeActivity) -> Iterator[PeerView]:
-        members, roster = newest.status.members, newest.status.roster
+        members, group_config = newest.status.members, newest.status.group_config
         known = {peer.node: peer for peer in self._view.peers}
         now, date = time.monotonic(), time.time()
-        for node in sorted({*known, *members, *(it.number for it in roster.companies)}):
+        for node in sorted({*known, *members, *(it.number for it in group_config.companies)}):
             before, part = known.get(node, PeerView(node, "silent")), parts.get(node)
             if node not in members:
                 has_left = before.state in ("draining", "left") or node in self.drained
@@ -181,7 +181,7 @@ class ClusterMonitor:
                 grown = {name: part.counters.get(name, 0) - count for name, count in before.counters.items()}
                 yield PeerView(
                     node,
-                    "draining" if node in roster.draining else "alive",
+                    "draining" if node in group_config.draining else "alive",
                     part.status.address,
                     part.status.pid,
                     node == newest.coordinator,

@@ -16,17 +16,17 @@ from dsm.protocol.wire.monitoring.status import ClusterStatus, PartyStatus, comp
 
 def companies(cluster: ClusterStatus) -> list[CompanyView]:
     """Describe the companies."""
-    roster = cluster.roster
+    group_config = cluster.group_config
     return [
         CompanyView(
             it.number,
-            company_state(it, roster),
+            company_state(it, group_config),
             it.term,
             it.leader if it.chain else None,
             it.backups,
             it.filling,
         )
-        for it in roster.companies
+        for it in group_config.companies
     ]
 
 

@@ -52,7 +52,7 @@ from dsm.system import log
 from dsm.system.loop import Loop
 from dsm.system.processes import children, cpu_binding
 from dsm.system.processes.children import STOP_S, LaunchedWorker, worker_environment
-from dsm.system.processes.manager_process import DRAINED_STATUS, RosterReport, manager_command
+from dsm.system.processes.manager_process import DRAINED_STATUS, GroupConfigReport, manager_command
 
 #: How many seconds workers have to exit on their own after Ctrl-C.
 INTERRUPT_S = 5.0
@@ -284,7 +284,7 @@ class _ProgramRun:
         if self._options.on_failure == "stop":
             self._stop(signal.SIGTERM)
 
-    def _reported(self, report: RosterReport) -> None:
+    def _reported(self, report: GroupConfigReport) -> None:
         if self._ending:
             return
         self._losses.update(report)

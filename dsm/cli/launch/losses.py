@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Sequence
 
 from dsm.base import settings
-from dsm.system.processes.manager_process import RosterReport
+from dsm.system.processes.manager_process import GroupConfigReport
 
 #: The exit status of a job that lost a node, but whose other ranks succeeded.
 SURVIVED_STATUS = os.EX_TEMPFAIL
@@ -19,7 +19,7 @@ class NodeLosses:
         self.ranks = ranks
         self._has_etcd = settings.uses_etcd(os.environ)
         #: The newest report from any manager.  Its epoch is 0 until the cluster has replicas.
-        self.report = RosterReport()
+        self.report = GroupConfigReport()
         #: Nodes that an administrator has asked to leave.
         self.drained: set[int] = set()
         #: Lost node -> what happened to it.
@@ -42,7 +42,7 @@ class NodeLosses:
         """Whether the cluster's metadata is lost."""
         return 0 in self.lost and not self._has_etcd
 
-    def update(self, report: RosterReport) -> None:
+    def update(self, report: GroupConfigReport) -> None:
         """Record a manager's report."""
         self.report = max(self.report, report)
         self.drained = self.drained.intersection(self.report.dead).union(self.report.draining)

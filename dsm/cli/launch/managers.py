@@ -24,7 +24,7 @@ from dsm.system.log import logger
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.children import ChildProcess, before_exec, detach
-from dsm.system.processes.manager_process import RosterReport, manager_environment, parse_ready
+from dsm.system.processes.manager_process import GroupConfigReport, manager_environment, parse_ready
 from dsm.system.tls.settings import job_variables
 
 #: How many seconds a manager has to start up and to shut down, respectively.
@@ -202,7 +202,7 @@ class ManagerGroup:
         command: Sequence[str],
         nodes: int,
         failed: Callable[[LaunchedManager | None, str], None],
-        reported: Callable[[RosterReport], None],
+        reported: Callable[[GroupConfigReport], None],
         secret: str | None = None,
     ) -> None:
         self._loop = loop
@@ -336,7 +336,7 @@ class ManagerGroup:
         with contextlib.suppress(BlockingIOError):
             *lines, self._unread = (self._unread + os.read(self._reports, _READY_BYTES)).split(b"\n")
             for line in lines:
-                self._reported(RosterReport(*json.loads(line)))
+                self._reported(GroupConfigReport(*json.loads(line)))
 
     def signal(self, number: int) -> None:
         """Send a signal to every manager."""

@@ -223,7 +223,7 @@ def describe_loss(cluster: ClusterStatus, number: int) -> str:
         for node in cluster.nodes
         if node.node == number
         for region in node.regions
-        if not (region.replicas and survives(node.roster, set(node.members) - {number}))
+        if not (region.replicas and survives(node.group_config, set(node.members) - {number}))
     ]
     size = sum(max(0, region.exclusive) * region.page_size for region in regions)
     if not size:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from dsm.manager.metadata.options import SYNC_KINDS
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.monitoring import status
 from dsm.worker.arrays.page_table import COLUMNS
 
@@ -44,8 +44,8 @@ def _struct_in(kind: Any) -> type[msgspec.Struct] | None:
 
 
 def _fields(struct: type[msgspec.Struct]) -> list[str]:
-    """Return the fields that become columns.  Only `dsm status` shows the depot."""
-    return [name for name in struct.__struct_fields__ if name not in ("depot", "roster")]
+    """Return the fields that become columns.  Only `dsm status` shows the store."""
+    return [name for name in struct.__struct_fields__ if name not in ("store", "group_config")]
 
 
 def _columns(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str]]:
@@ -176,13 +176,19 @@ def rows(cluster: status.ClusterStatus) -> Iterator[tuple[str, list[tuple[Any, .
         _PARTIES.name,
         [row for node in cluster.nodes for each in node.objects for row in _party_rows(each)],
     )
-    yield _COMPANIES.name, list(_company_rows(cluster.roster))
+    yield _COMPANIES.name, list(_company_rows(cluster.group_config))
 
 
-def _company_rows(roster: Roster) -> Iterator[tuple[Any, ...]]:
-    for it in roster.companies:
+def _company_rows(group_config: GroupConfig) -> Iterator[tuple[Any, ...]]:
+    for it in group_config.companies:
         members = (",".join(map(str, nodes)) for nodes in (it.backups, it.filling))
-        yield it.number, it.leader if it.chain else None, it.term, *members, status.company_state(it, roster)
+        yield (
+            it.number,
+            it.leader if it.chain else None,
+            it.term,
+            *members,
+            status.company_state(it, group_config),
+        )
 
 
 def _silent_row(node: status.SilentNode) -> tuple[Any, ...]:

@@ -27,11 +27,11 @@ from dsm.inspection import LocalClusters, SilentManager, failure_reason, find_cl
 from dsm.protocol.wire.monitoring.status import (
     STOPPED,
     ClusterStatus,
-    DepotStatus,
     NodeStatus,
     ObjectStatus,
     PartyStatus,
     SilentNode,
+    StoreStatus,
     WaitStatus,
     WorkerStatus,
     company_state,
@@ -119,7 +119,7 @@ def render(cluster: ClusterStatus) -> str:
         tables.workers(),
         tables.regions(),
         tables.leases(),
-        *(block for node in cluster.nodes if node.depot for block in _data_objects(node.depot)),
+        *(block for node in cluster.nodes if node.store for block in _data_objects(node.store)),
         tables.locks(),
         tables.rwlocks(),
         tables.semaphores(),
@@ -134,24 +134,24 @@ def render(cluster: ClusterStatus) -> str:
     return "\n\n".join(block for block in blocks if block)
 
 
-def _data_objects(depot: DepotStatus) -> list[str]:
+def _data_objects(store: StoreStatus) -> list[str]:
     """Return the tables of pools, types and live objects."""
     pools = [
         (it.name, it.kind, it.manager, str(it.objects), *map(show_bytes, (it.allocated, it.peak, it.managed)),
          "closed" if it.closed else "")
-        for it in depot.pools
+        for it in store.pools
     ]  # fmt: skip
     types = [
         (it.tag or "-", "yes" if it.registered else "no", str(it.objects), show_bytes(it.nbytes))
-        for it in depot.types
+        for it in store.types
     ]
     objects = [
         (it.number, it.tag or "-", show_bytes(it.nbytes), it.pool or "(wrapped)",
          "-" if it.node is None else str(it.node), str(it.references), it.name or "",
          "" if it.remote_writes else "read-only for remote clients")
-        for it in depot.objects
+        for it in store.objects
     ]  # fmt: skip
-    more = sum(it.objects for it in depot.types) - len(objects)
+    more = sum(it.objects for it in store.types) - len(objects)
     return [
         table(("pool", "kind", "manager", "objects", "allocated", "peak", "managed", ""), pools),
         table(("type", "registered", "objects", "size"), types),
@@ -189,19 +189,21 @@ class _Tables:
         return table(("node", "memory in use", "limit", ""), rows)
 
     def companies(self) -> str:
-        roster = self._cluster.roster
+        group_config = self._cluster.group_config
 
         def nodes(numbers: Iterable[int]) -> str:
-            return ", ".join(f"{n} (draining)" if n in roster.draining else str(n) for n in numbers) or "-"
+            return (
+                ", ".join(f"{n} (draining)" if n in group_config.draining else str(n) for n in numbers) or "-"
+            )
 
         rows = [
             (
                 str(it.number),
                 *map(nodes, (it.chain[:1], it.backups, it.filling)),
                 str(it.term),
-                company_state(it, roster),
+                company_state(it, group_config),
             )
-            for it in roster.companies
+            for it in group_config.companies
         ]
         return table(("company", "leader", "backups", "filling", "term", "state"), rows)
 

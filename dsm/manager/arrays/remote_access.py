@@ -1,4 +1,4 @@
-"""Connects `RemoteAccess` to the workers' boards, the frames and the links."""
+"""Connects `RemoteAccess` to the workers' control blocks, the frames and the links."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, ffi, lib
+from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, ControlBlock, ffi, lib
 from dsm.errors import Status
-from dsm.manager.eviction.memory_limit import Allowance
+from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.pages.driver import SLOT_BITS, PageDriver
 from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
@@ -50,23 +50,25 @@ class _FrameRows(NamedTuple):
 class RemoteDriver:
     """Serves the remote accesses of this node's workers, and those of other nodes."""
 
-    def __init__(self, board: Board, members: Membership, pages: PageDriver, allowance: Allowance) -> None:
-        self._board = board
+    def __init__(
+        self, control_block: ControlBlock, members: Membership, pages: PageDriver, memory_limit: MemoryLimit
+    ) -> None:
+        self._control_block = control_block
         self._members = members
         self._pages = pages
-        self._allowance = allowance
+        self._memory_limit = memory_limit
         self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.wake)
         pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
         members.on(MetaKind.ASK_REMOTE, self._asked)
         members.on(MetaKind.REMOTE, self._answered)
 
     def abandon(self, worker: int) -> float:
-        """Stop using the board of a worker that has ended; return the seconds until its stores expire."""
+        """Stop using an ended worker's control block; return the seconds until its stores expire."""
         expires = self.access.abandon(lambda waiter: waiter >> SLOT_BITS == worker)
         return max(0, expires - time.monotonic_ns()) / 1e9
 
     def _called(self, op: int, region: int, _: int, count: int, size: int, waiter: int, worker: int) -> None:
-        area = self._board.remote_area(worker)
+        area = self._control_block.remote_area(worker)
         fits = area and count <= len(area.offsets) and 0 < count * size <= len(area.rows)
         if not fits:
             self._pages.wake(waiter, Status.CANCELLED)
@@ -91,7 +93,7 @@ class RemoteDriver:
 
     def _room(self) -> int:
         """Return the bytes that fit without eviction, which keeps up to a quarter of the target free."""
-        return self._allowance.target * 3 // 4 - self._allowance.used()
+        return self._memory_limit.target * 3 // 4 - self._memory_limit.used()
 
     def _send(self, node: int, message: RemoteRequest | RemoteAnswer) -> None:
         if link := self._members.reach(node):

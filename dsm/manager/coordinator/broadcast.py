@@ -19,7 +19,7 @@ from dsm.protocol.wire.membership import MetaKind
 _DELAY_S = 0.25
 
 
-class Bulletin:
+class MembershipBroadcast:
     """The coordinator's record of each node's view of the membership.
 
     Parameters
@@ -51,7 +51,7 @@ class Bulletin:
     def _publish(self, latest: meta.Members) -> None:
         members, known = self._members, set(self._latest.nodes)
         joined, dead = set(latest.nodes) - known, sorted(known.difference(latest.nodes))
-        is_whole = members.etcd or latest.roster.replicas or latest.decided <= members.mesh
+        is_whole = members.etcd or latest.group_config.replicas or latest.decided <= members.mesh
         if is_whole or not joined:
             self._flush()  # a node must hear of a member before it hears of its death
         self._latest = latest

@@ -228,7 +228,7 @@ class Coordinator:
     def _open_sync(self, _worker: WorkerId, body: control.OpenSync, answer: Answer) -> None:
         described = self._store.open_sync(body.kind, body.name, body.value, self._store.nodes(), body.bounded)
         # Announce the object every time, because the acknowledgement proves that its home has it.
-        leaders = {each.number: each.leader for each in self._store.roster().companies}
+        leaders = {each.number: each.leader for each in self._store.group_config().companies}
         node = leaders.get(described.home, described.home)
         self._announcer.announce(
             MetaKind.SYNC_ADD, lambda: answer(meta.FoundSync(described)), described, nodes=[node]
@@ -342,7 +342,9 @@ class Coordinator:
         """
         if options.replicas is None:
             is_array = options.use == "array"
-            options = replace(options, replicas=self._replicas if is_array else self._store.roster().replicas)
+            options = replace(
+                options, replicas=self._replicas if is_array else self._store.group_config().replicas
+            )
         if options.starts_single and not (self._can_switch and can_start_single(options)):
             options = replace(options, starts_single=False)
         region, created = self._store.create_region(options, self._store.nodes(), ready, address)

@@ -16,7 +16,7 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
 
 
-class Succession:
+class Failover:
     """Carries out the `ElectionEffects` of this node.
 
     Parameters
@@ -90,7 +90,7 @@ class Succession:
         if link := self._members.links.get(node):
             link.lose("it has reported in etcd that it cannot reach this node")
 
-    def take_office(self, journal: EtcdJournal) -> None:
+    def take_role(self, journal: EtcdJournal) -> None:
         """Become the coordinator."""
         logger.info("takes over as the coordinator of nodes %s", list(journal.members))
         self._succeed(EtcdStore(journal))

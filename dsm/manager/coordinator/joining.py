@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from dsm.base.limits import JOIN_TIMEOUT_S, JOIN_WAIT_S
 from dsm.base.version import mismatch
 from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, status_of
-from dsm.manager.coordinator.broadcast import Bulletin
-from dsm.manager.coordinator.group_config import RosterKeeper
+from dsm.manager.coordinator.broadcast import MembershipBroadcast
+from dsm.manager.coordinator.group_config import GroupConfigKeeper
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor, announced_address, numeric_address
 from dsm.manager.peers.dialing import Dialer
@@ -243,8 +243,8 @@ class Admission:
         self._queue: deque[tuple[Link, meta.Join]] = deque()
         #: Called with the link of a new node, to send what it must know in addition to its `Welcome`.
         self.on_welcomed: Callable[[Link], None] = lambda link: None
-        self.companies = RosterKeeper(store, self._announce)
-        Bulletin(members, call_later, lambda: bool(self._queue))
+        self.companies = GroupConfigKeeper(store, self._announce)
+        MembershipBroadcast(members, call_later, lambda: bool(self._queue))
         members.on_unreachable = self._lost
         members.expel = self._expel
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
@@ -273,7 +273,7 @@ class Admission:
         self._joining = link
         self._acceptor.cancel_deadline(link)
         members.addresses[node] = join.numeric or join.address
-        is_sparse = node >= members.mesh and not members.etcd and not self._store.roster().replicas
+        is_sparse = node >= members.mesh and not members.etcd and not self._store.group_config().replicas
         if is_sparse:
             live = [meta.Member(each, members.addresses.get(each, "")) for each in self._store.nodes()]
         else:
@@ -298,7 +298,7 @@ class Admission:
         if members.etcd:
             welcome = replace(welcome, etcd=members.etcd, clock_ns=members.clock_ns())
         members.send(link, MetaKind.WELCOME, welcome)
-        if ranks.missing and (self._ranks or self._store.roster().replicas):
+        if ranks.missing and (self._ranks or self._store.group_config().replicas):
             members.send(link, MetaKind.RANKS, ranks)
         self.on_welcomed(link)
         link.flush()
@@ -339,7 +339,7 @@ class Admission:
             self._store.remove_member(node)
         if self._joining is not None and self._joining.node in nodes:
             self._admit_next()
-        if not self._members.roster.replicas and not self._members.etcd:
+        if not self._members.group_config.replicas and not self._members.etcd:
             for node in nodes:  # barriers can then name the ranks that died
                 self._on_lost(node)
         self.companies.replan()
@@ -357,5 +357,5 @@ class Admission:
         """Send the list of live nodes to every node."""
         store = self._store
         decided = store.next_node() - (self._joining is not None)
-        body = meta.Members(store.epoch(), list(store.nodes()), decided, store.roster())
+        body = meta.Members(store.epoch(), list(store.nodes()), decided, store.group_config())
         store.when_durable(lambda: self._members.update(body))

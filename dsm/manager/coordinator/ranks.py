@@ -149,7 +149,7 @@ class JobRanks:
         Only replicas need the whole list, because one missing rank is enough to break a barrier.  A cluster
         that is too large for replicas hears of just one, or every exit would cost a message to every node.
         """
-        if self._announced in self.missing or not (self._count or self._store.roster().replicas):
+        if self._announced in self.missing or not (self._count or self._store.group_config().replicas):
             done()
             return
         missing, self._announced = dict(self.missing), None

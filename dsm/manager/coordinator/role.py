@@ -27,14 +27,14 @@ from dsm.system.processes import proc
 from dsm.system.tls.settings import check_etcd
 
 if TYPE_CHECKING:
-    from dsm.manager.coordinator.failover import Succession
+    from dsm.manager.coordinator.failover import Failover
 
 #: The `lease_bytes`, `lease_space` and `replicas` of a `Coordinator`.
 _Settings = tuple[int | None, int, int]
 
 
-class CoordinatorOffice:
-    """Chooses the metadata store, and creates the `Coordinator` when this node takes office.
+class CoordinatorRole:
+    """Chooses the metadata store, and creates the `Coordinator` when this node becomes the coordinator.
 
     Parameters
     ----------
@@ -57,19 +57,19 @@ class CoordinatorOffice:
         #: None while another node is the coordinator.
         self.coordinator: Coordinator | None = None
         self._metadata = metadata(os.environ)
-        self._succession: Succession | None = None
+        self._failover: Failover | None = None
 
     def found_cluster(self) -> None:
         """Become the coordinator of a new cluster."""
         low, high = _addresses()
-        create = self._succession.create_store if self._succession else EmbeddedStore
+        create = self._failover.create_store if self._failover else EmbeddedStore
         store = create(self._ranks, low, high)
         store.add_member(self._members.address, proc.host_identity())
         replicas = default_replicas(os.environ) or 0
-        coordinator = self._take_office(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
+        coordinator = self._take_role(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
         coordinator.companies.require(replicas, lambda: None)
 
-    def _take_office(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
+    def _take_role(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
         """Become the coordinator.  A successor uses the founder's settings."""
         saved = store.records("settings", dict[int, _Settings])
         if settings is not None:
@@ -94,20 +94,20 @@ class CoordinatorOffice:
             if self._members.tls:
                 check_etcd(url)
             # Importing an HTTP client would slow down the start of every other manager.
-            from dsm.manager.coordinator.failover import Succession
+            from dsm.manager.coordinator.failover import Failover
             from dsm.manager.metadata.keyspace import Keyspace
 
             keys = Keyspace(self._loop, url, self._members.cluster)
-            self._succession = Succession(
-                self._loop.call_later, keys, self._members, lambda store: self._take_office(store).take_over()
+            self._failover = Failover(
+                self._loop.call_later, keys, self._members, lambda store: self._take_role(store).take_over()
             )
 
     def close(self) -> None:
         """Stop coordinating, and disconnect from etcd."""
         if self.coordinator is not None:
             self.coordinator.close()
-        if self._succession is not None:
-            self._succession.close()
+        if self._failover is not None:
+            self._failover.close()
 
 
 def _addresses() -> tuple[int, int]:

@@ -25,18 +25,18 @@ class Evictor:
     ----------
     pages
         This node's pages.
-    patience
+    timeout_ticks
         See `Budget`.
     changed
         Schedules the budget's next step.
     """
 
-    def __init__(self, pages: PageDriver, patience: int, changed: Callable[[], None]) -> None:
+    def __init__(self, pages: PageDriver, timeout_ticks: int, changed: Callable[[], None]) -> None:
         self._pages = pages
         self._changed = changed
         #: The regions under the budget's control: all of them, or none if everything fits.
         self.gated: dict[int, RegionSections] = {}
-        self.budget = Budget(self, 0, patience)
+        self.budget = Budget(self, 0, timeout_ticks)
         self.offers = PageOffers(pages, self.budget, self.keys, changed)
         #: The error from the last failed attempt to open a section.
         self.disk_error = ""

@@ -28,7 +28,7 @@ _STALLED = 0.1
 _MAX_MARGIN = 1 << 30
 
 
-class Allowance:
+class MemoryLimit:
     """The memory limit and target of one node.
 
     Parameters
@@ -93,38 +93,38 @@ class Allowance:
 
 
 class MemoryWatch:
-    """Keeps an allowance up to date: counts the nodes that share its memory, and samples that memory."""
+    """Keeps a memory limit up to date: counts the nodes that share its memory, and samples that memory."""
 
     def __init__(
         self,
-        allowance: Allowance,
+        memory_limit: MemoryLimit,
         members: Membership,
         workers: Sized,
         call_later: Callable[[float, Callable[[], None]], None],
     ) -> None:
-        self._allowance = allowance
+        self._memory_limit = memory_limit
         self._members = members
         self._workers = workers
         self._call_later = call_later
-        self._source = MemorySource(proc.host_identity(), allowance.capacity.cgroup_id())
+        self._source = MemorySource(proc.host_identity(), memory_limit.capacity.cgroup_id())
         #: The nodes that know this node's source, and the sources of the nodes that have sent theirs.
         self._told: set[int] = set()
         self._sources: dict[int, MemorySource] = {}
         #: In a large cluster, only the coordinator hears from all nodes.  It reports how many share a source.
         self._reported: dict[int, int] = {}
         self._sharers = 1
-        self._sampled_at, self._stalled_s = time.monotonic(), allowance.capacity.stalled_s()
+        self._sampled_at, self._stalled_s = time.monotonic(), memory_limit.capacity.stalled_s()
         members.on(MetaKind.MEMORY_SOURCE, lambda link, _, source: self._heard(link.node, source))
         members.on(MetaKind.MEMORY_SHARERS, lambda link, _, count: self._counted(count), Sender.COORDINATOR)
         members.on_adopted.append(self._members_changed)
-        #: Called after each sample.  A second timer would interrupt the short path twice as often.
+        #: Called after each sample.  A second timer would interrupt the fast path twice as often.
         self.on_sample: Callable[[], None] = lambda: None
         self._sample()
 
     def recount(self) -> None:
         """Divide the memory again, after nodes or workers have come or gone."""
         linked = sum(self._sources.get(node) == self._source for node in self._members.links)
-        self._allowance.divide(max(1 + linked, self._sharers), len(self._workers))
+        self._memory_limit.divide(max(1 + linked, self._sharers), len(self._workers))
 
     def _counted(self, sharers: int) -> None:
         self._sharers = sharers
@@ -153,11 +153,11 @@ class MemoryWatch:
         self._members_changed()
 
     def _sample(self) -> None:
-        capacity = self._allowance.capacity
+        capacity = self._memory_limit.capacity
         now, stalled_s, stalled = time.monotonic(), capacity.stalled_s(), 0.0
         if stalled_s is not None and self._stalled_s is not None:
             stalled = (stalled_s - self._stalled_s) / max(now - self._sampled_at, _SAMPLE_S)
         self._sampled_at, self._stalled_s = now, stalled_s
-        self._allowance.observe(capacity.available(), stalled)
+        self._memory_limit.observe(capacity.available(), stalled)
         self.on_sample()
         self._call_later(_SAMPLE_S, self._sample)

@@ -17,7 +17,7 @@ from dsm.base.limits import READ_AHEAD_MIN_BYTES
 from dsm.base.settings import huge_pages
 from dsm.base.units import show_bytes
 from dsm.manager.eviction.evictor import Evictor
-from dsm.manager.eviction.memory_limit import Allowance
+from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.eviction.sections import RegionSections
 from dsm.manager.pages.driver import SLOT_BITS, PageDriver
 from dsm.protocol.coherence.messages import Apply, Discard, Fill, Raise, ReadFrames, SendDiff, SendPages, Twin
@@ -46,7 +46,7 @@ class ResidencyDriver:
     ----------
     pages
         This node's pages, before any region is added.
-    allowance
+    memory_limit
         The limit.
     call_later
         Schedules a callback on the event loop.
@@ -57,12 +57,12 @@ class ResidencyDriver:
     def __init__(
         self,
         pages: PageDriver,
-        allowance: Allowance,
+        memory_limit: MemoryLimit,
         call_later: Callable[[float, Callable[[], None]], None],
         timeout: float,
     ) -> None:
         self._pages = pages
-        self._allowance = allowance
+        self._memory_limit = memory_limit
         self._call_later = call_later
         self.evictor = Evictor(pages, int(-(-timeout // TICK_S)), self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
@@ -86,16 +86,16 @@ class ResidencyDriver:
         pages.may_lock = self._may_lock
         pages.engine.has_room = self._has_room
         pages.engine.is_limited = lambda region: region in self._gated
-        pages.engine.fence.limit_diffs(allowance.limit // 8)
-        allowance.used = lambda: self._overhead() + sum(it.resident_bytes for it in pages.frames.values())
-        allowance.on_change = self._resize
+        pages.engine.fence.limit_diffs(memory_limit.limit // 8)
+        memory_limit.used = lambda: self._overhead() + sum(it.resident_bytes for it in pages.frames.values())
+        memory_limit.on_change = self._resize
         self._resize()
 
     # -- gating ------------------------------------------------------------------------------------------
 
     def _resize(self) -> None:
-        self._budget.resize(_usable(self._allowance.limit), _usable(self._allowance.target))
-        self._reserve = self._allowance.limit - self._budget.limit
+        self._budget.resize(_usable(self._memory_limit.limit), _usable(self._memory_limit.target))
+        self._reserve = self._memory_limit.limit - self._budget.limit
         self._review()
 
     def _region_changed(self, number: int, exists: bool) -> None:
@@ -112,7 +112,7 @@ class ResidencyDriver:
                 budget = self._budget
                 fits = budget.used + info.size + budget.batch_bytes <= budget.target
                 self._gate(sections, is_open=fits and not self._pages.spill)
-            elif self._wants_huge and self._allowance.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
+            elif self._wants_huge and self._memory_limit.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
                 sections.allow_huge_pages()
 
     def _review(self) -> None:
@@ -297,7 +297,7 @@ class ResidencyDriver:
         budget.set_overhead(self._overhead() if is_gated else 0)
         budget.step()
         self._pace_releases()
-        self.evictor.offers.warn_if_above(self._allowance.limit)
+        self.evictor.offers.warn_if_above(self._memory_limit.limit)
         # Backups grow without any effect, so they are polled.
         if not self._is_ticking and (
             budget.needs_ticks or self._is_paused or (is_gated and self._replicated)
@@ -323,7 +323,7 @@ class ResidencyDriver:
     # -- errors ------------------------------------------------------------------------------------------
 
     def _limit_text(self) -> str:
-        return f"node {self._pages.engine.node}'s memory limit of {show_bytes(self._allowance.limit)}"
+        return f"node {self._pages.engine.node}'s memory limit of {show_bytes(self._memory_limit.limit)}"
 
     def _refuse(self, demand: Demand) -> None:
         self._pages.refuse(demand.waiter, self._reason(demand))

@@ -181,4 +181,4 @@ class RegionSections:
         for run in runs_of(page + np.flatnonzero(held)).tolist():
             self.frames.shed(*run)
         if self.frames.sheddings:
-            self._driver.short.drop_region(self.number)  # C would send shed frames as zeros
+            self._driver.fast.drop_region(self.number)  # C would send shed frames as zeros

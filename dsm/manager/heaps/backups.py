@@ -81,7 +81,7 @@ class HeapBackups:
 
     def when_safe(self, company: int, heap: int, then: Callable[[], None]) -> None:
         """Replicate the changes of a pool, and call `then` once they are safe."""
-        if self._replicator.roster.replicas:
+        if self._replicator.group_config.replicas:
             led = self.companies[company]
             records = [((_REPLIES, *key), value) for key, value in led.journal.changes()]
             if heap in led.pools:
@@ -91,7 +91,7 @@ class HeapBackups:
 
     def drop(self, heap: int) -> None:
         """Close the pools of a heap that was destroyed."""
-        if self._replicator.roster.replicas:
+        if self._replicator.group_config.replicas:
             self._destroyed.add(heap)
         for company, led in self.companies.items():
             if (pool := led.pools.pop(heap, None)) is not None:

@@ -2,7 +2,7 @@
 
 `NodePool` allocates blocks for this node's workers.  Small ones go to a worker's cache in batches
 (`heapcache`).  The pool grows and shrinks by whole regions (`heapextents`).  In debug mode, each block has
-guards and a history (`heapdebug`).
+guards and a history (`heap_debug`).
 """
 
 from __future__ import annotations

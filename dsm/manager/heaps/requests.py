@@ -239,7 +239,7 @@ class HeapRequests:
             lambda then: self._router.ask_all(heaps.HeapTrim(heap.number), lambda replies, silent: then()),
         )
         pool = NodePool(heap, company, extents)
-        if self._replicator.roster.replicas:
+        if self._replicator.group_config.replicas:
             pool.start_journal()
         for frames in self._frames.values() if company != self._node else ():
             options = frames.region.options
@@ -479,7 +479,7 @@ class HeapRequests:
         self._clean_up(pool)
         return heaps.HeapCounted((pool.count(),))
 
-    # -- the depot's `PoolHeaps` -------------------------------------------------------------------------
+    # -- the store's `PoolHeaps` -------------------------------------------------------------------------
 
     def create_heap(self, options: HeapOptions, then: Callable[[int | DSMError], None]) -> None:
         """Create a heap, and call `then` with its number or with the error."""

@@ -48,7 +48,9 @@ class PoolRouter:
         request_id: heaps.PoolRequestId | None = None,
     ) -> None:
         """Have the pool of a company carry out a request exactly once."""
-        if not self._replicator.roster.replicas or (company == self._members.node and request_id is None):
+        if not self._replicator.group_config.replicas or (
+            company == self._members.node and request_id is None
+        ):
             self._send(company, heaps.PoolRequest(body), then)
             return
         serial = next(self._serials)
@@ -99,7 +101,7 @@ class PoolRouter:
         members, asked = self._members, set(self._members.nodes)
 
         def gathered(replies: dict[int, heaps.PoolReply], silent: tuple[SilentNode, ...]) -> None:
-            nodes, replicas = tuple(each.node for each in silent), self._replicator.roster.replicas
+            nodes, replicas = tuple(each.node for each in silent), self._replicator.group_config.replicas
             if replicas and asked.difference(members.nodes):
                 self.ask_all(body, then)
             elif replicas and set(nodes) - {members.node, *members.links}:

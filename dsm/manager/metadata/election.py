@@ -1,9 +1,9 @@
 """Decides when a node may expel the members that it cannot reach, which may include the coordinator.
 
 The coordinator is the member with the lowest number.  A node that has lost its links to all lower members is
-a *candidate*, and takes office by removing them from the head in etcd.  That compare-and-swap alone keeps two
-coordinators from acting.  The rest of this module makes the larger side of a partition win (ordering rule
-45):
+a *candidate*, and becomes the coordinator by removing them from the head in etcd.  That compare-and-swap
+alone keeps two coordinators from acting.  The rest of this module makes the larger side of a partition win
+(ordering rule 45):
 
 * After each loss, the coordinator or candidate canvasses its peers.  A node supports only the lowest member
   that it can reach.  With half of the members, the canvasser acts immediately.
@@ -61,7 +61,7 @@ class ElectionEffects(Protocol):
     def disconnect(self, node: int) -> None:
         """Close the link to a peer that has closed its end, and call `Election.lose`."""
 
-    def take_office(self, journal: EtcdJournal) -> None:
+    def take_role(self, journal: EtcdJournal) -> None:
         """Become the coordinator of the journal's members."""
 
     def expel(self, nodes: list[int]) -> None:
@@ -232,11 +232,11 @@ class Election:
             return True
         reports = [self._reports.get(node, set()) for node in self._missing - self.left]
         is_contested = any(self._node in lost and len(self._members - lost) > side for lost in reports)
-        patience = _CONTESTED_TICKS if is_contested else _SILENT_TICKS
-        return self._supporters >= self._reachable and self._waited >= patience
+        timeout_ticks = _CONTESTED_TICKS if is_contested else _SILENT_TICKS
+        return self._supporters >= self._reachable and self._waited >= timeout_ticks
 
     def _claim(self, entries: Entries | None) -> None:
-        """Take office, unless the metadata changes after `entries` were read.  The next survey retries."""
+        """Become the coordinator, unless `entries` are outdated.  The next survey retries."""
         if entries is None or not self._is_member(old := head_of(entries)) or not self._has_mandate():
             self._is_claiming = False
             return
@@ -246,7 +246,7 @@ class Election:
             self._is_claiming = False
             if head == new:
                 self._expelled = self._members - set(new.members)
-                self._effects.take_office(self.open_journal({**entries, HEAD: new.encode()}))
+                self._effects.take_role(self.open_journal({**entries, HEAD: new.encode()}))
                 self._act()
 
         swap_head(self._send, old, new, {}, swapped)

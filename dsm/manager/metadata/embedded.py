@@ -37,7 +37,7 @@ from dsm.manager.metadata.options import (
 )
 from dsm.manager.metadata.store import Key, MemberRecord, Value
 from dsm.protocol.memory.addresses import AddressRange
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 
 # AUTOINCREMENT never reuses the number of a deleted row.
 _SCHEMA = """
@@ -83,7 +83,7 @@ class EmbeddedStore:
         self, ranks: int = 0, address_low: int = ADDRESS_LOW, address_high: int = ADDRESS_HIGH
     ) -> None:
         self._ranks = ranks
-        self._roster = Roster()
+        self._group_config = GroupConfig()
         self._addresses = AddressRange(address_low, address_high)
         self._database = sqlite3.connect(":memory:", isolation_level=None)
         self._database.executescript(_SCHEMA)
@@ -132,9 +132,9 @@ class EmbeddedStore:
         return node
 
     def _has_replicas(self) -> bool:
-        # The roster gets its replicas only after the first replicated region has been announced.
+        # The group configuration gets its replicas only after the first replicated region has been announced.
         regions = self.list_regions(named_only=False)
-        return bool(self._roster.replicas) or any(region.options.replicas for region in regions)
+        return bool(self._group_config.replicas) or any(region.options.replicas for region in regions)
 
     def mark_joined(self, node: int) -> None:
         """Make a joining node live."""
@@ -160,18 +160,18 @@ class EmbeddedStore:
         rows = self._database.execute("SELECT node, address, epoch, host FROM members ORDER BY node")
         return [MemberRecord(*row) for row in rows]
 
-    def roster(self) -> Roster:
+    def group_config(self) -> GroupConfig:
         """Return the companies."""
-        return self._roster
+        return self._group_config
 
-    def set_roster(self, roster: Roster) -> None:
+    def set_group_config(self, group_config: GroupConfig) -> None:
         """Replace the companies, which begins a new epoch."""
         self._database.execute("UPDATE cluster SET epoch = epoch + 1")
-        self._roster = roster
+        self._group_config = group_config
 
     def _served(self, members: tuple[int, ...]) -> set[int]:
         """Return the homes that are not lost: the live nodes, and the companies that they lead."""
-        return {*members, *(each.number for each in self._roster.companies if each.leader in members)}
+        return {*members, *(each.number for each in self._group_config.companies if each.leader in members)}
 
     # -- regions -----------------------------------------------------------------------------------------
 

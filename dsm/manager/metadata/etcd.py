@@ -17,7 +17,7 @@ from dsm.manager.metadata.embedded import EmbeddedStore
 from dsm.manager.metadata.journal import Changes, EtcdJournal, below
 from dsm.manager.metadata.store import Key, Value
 from dsm.protocol.memory.addresses import AddressRange
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 
 
 class EtcdStore(EmbeddedStore):
@@ -79,10 +79,10 @@ class EtcdStore(EmbeddedStore):
         super().mark_joined(node)
         self._database.execute("UPDATE cluster SET epoch = epoch + 1")
 
-    def set_roster(self, roster: Roster) -> None:
+    def set_group_config(self, group_config: GroupConfig) -> None:
         """Replace the companies, which begins a new epoch."""
-        super().set_roster(roster)
-        self._change("roster", self.roster)
+        super().set_group_config(group_config)
+        self._change("roster", self.group_config)
 
     def _change(self, key: str, read: Callable[[], object]) -> None:
         self._changed[key] = read
@@ -109,7 +109,7 @@ class EtcdStore(EmbeddedStore):
         self._ranks, addresses, numbers = msgpack.decode(data["counters"])
         self._addresses = AddressRange(*addresses)
         if "roster" in data:
-            self._roster = msgpack.decode(data["roster"], type=Roster)
+            self._group_config = msgpack.decode(data["roster"], type=GroupConfig)
         with self._transaction() as database:
             database.execute("DELETE FROM cluster")
             database.executemany("INSERT INTO sqlite_sequence VALUES (?, ?)", numbers)

@@ -88,7 +88,7 @@ class EtcdJournal:
     soon
         Runs a callback after the current event, so that no batch ends in the middle of a decision.
     entries
-        The cluster's keys when this coordinator took office; empty for a new cluster.
+        The cluster's keys when this node became the coordinator; empty for a new cluster.
     refused
         Called with the head if etcd refuses a write.  The journal then stops until `rewrite`.
     """

@@ -57,7 +57,7 @@ class Keyspace:
         self._results: deque[Callable[[], None]] = deque()
         self._closed = threading.Event()
         self._resources = contextlib.ExitStack()
-        self._bell, self._ringer = map(self._resources.enter_context, socket.socketpair())
+        self._doorbell, self._ringer = map(self._resources.enter_context, socket.socketpair())
         self._endpoints = etcd_endpoints(url)
         self._failures = 0
         #: Why etcd is unreachable; empty while it answers.
@@ -78,7 +78,7 @@ class Keyspace:
     def start(self, on_report: Callable[[], None]) -> None:
         """Start the threads.  The loop calls `on_report` whenever a node may have reported a lost link."""
         self._client.close()
-        self._loop.watch(self._bell.fileno(), self._deliver)
+        self._loop.watch(self._doorbell.fileno(), self._deliver)
         threading.Thread(target=self._watch, args=(on_report,), name="dsm-etcd-watch", daemon=True).start()
         for _ in range(_SENDERS):
             threading.Thread(target=self._serve, name="dsm-etcd", daemon=True).start()
@@ -97,11 +97,11 @@ class Keyspace:
             if members and gone.issuperset(members):
                 self._client.call("lease/revoke", {"ID": self._lease}, _CLOSE_S)
         self._client.close()
-        self._loop.unwatch(self._bell.fileno())
+        self._loop.unwatch(self._doorbell.fileno())
         self._resources.close()
 
     def _deliver(self, _events: int) -> None:
-        for _ in self._bell.recv(64):
+        for _ in self._doorbell.recv(64):
             self._results.popleft()()
 
     def _succeeded(self, then: _Answered, entries: Entries) -> None:

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from dsm.base.types import HeapOptions, HeapRecord, RegionInfo, RegionOptions, SyncObject
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")
@@ -84,10 +84,10 @@ class MetadataStore(Protocol):
     def members(self) -> list[MemberRecord]:
         """Return the live and the joining nodes in ascending order."""
 
-    def roster(self) -> Roster:
+    def group_config(self) -> GroupConfig:
         """Return the companies."""
 
-    def set_roster(self, roster: Roster) -> None:
+    def set_group_config(self, group_config: GroupConfig) -> None:
         """Replace the companies, which begins a new epoch."""
 
     # -- regions -----------------------------------------------------------------------------------------

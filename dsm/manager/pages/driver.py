@@ -1,14 +1,14 @@
 """Drives the coherence engine of this node: reports events to it, and carries out the effects that it
 returns.
 
-A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the board and reports it
-to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's directory
-node.  When the answer arrives, `message` writes the page into its frame and reports this to the engine.  The
-engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
+A page fault passes through this file twice.  `PageDriver.posted` gets the fault from the control block and
+reports it to the engine.  The engine returns a `Send` effect, and the driver sends the request to the page's
+directory node.  When the answer arrives, `message` writes the page into its frame and reports this to the
+engine.  The engine then returns `Raise`, which grants access, and `Wake`, which ends the fault.
 
 `perform` carries out the effects strictly in the engine's order.
 
-Simple faults never get here, because the short path serves them in C (`shortpages`).
+Simple faults never get here, because the fast path serves them in C (`shortpages`).
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from dsm._native import (
     OP_FAULT_WRITE,
     OP_NO_REPLY,
     OP_TOUCHED,
-    Board,
+    ControlBlock,
 )
 from dsm.base.settings import direct_copy, spill_directory
 from dsm.base.types import RegionInfo
 from dsm.errors import LimitError, Status, WireError
 from dsm.manager.pages.direct_copy import FrameLoans
-from dsm.manager.pages.fast_path import ShortPages
+from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Inbox, Link
@@ -64,7 +64,7 @@ from dsm.protocol.coherence.messages import (
     Wake,
     WhenSafe,
 )
-from dsm.protocol.replication.pages.service import SavepointService
+from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.header import Family, Fields, pack_coherence, unpack_coherence
 from dsm.system.log import logger
@@ -73,7 +73,7 @@ from dsm.system.log import logger
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
 _DATA, _CONFIRM = int(Kind.DATA), int(Kind.CONFIRM)
 
-#: A waiter is a thread that is waiting in a slot of the board: ``worker << SLOT_BITS | slot``.
+#: A waiter is a thread that is waiting in a slot of the control block: ``worker << SLOT_BITS | slot``.
 SLOT_BITS = 16
 _SLOT_MASK = (1 << SLOT_BITS) - 1
 #: Placeholder waiter for requests that no thread is waiting for.
@@ -89,8 +89,8 @@ _MAPPING_PAUSE_NS = 40_000
 _MAX_TRIMMED_BYTES = 16 << 10
 _ZEROS = bytes(_MAX_TRIMMED_BYTES)
 _ZERO_BLOCK_BYTES = 128
-#: Bounds for the size at which a spilling node starts a savepoint.
-_MIN_SAVEPOINT_BYTES, _MAX_SAVEPOINT_BYTES = 4 << 20, 64 << 20
+#: Bounds for the size at which a spilling node starts a backup batch.
+_MIN_BACKUP_BATCH_BYTES, _MAX_BACKUP_BATCH_BYTES = 4 << 20, 64 << 20
 
 #: ``handler(op, object, a, b, c, waiter, worker)`` handles a call that a worker's thread posted.
 CallHandler = Callable[[int, int, int, int, int, int, int], None]
@@ -131,13 +131,13 @@ class PageDriver:
     ----------
     node
         This node's number.
-    board
-        The node's board.
+    control_block
+        The node's control block.
     links
         Open links by node number.  `Membership` updates them.
     inbox
         Delivers the coherence messages of all links.
-    patience
+    timeout_ticks
         See `Engine`.
     replicator
         Knows the leaders, and when recorded changes are safe.
@@ -146,43 +146,43 @@ class PageDriver:
     def __init__(
         self,
         node: int,
-        board: Board,
+        control_block: ControlBlock,
         links: dict[int, Link],
         inbox: Inbox,
-        patience: int,
+        timeout_ticks: int,
         replicator: Replicator,
     ) -> None:
-        self.engine = Engine(node, patience)
+        self.engine = Engine(node, timeout_ticks)
         self.engine.leader = replicator.leader
         self.engine.is_lost = replicator.is_lost
         self.engine.turns.detector.fault_ns = self._fault_ns
         self.replicator = replicator
-        #: Number of worker events and coherence messages that no short path has handled.
+        #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
         #: The twins of `release` regions, which `ReleaseDriver` maintains.
         self.twins: dict[int, Twins] = {}
-        self.savepoints = SavepointService(self.engine, replicator, self.run)
-        self._unreported = self.savepoints.recovery.awaited
+        self.backup_batches = BackupBatchService(self.engine, replicator, self.run)
+        self._unreported = self.backup_batches.recovery.awaited
         #: Callbacks of `when_saved` that are due.
         self._saved: list[Callable[[], None]] = []
-        self.access = WorkerAccess(board, self._lowered)
+        self.access = WorkerAccess(control_block, self._lowered)
         self.frames: dict[int, Frames] = {}
         #: The directory of ``--spill``; None if frames and backups are in memory.
         self.spill = spill_directory(os.environ)
         self._disk = SpillDisk(self.spill) if self.spill else None
         self.backups = BackupPages(self.frames, self._disk)
-        self._savepoint_bytes = _MAX_SAVEPOINT_BYTES
+        self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
         if self._disk:
-            self.savepoints.new_contents = self.backups.archive_contents
+            self.backup_batches.new_contents = self.backups.backup_store_contents
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
         #: Returns the link for sending to a node; see `Membership.reach`.
         self.reach: Callable[[int], Link | None] = links.get
-        self._board = board
+        self._control_block = control_block
         self._payloads = Payloads(self.engine, self.frames)
         self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
-        self.short = ShortPages(
+        self.fast = FastPages(
             self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
         )
         #: Regions with discarded frames whose memory must be returned to the system.
@@ -228,7 +228,9 @@ class PageDriver:
         #: Called with the number and the source of each new region that has one.
         self.on_loaded: Callable[[int, SourceReader], None]
         inbox.families[Family.COHERENCE] = self.message
-        inbox.families[Family.SAVEPOINTS] = lambda link, _, data: self.savepoints.receive(link.node, data)
+        inbox.families[Family.BACKUP_BATCHES] = lambda link, _, data: self.backup_batches.receive(
+            link.node, data
+        )
         inbox.families[Family.LOANS] = self.loans.receive
         inbox.pages = self.pages
         inbox.received = self.received
@@ -250,7 +252,7 @@ class PageDriver:
                 try:
                     self.access.add_region(frames)
                     self.engine.add_region(region)
-                    self.short.add_frames(frames)
+                    self.fast.add_frames(frames)
                 except BaseException:
                     self.engine.drop_region(region.region)
                     self.access.drop_region(region.region)
@@ -279,7 +281,7 @@ class PageDriver:
         self._payloads.drop_region(number)
         self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].invalidations
-        self.short.drop_region(number)
+        self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
         self.on_dropped(number)
@@ -304,7 +306,7 @@ class PageDriver:
     # -- events from workers -----------------------------------------------------------------------------
 
     def posted(self, words: list[int]) -> None:
-        """Handle the faults and calls that threads of this node's workers have posted on the board."""
+        """Handle the faults and calls that threads of this node's workers have posted."""
         self.python_events += len(words) // EVENT_WORDS
         for at in range(0, len(words), EVENT_WORDS):
             worker, slot, op, number, a, b, c, ip = words[at : at + EVENT_WORDS]
@@ -321,10 +323,12 @@ class PageDriver:
                 else:
                     self.gate.when_calm(partial(self._touched, number, a, worker))
             elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
-                self.wake(worker << SLOT_BITS | slot, Status.OK if self.short.is_on else Status.CANCELLED)
+                self.wake(worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED)
             elif op in self.calls:
                 self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
-            elif not op & OP_NO_REPLY:  # workers can write to the board, so the operation may be any number
+            elif (
+                not op & OP_NO_REPLY
+            ):  # workers can write to the control block, so the operation may be any number
                 self.wake(worker << SLOT_BITS | slot, Status.USAGE)
 
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int) -> None:
@@ -339,7 +343,7 @@ class PageDriver:
     def _fault_ns(self, worker: int) -> int:
         """Return the time that a worker has spent in faults; 0 if it has left."""
         try:
-            return self._board.statistics(worker)[0]["fault_ns"]
+            return self._control_block.statistics(worker)[0]["fault_ns"]
         except OSError:
             return 0
 
@@ -378,7 +382,7 @@ class PageDriver:
     def message(self, link: Link, fields: Fields, payload: memoryview) -> None:
         """Handle a coherence message that has arrived completely."""
         self.python_events += 1
-        if self._unreported and self.savepoints.is_stale(link.node, fields[8]):
+        if self._unreported and self.backup_batches.is_stale(link.node, fields[8]):
             return
         message = self._checked(link, fields)
         kind = message.kind
@@ -441,7 +445,7 @@ class PageDriver:
     def _installed(self, message: Message, frames: Frames) -> None:
         self.pages_in += message.count
         self.bytes_in += message.count * frames.page_size
-        self.short.watch(message)
+        self.fast.watch(message)
         self.engine.received(message, time.monotonic_ns())
         self.perform()
 
@@ -489,7 +493,7 @@ class PageDriver:
 
     def tick(self, now: int) -> int | None:
         """Retry the revocations whose delay has passed; return the time of the next retry."""
-        if self._disk and self.savepoints.savepointer.unrequested_bytes > self._savepoint_bytes:
+        if self._disk and self.backup_batches.batcher.unrequested_bytes > self._backup_batch_bytes:
             self.when_saved(lambda: None)
         engine = self.engine
         deadline = engine.deadline
@@ -514,7 +518,7 @@ class PageDriver:
         if unapplied:
             now = time.monotonic_ns()
             for waiter in list(unapplied):
-                if not self._board.unapplied(waiter >> SLOT_BITS, waiter & _SLOT_MASK):
+                if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & _SLOT_MASK):
                     self.engine.applied(waiter, now)
 
     # -- effects -----------------------------------------------------------------------------------------
@@ -569,7 +573,9 @@ class PageDriver:
     def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
         """Send a `DATA` message, unless the link to `node` has closed."""
         link = self.reach(node)
-        frames = self.frames.get(message.region)  # pages that waited for a savepoint can outlive their region
+        frames = self.frames.get(
+            message.region
+        )  # pages that waited for a backup batch can outlive their region
         if link is None or frames is None or frames.failed:
             return
         self.pages_out += message.count
@@ -616,12 +622,12 @@ class PageDriver:
 
     def wake(self, waiter: int, status: int, result: int = 0) -> None:
         """Wake a thread that is waiting in a page fault or a call."""
-        self._board.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
+        self._control_block.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
 
     def refuse(self, waiter: int, reason: str) -> None:
         """End a fault or call with a `LimitError` that states `reason`."""
         self._refusals = self._refusals % (1 << 16) + 1
-        self._board.set_refusal(self._refusals, reason)
+        self._control_block.set_refusal(self._refusals, reason)
         self.wake(waiter, Status.LIMIT, self._refusals)
 
     def _discard(self, effect: Discard) -> None:
@@ -636,26 +642,28 @@ class PageDriver:
         self.engine.run(step, time.monotonic_ns())
         self.perform()
 
-    def limit_savepoints(self, memory_limit: int) -> None:
-        """Fit a spilling node's savepoints to its limit, because they stay in memory until they commit."""
-        self._savepoint_bytes = min(max(memory_limit // 8, _MIN_SAVEPOINT_BYTES), _MAX_SAVEPOINT_BYTES)
+    def limit_backup_batches(self, memory_limit: int) -> None:
+        """Fit a spilling node's backup batches to its limit: they stay in memory until they commit."""
+        self._backup_batch_bytes = min(
+            max(memory_limit // 8, _MIN_BACKUP_BATCH_BYTES), _MAX_BACKUP_BATCH_BYTES
+        )
 
     def when_saved(self, then: Callable[[], None]) -> None:
         """Call `then` once this node's writes to `sequential` and `bounded` pages are safe."""
-        self.run(lambda: self.savepoints.savepointer.save(lambda: self._saved.append(then)))
+        self.run(lambda: self.backup_batches.batcher.save(lambda: self._saved.append(then)))
 
     # -- memory ------------------------------------------------------------------------------------------
 
     @property
     def invalidations(self) -> int:
         """How many pages this node has invalidated because another node was writing to them."""
-        past = self._past_invalidations + int(self.short.native.invalidations)
+        past = self._past_invalidations + int(self.fast.native.invalidations)
         return past + sum(r.invalidations for r in self.engine.regions.values())
 
     @property
     def backup_bytes(self) -> int:
-        """The memory that shelves and archives occupy."""
-        return self.backups.resident_bytes + (0 if self._disk else self.savepoints.archives.nbytes)
+        """The memory that shelves and backup stores occupy."""
+        return self.backups.resident_bytes + (0 if self._disk else self.backup_batches.backup_stores.nbytes)
 
     def _free_memory(self) -> None:
         """Return memory to the system, unless a socket is still sending from frames (ordering rule 11)."""

@@ -1,4 +1,4 @@
-"""Runs the short path for pages in a manager: connects `Handover` to the loop, frames and access tables."""
+"""Runs the fast path for pages in a manager: connects `Handover` to the loop, frames and access tables."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dsm._native import ffi, lib
-from dsm._native.paths import ShortPaths
+from dsm._native.paths import FastPaths
 from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.handover import Handover
 from dsm.manager.peers.link import Link
@@ -18,8 +18,8 @@ from dsm.protocol.coherence.messages import Discard, Flag, Message
 from dsm.system.loop import Loop
 
 
-class ShortPages(Handover):
-    """The short path for the pages of one node.
+class FastPages(Handover):
+    """The fast path for the pages of one node.
 
     Parameters
     ----------
@@ -54,21 +54,21 @@ class ShortPages(Handover):
         #: What C was last told.  Most rounds of the loop change none of it, and writing to C is slow.
         self._conditions = False, False, 0
 
-    def start(self, paths: ShortPaths, loop: Loop) -> None:
-        """Let C serve pages while the loop waits, unless short paths are turned off."""
+    def start(self, paths: FastPaths, loop: Loop) -> None:
+        """Let C serve pages while the loop waits, unless fast paths are turned off."""
         if paths.enabled:
-            hooks = lib.dsm_short_io_new(self.plans.native, self._discards)
+            hooks = lib.dsm_fast_io_new(self.plans.native, self._discards)
             if not hooks:
-                raise MemoryError("cannot allocate the short path for pages")
-            self._hooks = ffi.gc(hooks, lib.dsm_short_io_free)
+                raise MemoryError("cannot allocate the fast path for pages")
+            self._hooks = ffi.gc(hooks, lib.dsm_fast_io_free)
             paths.add(self._hooks)
-            paths.board.take_back = self._after_wait
-            paths.board.advise = lambda: self.advise(time.monotonic_ns())
+            paths.control_block.take_back = self._after_wait
+            paths.control_block.advise = lambda: self.advise(time.monotonic_ns())
             loop.before_wait.append(self._before_wait)
 
     @property
     def is_on(self) -> bool:
-        """False if short paths are turned off."""
+        """False if fast paths are turned off."""
         return self._hooks is not None
 
     def add_frames(self, frames: Frames) -> None:
@@ -113,7 +113,7 @@ class ShortPages(Handover):
 
     def _after_wait(self) -> None:
         self.before_take_back()
-        has_payloads = lib.dsm_short_io_stop(self._hooks)
+        has_payloads = lib.dsm_fast_io_stop(self._hooks)
         discards = self._discards
         self.engine.effects += [Discard(*entry) for entry in discards.entries[0 : discards.count]]
         discards.count = 0

@@ -1,4 +1,4 @@
-"""Passes the pages of this node back and forth between the coherence engine and the short path in C.
+"""Passes the pages of this node back and forth between the coherence engine and the fast path in C.
 
 The two never run at the same time.  Before the manager waits, `hand_over` reserves the pages that the engine
 is working on, in one byte for each page.  C may then serve faults and requests for all other pages
@@ -6,7 +6,7 @@ is working on, in one byte for each page.  C may then serve faults and requests 
 unfinished work.  In between, C may ask Python to `advise` it: to predict accesses, which needs no protocol
 state.
 
-This module does no I/O, so the simulator runs it too.  docs/internals/short-path.md explains the design.
+This module does no I/O, so the simulator runs it too.  docs/internals/fast-path.md explains the design.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait
 from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
 
-#: A `struct dsm_short_record`.
+#: A `struct dsm_fast_record`.
 _RECORD = struct.Struct("6Q")
 _ZEROS = re.compile(b"\0+")
 #: Checking a span of up to this many pages is faster than checking each of its runs.
@@ -69,7 +69,7 @@ class Reservations:
         self.region = region
         #: Why each page is reserved, and other notes (fast.h).  Untouched pages need no memory.
         self.notes = memoryview(np.zeros(info.pages, np.uint8).data)
-        #: The stamp of the step in which C last dropped each page for another node's write.
+        #: The timestamp of the step in which C last dropped each page for another node's write.
         self.taken = np.zeros(info.pages, np.uint8)
         self._busy: Ranges = set()
         self._pins: list[tuple[int, int, bool]] = []
@@ -99,14 +99,14 @@ class Reservations:
             "has_two_nodes": len(info.members) == 2,
         }
         if isinstance(region, AdaptiveRegion):
-            fields["stamps"] = ffi.from_buffer("uint8_t[]", region.stamps)
+            fields["timestamps"] = ffi.from_buffer("uint8_t[]", region.timestamps)
             fields["interval"] = ffi.from_buffer("uint32_t[]", region.engine.interval)
             fields["fresh_interval"] = ffi.from_buffer("uint32_t[]", region.fresh_interval)
             fields["contention"] = ffi.from_buffer("int64_t[]", region.contention)
             fields["contention_limit"] = region.contention_limit
             fields |= {"conflict_weight": CONFLICT_WEIGHT, "announced_weight": ANNOUNCED_WEIGHT}
-        #: The region's `struct dsm_short_region`, which points into the arrays of `region`.
-        self.native = ffi.new("struct dsm_short_region *", fields)
+        #: The region's `struct dsm_fast_region`, which points into the arrays of `region`.
+        self.native = ffi.new("struct dsm_fast_region *", fields)
 
     def update(self) -> None:
         """Reserve the pages that are busy or pinned now, and release the others."""
@@ -135,13 +135,13 @@ class Reservations:
 
     def _change(self, reason: int, released: Ranges, reserved: Ranges) -> None:
         for page, count in released:  # first, because ranges may overlap
-            lib.dsm_short_note(self.native, page, count, reason, False)
+            lib.dsm_fast_note(self.native, page, count, reason, False)
         for page, count in reserved:
-            lib.dsm_short_note(self.native, page, count, reason, True)
+            lib.dsm_fast_note(self.native, page, count, reason, True)
 
 
 class Handover:
-    """Lets an engine and the short path alternate.
+    """Lets an engine and the fast path alternate.
 
     Parameters
     ----------
@@ -151,9 +151,9 @@ class Handover:
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
-        #: The `struct dsm_short`.
+        #: The `struct dsm_fast`.
         self.native = ffi.new(
-            "struct dsm_short *",
+            "struct dsm_fast *",
             {
                 "node": engine.node,
                 "transitions": [list(TABLES[event][:16]) for event in _EVENTS],
@@ -183,24 +183,24 @@ class Handover:
         if info.options.replicas or info.options.consistency == "bounded" or self.engine.node >= INLINE_NODES:
             return None
         added = self.regions[info.region] = Reservations(self.engine.regions[info.region], info)
-        lib.dsm_short_add(self.native, added.native)
+        lib.dsm_fast_add(self.native, added.native)
         self.engine.changed.add(info.region)
         return added
 
     def drop_region(self, number: int) -> None:
         """Forget a destroyed region."""
         if number in self.regions:
-            lib.dsm_short_remove(self.native, self.regions.pop(number).native)
+            lib.dsm_fast_remove(self.native, self.regions.pop(number).native)
             self.plans.forget(number)
 
     def _note(self, region: int, page: int, count: int, bit: int, on: bool) -> None:
         if region in self.regions:
-            lib.dsm_short_note(self.regions[region].native, page, count, bit, on)
+            lib.dsm_fast_note(self.regions[region].native, page, count, bit, on)
 
     def _taken(self, region: int, page: int, count: int) -> list[tuple[int, int]]:
         if region not in self.regions:
             return []
-        return true_runs(page, self.regions[region].taken[page : page + count] == self.plans.native.stamp)
+        return true_runs(page, self.regions[region].taken[page : page + count] == self.plans.native.timestamp)
 
     # -- from the engine to C ----------------------------------------------------------------------------
 
@@ -391,7 +391,7 @@ class Handover:
                 if start >= end:
                     continue
                 flags = _FRESH if mark == ONLY_FRESH else _WRITE * write
-                left = lib.dsm_short_ahead(
+                left = lib.dsm_fast_ahead(
                     self.native, region, start, end - start, flags, mark & _NO_MARK, window, now
                 )
                 if left:  # C has no room, so continue at the next advice or hand-over
@@ -420,7 +420,7 @@ class Handover:
             self.adopt_revocations()
         if native.inbox_count:
             self.adopt_inbox()
-        lib.dsm_short_reset(native)
+        lib.dsm_fast_reset(native)
         if engine.inbox:
             engine.run(lambda: None, now)
         if native.record_count:
@@ -493,5 +493,5 @@ class Handover:
 
 
 def message_of(native: Any) -> Message:
-    """Convert a `struct dsm_short_message`."""
+    """Convert a `struct dsm_fast_message`."""
     return Message(*(getattr(native, name) for name in Message.__struct_fields__))

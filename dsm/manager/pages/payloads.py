@@ -63,7 +63,7 @@ class Payloads:
         elif not frames.live and self._engine.accepts(message):
             payload.in_frames = True
             target = frames.view(message.page, message.count)
-            last = message.page + message.count - 1  # a short path may have stored the first pages
+            last = message.page + message.count - 1  # a fast path may have stored the first pages
             fd = frames.direct_fd if frames.is_unallocated(last) else -1
             link.sink(target, fd, message.page * frames.page_size)
         elif self._engine.wanted_runs(message):

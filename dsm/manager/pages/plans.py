@@ -48,7 +48,7 @@ class PlanTable:
     Parameters
     ----------
     path
-        The node's `struct dsm_short`.
+        The node's `struct dsm_fast`.
     note
         Sets or clears a bit in the notes of pages: ``note(region, page, count, bit, on)``.
     taken

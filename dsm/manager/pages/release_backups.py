@@ -10,34 +10,37 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.pages.release import ReleaseDriver
 from dsm.manager.peers.membership import Membership
 from dsm.manager.storage.backup_pages import Shelf
-from dsm.protocol.coherence.messages import Message, Replicate, Runs, TitleReport
-from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.messages import HomeClaimReport, Message, Replicate, Runs
+from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import count_of
 from dsm.protocol.wire.companies import Topic
 from dsm.protocol.wire.membership import MetaKind
 
 
-def connect_census(
+def connect_home_recovery(
     members: Membership,
     pages: PageDriver,
     release: ReleaseDriver,
     call_later: Callable[[float, Callable[[], None]], None],
-) -> Census:
-    """Return a census that is registered with the replicator and exchanges reports over the links."""
+) -> HomeRecovery:
+    """Return a home recovery that is registered with the replicator and exchanges reports over the links."""
 
-    def send(node: int, report: TitleReport) -> None:
+    def send(node: int, report: HomeClaimReport) -> None:
         if node in members.links:
-            members.send(members.links[node], MetaKind.TITLES, report)
+            members.send(members.links[node], MetaKind.HOME_CLAIMS, report)
 
     def soon(step: Callable[[], None]) -> None:
         call_later(0, partial(pages.run, step))
 
     memory = partial(ReplicaMemory, pages, release, soon)
-    census = Census(pages.engine, memory, send, soon)
-    members.on(MetaKind.TITLES, lambda link, _, report: pages.run(partial(census.receive, link.node, report)))
+    home_recovery = HomeRecovery(pages.engine, memory, send, soon)
+    members.on(
+        MetaKind.HOME_CLAIMS,
+        lambda link, _, report: pages.run(partial(home_recovery.receive, link.node, report)),
+    )
     pages.effects[Replicate] = lambda effect: effect.action(memory(effect.region))
-    pages.replicator.register(Topic.RELEASE_PAGES, census)
-    return census
+    pages.replicator.register(Topic.RELEASE_PAGES, home_recovery)
+    return home_recovery
 
 
 class ReplicaMemory:

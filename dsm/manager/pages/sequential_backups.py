@@ -10,7 +10,7 @@ from dsm.protocol.wire.header import Family, pack
 from dsm.protocol.wire.page_backups import REPORT_KIND
 
 
-def connect_savepoints(pages: PageDriver) -> None:
+def connect_backup_batches(pages: PageDriver) -> None:
     """Register the effects with the driver."""
     pages.effects |= {
         ReadFrames: partial(_read_frames, pages),
@@ -38,6 +38,6 @@ def _send_report(pages: PageDriver, effect: SendPageReport) -> None:
     if link is not None:
         node, length = pages.engine.node, len(effect.payload)
         link.send(
-            pack(Family.SAVEPOINTS, REPORT_KIND, 0, node, pages.epoch, length, 0, 0, 0, 0, 0),
+            pack(Family.BACKUP_BATCHES, REPORT_KIND, 0, node, pages.epoch, length, 0, 0, 0, 0, 0),
             effect.payload,
         )

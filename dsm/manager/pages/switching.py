@@ -56,7 +56,7 @@ class SwitchDriver:
     def _announced(self, body: meta.NextStep, done: Callable[[], None]) -> None:
         pages = self._pages
         if pages.engine.switch(body.region, body.step, time.monotonic_ns()):
-            pages.short.drop_region(body.region)
+            pages.fast.drop_region(body.region)
             self._unfinished[body.region, body.step] = done
             pages.perform()
         else:
@@ -69,7 +69,7 @@ class SwitchDriver:
         elif frames and effect.step is SwitchStep.RESUME:
             logger.info("region %d switched to multiple writers", effect.region)
             if not frames.sheddings:
-                self._pages.short.add_frames(frames)
+                self._pages.fast.add_frames(frames)
         if done := self._unfinished.pop((effect.region, effect.step), None):
             done()
 

@@ -20,7 +20,7 @@ from dsm.base.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, 
 from dsm.errors import DSMError, Status, UsageError, WireError
 from dsm.manager.peers.link import Inbox, Link, avoid_pacing
 from dsm.manager.peers.membership import Membership
-from dsm.manager.store.driver import depot_key
+from dsm.manager.store.driver import store_key
 from dsm.protocol.wire import address
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.address import show_address
@@ -28,8 +28,8 @@ from dsm.protocol.wire.control import Failed
 from dsm.protocol.wire.handshake import (
     NO_NODE,
     NONCE_BYTES,
-    DepotHandshake,
     NodeHandshake,
+    StoreHandshake,
     StreamHandshake,
     bound_secret,
 )
@@ -49,7 +49,7 @@ class _HalfOpen:
 
     def __init__(self, sock: socket.socket, engine: NodeHandshake) -> None:
         self.sock = sock
-        self.engine: NodeHandshake | DepotHandshake = engine
+        self.engine: NodeHandshake | StoreHandshake = engine
         self.silent = True
         try:
             self.name = show_address(*sock.getpeername()[:2])
@@ -88,7 +88,7 @@ class PeerAcceptor:
         self._loop = loop
         certificate = tls.certificate if tls else b""
         self._secret = bound_secret(secret, certificate)
-        self._depot_key = bound_secret(depot_key(secret), certificate)
+        self._store_key = bound_secret(store_key(secret), certificate)
         self._tls = None
         if tls:
             from dsm.system.tls.listening import TlsAcceptor
@@ -105,8 +105,8 @@ class PeerAcceptor:
         #: Link with a deadline for its next step -> the number of the deadline.
         self._deadlines: dict[Link, int] = {}
         self._deadline_count = 0
-        #: On the first node: takes the connections of workers that want the depot.
-        self.to_depot: Callable[[socket.socket], object] | None = None
+        #: On the first node: takes the connections of workers that want the store.
+        self.to_store: Callable[[socket.socket], object] | None = None
         #: Takes the connections of workers that want to read a data object.
         self.to_stream: Callable[[socket.socket], object] = socket.socket.close
         #: Takes connections for links that open on first use: ``to_peering(node, sock, leftover)``.
@@ -191,10 +191,10 @@ class PeerAcceptor:
             if not data:
                 self._refuse(half, "it closed the connection before it was authenticated")
                 return
-            if half.silent and self.to_depot and data.startswith(DepotHandshake.magic):
-                half.engine = DepotHandshake(self._depot_key, secrets.token_bytes(NONCE_BYTES))
+            if half.silent and self.to_store and data.startswith(StoreHandshake.magic):
+                half.engine = StoreHandshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
             elif half.silent and data.startswith(StreamHandshake.magic):
-                half.engine = StreamHandshake(self._depot_key, secrets.token_bytes(NONCE_BYTES))
+                half.engine = StreamHandshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:
@@ -223,14 +223,14 @@ class PeerAcceptor:
     # -- nodes without a number --------------------------------------------------------------------------
 
     def _authenticated(self, half: _HalfOpen) -> None:
-        if self._tls and isinstance(half.engine, DepotHandshake):
+        if self._tls and isinstance(half.engine, StoreHandshake):
             half.sock = self._tls.unwrap(half.sock)
         if isinstance(half.engine, StreamHandshake):
             self.to_stream(half.sock)
             return
-        if isinstance(half.engine, DepotHandshake):
-            assert self.to_depot is not None
-            self.to_depot(half.sock)
+        if isinstance(half.engine, StoreHandshake):
+            assert self.to_store is not None
+            self.to_store(half.sock)
             return
         assert half.engine.peer is not None
         node = half.engine.peer.node

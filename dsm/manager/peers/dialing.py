@@ -24,9 +24,9 @@ from dsm.protocol.wire.handshake import (
     NO_CLUSTER,
     NO_NODE,
     NONCE_BYTES,
-    DepotHandshake,
     Handshake,
     NodeHandshake,
+    StoreHandshake,
     bound_secret,
 )
 from dsm.system.loop import IN, OUT, Loop
@@ -106,14 +106,14 @@ class Dialer:
             self._loop, self._tls, address, lambda sock: self._shake_hands(sock, name, node, claim), done
         ).cancel
 
-    def start_depot(
+    def start_store(
         self, address: str, key: bytes, done: Callable[[Dialed | DSMError], None]
     ) -> Callable[[], None]:
-        """Like `start`, but connect to the depot on node 0."""
+        """Like `start`, but connect to the store on node 0."""
 
         def shake_hands(sock: socket.socket) -> _Steps:
             secret = yield from self._secure(sock, key)
-            client = DepotHandshake(secret, secrets.token_bytes(NONCE_BYTES))
+            client = StoreHandshake(secret, secrets.token_bytes(NONCE_BYTES))
             yield from _authenticate(sock, client)
             return Dialed(0, sock, client.leftover)
 

@@ -72,7 +72,7 @@ class Heartbeats:
         # Nodes that failed together reach the limit a few ticks apart, so half of it makes a node suspect.
         healthy = {members.node} | {node for node, (_, ticks) in self._heard.items() if ticks < limit // 2}
         suspects = set(members.nodes) - healthy
-        if any(map(self._is_essential, suspects)) or not survives(members.roster, healthy):
+        if any(map(self._is_essential, suspects)) or not survives(members.group_config, healthy):
             return
         for node in silent:
             if node in members.links:

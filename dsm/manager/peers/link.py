@@ -26,7 +26,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from dsm import _native
-from dsm._native import Board, ffi, lib
+from dsm._native import ControlBlock, ffi, lib
 from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES, PEER_SILENCE_S
 from dsm.errors import InternalError, WireError
 from dsm.protocol.wire.address import show_address
@@ -91,18 +91,18 @@ class Inbox:
         #: The `struct dsm_links` with which new links register.
         self.links: Any
 
-    def connect(self, board: Board) -> None:
-        """Let the wait of `board` serve the links, and tell it which headers are valid."""
-        links = self.links = board.links
+    def connect(self, control_block: ControlBlock) -> None:
+        """Let the wait of `control_block` serve the links, and tell it which headers are valid."""
+        links = self.links = control_block.links
         _native.check(lib.dsm_links_configure(links, VERSION, MAX_NODES, MAX_UNREAD_BYTES), "prepare links")
         for key, limit in LENGTH_LIMITS.items():
             _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
 
-    def route_strays(self, reach: Callable[[int], object]) -> None:
-        """Open links for the messages that short paths have sent without one, or drop these messages."""
-        while (node := lib.dsm_links_stray_node(self.links)) >= 0:
+    def route_pending_messages(self, reach: Callable[[int], object]) -> None:
+        """Open links for the messages that fast paths have sent without one, or drop these messages."""
+        while (node := lib.dsm_links_pending_message_node(self.links)) >= 0:
             reach(node)
-            lib.dsm_links_settle_strays(self.links, node)
+            lib.dsm_links_settle_pending_messages(self.links, node)
 
 
 class Link:
@@ -296,7 +296,7 @@ class Link:
             self.sink(memoryview(bytearray(fields[7])))
 
     def adopt_payload(self) -> None:
-        """Take over the pages that a short path is receiving, if there are any."""
+        """Take over the pages that a fast path is receiving, if there are any."""
         if self._c.receiver:
             self._c.receiver = ffi.NULL
             self._arriving = unpack(ffi.buffer(self._c.arriving))

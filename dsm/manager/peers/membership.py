@@ -28,7 +28,7 @@ from dsm.errors import InternalError, LimitError, WireError
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Inbox, Link, Traffic
 from dsm.protocol.wire import membership as meta
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.handshake import NO_NODE
 from dsm.protocol.wire.header import Family, Fields, pack
 from dsm.protocol.wire.membership import MetaKind
@@ -104,14 +104,14 @@ class Membership:
         self.nodes: list[int] = [0]
         #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
         self.decided = 1
-        self.roster = Roster()
+        self.group_config = GroupConfig()
         #: Called with each link that has closed.
         self.on_link_lost: Callable[[Link], None] = lambda link: None
         #: Called with ``(link, reason)`` when a link closes, if the peer had been assigned a node number.
         self.on_unreachable: Callable[[Link, str], None] = self._report_unreachable
         #: Called with each node that the coordinator declares dead.
         self.on_node_lost: Callable[[int], None] = lambda node: None
-        #: Called when `epoch`, `nodes` or `roster` has changed, before `on_node_lost`.
+        #: Called when `epoch`, `nodes` or `group_config` has changed, before `on_node_lost`.
         self.on_change: Callable[[], None] = lambda: None
         #: Called when this node has carried out a MEMBERS announcement.
         self.on_adopted: list[Callable[[], None]] = []
@@ -308,19 +308,19 @@ class Membership:
 
     def _announced(self, link: Link, _request: int, members: meta.Members) -> None:
         """Handle MEMBERS from the coordinator, or a copy that another member has forwarded."""
-        is_forwarded = bool(members.roster.replicas or self.etcd)
+        is_forwarded = bool(members.group_config.replicas or self.etcd)
         if not is_forwarded:
             self._check_sender(link, MetaKind.MEMBERS, Sender.COORDINATOR)
         validation.from_coordinator(members, self.node)
         if not self.etcd and self.coordinator not in members.nodes:
             raise WireError(f"invalid list of live nodes: {members.nodes} lacks the coordinator")
-        if members.epoch > self.epoch or not (self.roster.replicas or self.etcd):
+        if members.epoch > self.epoch or not (self.group_config.replicas or self.etcd):
             self.update(members)
 
     def _changed(self, link: Link, request: int, changes: meta.MemberChanges) -> None:
         joined = {member.node: member.address for member in changes.joined}
         self.addresses.update(joined)
-        if not self.roster.replicas:  # otherwise a forwarded MEMBERS has overtaken this message
+        if not self.group_config.replicas:  # otherwise a forwarded MEMBERS has overtaken this message
             nodes = sorted({*self.nodes, *joined}.difference(changes.dead))
             self._announced(link, request, meta.Members(changes.epoch, nodes, changes.decided))
 
@@ -340,13 +340,13 @@ class Membership:
             logger.info("joined: nodes %s", joined)
         self.epoch = members.epoch
         self.nodes = sorted(members.nodes)
-        self.roster = members.roster
+        self.group_config = members.group_config
         for node in dead:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
         if self.node == self.coordinator:
             self.publish(members)
-        elif members.roster.replicas or self.etcd:  # ordering rule 31
+        elif members.group_config.replicas or self.etcd:  # ordering rule 31
             for link in filter(None, map(self.reach, self.nodes)):
                 self.send(link, MetaKind.MEMBERS, members)
         self.on_change()

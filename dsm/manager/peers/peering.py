@@ -1,9 +1,9 @@
 """Opens the links of a large cluster on first use.
 
 A link exists as soon as it is needed, and queues messages until it has a connection.  That connection is
-always the one that the node with the higher number has dialed.  The lower node only *knocks*: it connects,
-authenticates and hangs up, and the higher node then dials back.  So two nodes that dial at the same time
-still agree on one connection.
+always the one that the node with the higher number has dialed.  The lower node only sends a *dial-back
+request*: it connects, authenticates and hangs up, and the higher node then dials back.  So two nodes that
+dial at the same time still agree on one connection.
 
 Links, connections and timers arrive as arguments, so the simulator runs this code unchanged.
 """
@@ -47,7 +47,7 @@ class Peering:
         self._new_link = new_link
         self._dial = dial
         self._call_later = call_later
-        #: Node -> the function that cancels the unfinished dial or knock.
+        #: Node -> the function that cancels the unfinished dial or dial-back request.
         self._dials: dict[int, Callable[[], None]] = {}
         #: New nodes that a peer has mentioned before the coordinator announced them.
         self._unannounced: set[int] = set()
@@ -85,8 +85,8 @@ class Peering:
 
     def _start(self, node: int) -> None:
         members = self._members
-        # With replicas, every node opens all its links, so there is no need to knock.
-        if node in members.unconnected and (node < members.node or not members.roster.replicas):
+        # With replicas, every node opens all its links, so there is no need to request a dial-back.
+        if node in members.unconnected and (node < members.node or not members.group_config.replicas):
             self._dials[node] = self._dial(members.addresses.get(node, ""), node, partial(self._dialed, node))
 
     def _dialed(self, node: int, result: Dialed | DSMError) -> None:
@@ -105,7 +105,7 @@ class Peering:
                 members.links[node].lose(str(result))
 
     def accepted(self, node: int, sock: socket.socket, leftover: bytes) -> None:
-        """Take a connection or a knock that has passed `Membership.objection`."""
+        """Take a connection or a dial-back request that has passed `Membership.objection`."""
         members = self._members
         if node < members.node:
             sock.close()

@@ -24,7 +24,7 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.runs import masked_pages
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.transactions import CopyRemoval, CopySearch
-from dsm.protocol.replication.pages.region import SavepointedRegion
+from dsm.protocol.replication.pages.region import BackedUpRegion
 from dsm.protocol.wire import membership as meta
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
@@ -47,7 +47,7 @@ _TO_REQUESTER = frozenset(int(k) for k in (Kind.DATA, Kind.GRANT, Kind.DECLINE, 
 #: Answers from a home under release consistency.
 _FROM_HOME = frozenset((_DATA, _GRANT, _LOST, _MOVED, _DIFFED, _REFUSED, _REJECTED))
 #: Further kinds that name their sender, as (in regions without replicas, in regions with replicas).
-_BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.TITLE), int(Kind.TAKEN))
+_BY_REPLICATION = (int(Kind.REHOMED), int(Kind.EXCHANGE), _PRIVATIZE), (int(Kind.HOME_CLAIM), int(Kind.TAKEN))
 
 
 def page_message(region: AnyRegion, message: Message, sender: int) -> str | None:
@@ -147,7 +147,7 @@ def _sequential(region: SequentialRegion, message: Message, sender: int) -> str 
 
 
 def _restores(region: SequentialRegion, message: Message) -> bool:
-    return isinstance(region, SavepointedRegion) and bool(message.flags & Flag.FRESH)
+    return isinstance(region, BackedUpRegion) and bool(message.flags & Flag.FRESH)
 
 
 def _eviction(region: SequentialRegion, message: Message) -> str | None:

@@ -139,7 +139,7 @@ class AdminRequests:
 
         def leave() -> None:
             reason = self._reason_to_stay()  # a worker or an array may have been added in the meantime
-            if not survives(self._members.roster, set(self._members.nodes) - {node}):
+            if not survives(self._members.group_config, set(self._members.nodes) - {node}):
                 reason = "the nodes that were to take its data have died. Check `dsm status`, then try again"
             if reason:
                 self._coordinator.ask(-1, wire.CancelDrain(), lambda _: refuse(reason))

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import Board, stack_lines
+from dsm._native import ControlBlock, stack_lines
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.membership import Membership
@@ -44,7 +44,7 @@ class ObservationRequests:
 
     Parameters
     ----------
-    sessions, board
+    sessions, control_block
         This node's workers, and their samples of faults.
     members, call_later
         For questions to the other nodes.
@@ -55,7 +55,7 @@ class ObservationRequests:
     def __init__(
         self,
         sessions: Sessions,
-        board: Board,
+        control_block: ControlBlock,
         members: Membership,
         call_later: Callable[[float, Callable[[], None]], None],
         pages: PageDriver,
@@ -64,7 +64,7 @@ class ObservationRequests:
         statistics: StatisticsRequests,
     ) -> None:
         self._sessions = sessions
-        self._board = board
+        self._control_block = control_block
         self._members = members
         self._pages = pages
         self._heaps = heaps
@@ -101,7 +101,7 @@ class ObservationRequests:
             samples=[
                 wire.FaultSample(region, page, write, *program_line(stack))
                 for worker in self._sessions.workers
-                for region, page, write, stack in self._board.take_samples(worker, until)
+                for region, page, write, stack in self._control_block.take_samples(worker, until)
             ],
             faults=[self._faults(*each) for each in question.tracked],
             cost_s=time.thread_time() - began,
@@ -129,7 +129,7 @@ class ObservationRequests:
             owners = region.table.owners[pages]
         lost = set(engine.dead)
         if self._pages.frames[question.region].region.options.replicas:
-            lost -= {company.number for company in self._members.roster.companies if company.chain}
+            lost -= {company.number for company in self._members.group_config.companies if company.chain}
         if lost:
             owners[np.isin(region.placement.directories(pages), list(lost))] = LOST
         return wire.MapPart(owners.astype("<u2").tobytes(), _PRESENT[states].tobytes())

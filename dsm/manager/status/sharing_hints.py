@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import NamedTuple
 
-from dsm._native import Board
+from dsm._native import ControlBlock
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.membership import Membership
 from dsm.manager.status.observation import SAMPLING_NS, program_line
@@ -46,7 +46,7 @@ class SharingHints:
 
     Parameters
     ----------
-    workers, board
+    workers, control_block
         This node's workers, and their counters and samples.
     members
         For the hints to and from other nodes.
@@ -57,10 +57,15 @@ class SharingHints:
     """
 
     def __init__(
-        self, workers: Collection[int], board: Board, members: Membership, pages: PageDriver, is_on: bool
+        self,
+        workers: Collection[int],
+        control_block: ControlBlock,
+        members: Membership,
+        pages: PageDriver,
+        is_on: bool,
     ) -> None:
         self._workers = workers
-        self._board = board
+        self._control_block = control_block
         self._members = members
         self._pages = pages
         self._is_on = is_on
@@ -80,7 +85,7 @@ class SharingHints:
         if self._has_hinted or not self._is_on or len(self._members.nodes) < 2:
             return
         engine, now = self._pages.engine, time.monotonic_ns()
-        fault_ns = {worker: self._board.statistics(worker)[0]["fault_ns"] for worker in self._workers}
+        fault_ns = {worker: self._control_block.statistics(worker)[0]["fault_ns"] for worker in self._workers}
         calls = (engine.interval[0] - self._interval) % 2**32
         takes_turns = not calls and engine.turns.phase is not TurnPhase.OFF  # a stray turn means little
         slow = [
@@ -95,7 +100,7 @@ class SharingHints:
         self._samples = [
             _SampledFault(region, page, *program_line(stack), counts)
             for worker in slow
-            for region, page, write, stack in self._board.take_samples(worker, now + SAMPLING_NS)
+            for region, page, write, stack in self._control_block.take_samples(worker, now + SAMPLING_NS)
             if (write or takes_turns) and (counts := self._counts(region, page))
         ]
 

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, Board, SlotWait
+from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, ControlBlock, SlotWait
 from dsm.manager.arrays.pins import RangeCalls
 from dsm.manager.coordinator.coordinator import Coordinator
 from dsm.manager.pages.driver import SLOT_BITS, PageDriver
@@ -105,7 +105,7 @@ class StatusRequests:
 
     Parameters
     ----------
-    sessions, board
+    sessions, control_block
         This node's workers, and the slots of their threads.
     members, call_later
         For questions to the other nodes.
@@ -114,7 +114,7 @@ class StatusRequests:
     coordinator
         Returns the coordinator if it runs on this node.
     objects
-        The depot's objects; None if the depot cannot run on this node.
+        The store's objects; None if the store cannot run on this node.
     ranks
         Number of ranks in the job; 0 without a launcher.
     memory
@@ -124,7 +124,7 @@ class StatusRequests:
     def __init__(
         self,
         sessions: Sessions,
-        board: Board,
+        control_block: ControlBlock,
         members: Membership,
         call_later: Callable[[float, Callable[[], None]], None],
         pages: PageDriver,
@@ -137,7 +137,7 @@ class StatusRequests:
         memory: Callable[[], MemoryStatus],
     ) -> None:
         self._sessions = sessions
-        self._board = board
+        self._control_block = control_block
         self._members = members
         self._pages = pages
         self._pins = pins
@@ -175,7 +175,7 @@ class StatusRequests:
         state, cpu_s, _ = process_state(os.getpid())
         part = _Part(
             self._sessions,
-            self._board,
+            self._control_block,
             self._pages,
             self._pins,
             self._remote,
@@ -194,7 +194,7 @@ class StatusRequests:
             cpu_s=cpu_s,
             ranks=self._ranks,
             members=tuple(members.nodes),
-            roster=members.roster,
+            group_config=members.group_config,
             etcd=members.etcd,
             tls=members.tls,
             etcd_trouble=members.etcd_trouble(),
@@ -211,7 +211,7 @@ class StatusRequests:
             fencing=part.fencing(),
             left_out=part.left_out,
             memory=self._memory(),
-            depot=self._objects.status() if self._objects else None,
+            store=self._objects.status() if self._objects else None,
         )
 
 
@@ -221,7 +221,7 @@ class _Part:
     def __init__(
         self,
         sessions: Sessions,
-        board: Board,
+        control_block: ControlBlock,
         pages: PageDriver,
         pins: RangeCalls,
         remote: RemoteAccess,
@@ -229,7 +229,7 @@ class _Part:
         coordinator: Coordinator | None,
     ) -> None:
         self._sessions = sessions
-        self._board = board
+        self._control_block = control_block
         self._pages = pages
         self._pins = pins
         self._remote = remote
@@ -258,7 +258,7 @@ class _Part:
         """Yield every worker, with what its threads are waiting for."""
         for worker, session in sorted(self._sessions.workers.items()):
             state, cpu_s, _ = process_state(session.pid)
-            slots = self._board.waits(worker)
+            slots = self._control_block.waits(worker)
             waits = [*(self._wait(worker, slot) for slot in slots), *self._questions(session)]
             known = tuple(wait for wait in waits if wait is not None)
             yield WorkerStatus(worker, session.rank, session.pid, state, cpu_s, known)

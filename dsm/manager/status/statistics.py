@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import zip_longest
 
-from dsm._native import Board
+from dsm._native import ControlBlock
 from dsm.manager.eviction.evictor import Evictor
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.membership import Membership
@@ -24,7 +24,7 @@ class StatisticsRequests:
 
     Parameters
     ----------
-    sessions, board
+    sessions, control_block
         This node's workers and their counters.
     members
         Counts messages.
@@ -39,7 +39,7 @@ class StatisticsRequests:
     def __init__(
         self,
         sessions: Sessions,
-        board: Board,
+        control_block: ControlBlock,
         members: Membership,
         pages: PageDriver,
         evictor: Evictor,
@@ -48,7 +48,7 @@ class StatisticsRequests:
         memory: Callable[[], MemoryStatus],
     ) -> None:
         self._sessions = sessions
-        self._board = board
+        self._control_block = control_block
         self._members = members
         self._pages = pages
         self._evictor = evictor
@@ -61,7 +61,7 @@ class StatisticsRequests:
 
     def remove_worker(self, worker: int) -> None:
         """Add the counters of a worker that has exited to the total."""
-        self._past = _sum([self._past, self._board.statistics(worker)])
+        self._past = _sum([self._past, self._control_block.statistics(worker)])
 
     def _answer(self, session: WorkerSession, number: int, _body: control.GetStatistics) -> None:
         values, latency = self.counters()
@@ -71,31 +71,31 @@ class StatisticsRequests:
 
     def counters(self) -> Counters:
         """Return this node's counters."""
-        pages, short = self._pages, self._pages.short.native
+        pages, fast = self._pages, self._pages.fast.native
         traffic = self._members.traffic()
         values = {
-            "pages_in": pages.pages_in + short.pages_in,
-            "pages_out": pages.pages_out + short.pages_out,
+            "pages_in": pages.pages_in + fast.pages_in,
+            "pages_out": pages.pages_out + fast.pages_out,
             "pages_direct": pages.loans.pages_in,
-            "bytes_in": pages.bytes_in + short.bytes_in,
-            "bytes_out": pages.bytes_out + short.bytes_out,
+            "bytes_in": pages.bytes_in + fast.bytes_in,
+            "bytes_out": pages.bytes_out + fast.bytes_out,
             "messages_in": traffic.messages_in,
             "messages_out": traffic.messages_out,
             "message_bytes_in": traffic.bytes_in,
             "message_bytes_out": traffic.bytes_out,
             "invalidations": pages.invalidations,
-            "short_faults": short.faults,
-            "short_requests": short.requests_served,
-            "pages_planned": pages.engine.pages_planned + short.pages_planned,
-            "pages_announced": short.pages_announced,
+            "short_faults": fast.faults,
+            "short_requests": fast.requests_served,
+            "pages_planned": pages.engine.pages_planned + fast.pages_planned,
+            "pages_announced": fast.pages_announced,
             "rows_remote": self._remote.rows_served,
             "turns": pages.engine.turns.count,
-            "python_events": pages.python_events + pages.short.python_events + self._sync.python_events,
+            "python_events": pages.python_events + pages.fast.python_events + self._sync.python_events,
             "bytes_evicted": self._evictor.evicted_bytes,
             "bytes_moved": self._evictor.moved_bytes,
             "bytes_spilled": self._evictor.spilled_bytes,
         }
-        live = [self._board.statistics(worker) for worker in self._sessions.workers]
+        live = [self._control_block.statistics(worker) for worker in self._sessions.workers]
         counters, latency = _sum([self._past, *live])
         return values | counters, latency
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from dsm._native import Board, Tables
+from dsm._native import ControlBlock, Tables
 from dsm.manager.storage.frames import Frames
 from dsm.protocol.coherence.messages import Runs
 
@@ -20,14 +20,14 @@ class WorkerAccess:
 
     Parameters
     ----------
-    board
-        The node's board.
+    control_block
+        The node's control block.
     lowered
         Called with the token of each revocation when it is complete.
     """
 
-    def __init__(self, board: Board, lowered: Callable[[int], None]) -> None:
-        self._board = board
+    def __init__(self, control_block: ControlBlock, lowered: Callable[[int], None]) -> None:
+        self._control_block = control_block
         self._lowered = lowered
         #: Wanted and applied tables by region.
         self.tables: dict[int, Tables] = {}
@@ -44,7 +44,7 @@ class WorkerAccess:
         """Set up the wanted and applied tables of a region."""
         region = frames.region
         self.tables[region.region] = Tables(
-            self._board, region.region, region.pages, frames.wanted_fd, frames.live
+            self._control_block, region.region, region.pages, frames.wanted_fd, frames.live
         )
 
     def drop_region(self, region: int) -> None:

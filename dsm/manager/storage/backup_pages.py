@@ -4,7 +4,8 @@ All of them are in one sparse memory file.  Each pair of a company and a region 
 file that is as large as the region.  Workers never map the file.  After a takeover, a page stays on its shelf
 until it is first used.
 
-With ``--spill``, the file is on a disk, and also holds the archives of `sequential` and `bounded` regions.
+With ``--spill``, the file is on a disk, and also holds the backup stores of `sequential` and `bounded`
+regions.
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class DiskShelf(Shelf):
 
 
 class ShelvedContents(MutableMapping[int, bytes]):
-    """The contents of an archive by page, on a shelf.  `clear` calls `delete`, and must come last."""
+    """The contents of a backup store by page, on a shelf.  `clear` calls `delete`, and must come last."""
 
     def __init__(self, shelf: Shelf, region: RegionInfo, delete: Callable[[], None]) -> None:
         self._shelf = shelf
@@ -246,8 +247,8 @@ class BackupPages:
             os.ftruncate(self._fd, self._end)
         return shelves[company]
 
-    def archive_contents(self, region: int, company: int) -> ShelvedContents:
-        """Return the storage for a new archive."""
+    def backup_store_contents(self, region: int, company: int) -> ShelvedContents:
+        """Return the storage for a new backup store."""
         delete = partial(self.forget, company, region)
         return ShelvedContents(self.shelf(company, region), self._frames[region].region, delete)
 

@@ -1,4 +1,4 @@
-"""Runs the depot (`dsm.protocol.store`) on node 0, and tells workers how to reach it.
+"""Runs the store (`dsm.protocol.store`) on node 0, and tells workers how to reach it.
 
 Every client talks to node 0 directly, so a request takes one round trip:
 
@@ -23,17 +23,17 @@ from collections import deque
 from collections.abc import Callable
 
 from dsm.base import settings
-from dsm.base.limits import DEPOT_TICK_S, FAIR_SHARE, MAX_DEPOT_CONNECTIONS, MAX_DEPOT_FRAME_BYTES
+from dsm.base.limits import FAIR_SHARE, MAX_STORE_CONNECTIONS, MAX_STORE_FRAME_BYTES, STORE_TICK_S
 from dsm.errors import Status, WireError
 from dsm.manager.storage.resources import shortage
 from dsm.manager.workers.session import WorkerSession
-from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher
 from dsm.protocol.store.objects import ObjectService
 from dsm.protocol.store.pools import PoolHeaps
-from dsm.protocol.store.proxy import DepotFront
+from dsm.protocol.store.proxy import StoreProxy
 from dsm.protocol.store.tables import TableService
 from dsm.protocol.wire import control
-from dsm.protocol.wire.store.framing import DepotReader, ServedBy, frame
+from dsm.protocol.wire.store.framing import ServedBy, StoreReader, frame
 from dsm.system.log import LimitedLog
 from dsm.system.loop import IN, OUT, Loop
 from dsm.system.network.sockets import hang_up, tune
@@ -41,16 +41,16 @@ from dsm.system.network.sockets import hang_up, tune
 _RECEIVE_BYTES = 1 << 20
 
 
-def depot_key(secret: bytes) -> bytes:
-    """Return the key that authenticates workers to the depot.  It does not reveal the cluster's secret."""
+def store_key(secret: bytes) -> bytes:
+    """Return the key that authenticates workers to the store.  It does not reveal the cluster's secret."""
     return hmac.digest(secret, b"dsm depot key", "sha256")
 
 
-class DepotSocket:
-    """The depot's end of a connection."""
+class StoreSocket:
+    """The store's end of a connection."""
 
     def __init__(
-        self, number: int, sock: socket.socket, reader: DepotReader, closed: Callable[[], None]
+        self, number: int, sock: socket.socket, reader: StoreReader, closed: Callable[[], None]
     ) -> None:
         self.number = number
         self.sock = sock
@@ -64,36 +64,36 @@ class DepotSocket:
         self.events = IN
 
 
-class DepotDriver:
-    """Moves bytes between the clients' sockets and the depot."""
+class StoreDriver:
+    """Moves bytes between the clients' sockets and the store."""
 
     def __init__(self, loop: Loop, log: LimitedLog, heaps: PoolHeaps, key: bytes) -> None:
         self._loop = loop
         self._log = log
-        self.switchboard = Switchboard()
-        self.tables = TableService(self.switchboard, settings.table_bytes(os.environ), secrets.randbits(48))
-        self.objects = ObjectService(self.switchboard, heaps, key)
-        self.switchboard.on_late_answer = lambda: loop.call_later(0, self._flush)
+        self.dispatcher = Dispatcher()
+        self.tables = TableService(self.dispatcher, settings.table_bytes(os.environ), secrets.randbits(48))
+        self.objects = ObjectService(self.dispatcher, heaps, key)
+        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._flush)
         #: Takes the clients' requests, and has the frames for them.
-        self._entrance: Switchboard | DepotFront = self.switchboard
+        self._entrance: Dispatcher | StoreProxy = self.dispatcher
         #: Returns this node's number if the cluster has replicas; see `ServedBy`.
         self.gateway: Callable[[], int | None] = lambda: None
-        self._sockets: dict[int, DepotSocket] = {}
+        self._sockets: dict[int, StoreSocket] = {}
         self._numbers = itertools.count()
         self._buffer = memoryview(bytearray(_RECEIVE_BYTES))
         self._ticking = False
 
     # -- new connections ---------------------------------------------------------------------------------
 
-    def open_pair(self, session: WorkerSession, number: int, request: control.OpenDepot) -> None:
-        """Send a worker of this node a socket that is connected to the depot."""
+    def open_pair(self, session: WorkerSession, number: int, request: control.OpenStore) -> None:
+        """Send a worker of this node a socket that is connected to the store."""
         try:
             ours, theirs = socket.socketpair()
         except OSError as error:
             session.fail(number, Status.LIMIT, shortage(error))
             return
         with theirs:
-            session.answer(number, control.DepotRoute(), (theirs.fileno(),))
+            session.answer(number, control.StoreRoute(), (theirs.fileno(),))
         ours.setblocking(False)
         if request.for_client:
             self._await_client(ours)
@@ -101,7 +101,7 @@ class DepotDriver:
             self.adopt(ours)
 
     def _await_client(self, pair: socket.socket) -> None:
-        client: DepotSocket | None = None
+        client: StoreSocket | None = None
 
         def close_pair() -> None:
             self._loop.unwatch(pair.fileno())
@@ -127,35 +127,35 @@ class DepotDriver:
 
         self._loop.watch(pair.fileno(), readable)
 
-    def adopt(self, sock: socket.socket, closed: Callable[[], None] = lambda: None) -> DepotSocket:
+    def adopt(self, sock: socket.socket, closed: Callable[[], None] = lambda: None) -> StoreSocket:
         """Serve an authenticated connection, and call `closed` when it ends."""
-        client = DepotSocket(next(self._numbers), sock, DepotReader(self.switchboard.request_type()), closed)
+        client = StoreSocket(next(self._numbers), sock, StoreReader(self.dispatcher.request_type()), closed)
         sock.setblocking(False)
         tune(sock)
         self._sockets[client.number] = client
         self._loop.watch(sock.fileno(), lambda _: self._turn(client))
-        if len(self._sockets) > MAX_DEPOT_CONNECTIONS:
-            text = f"cannot reach the depot: it has {MAX_DEPOT_CONNECTIONS} connections. Close some clients"
+        if len(self._sockets) > MAX_STORE_CONNECTIONS:
+            text = f"cannot reach the store: it has {MAX_STORE_CONNECTIONS} connections. Close some clients"
             self._send(client, frame(1, (int(Status.LIMIT), text)))
             self._close(client)
         return client
 
     # -- requests and answers ----------------------------------------------------------------------------
 
-    def _turn(self, client: DepotSocket) -> None:
+    def _turn(self, client: StoreSocket) -> None:
         """Send pending output, read new input, and handle up to `FAIR_SHARE` requests."""
         reader = client.reader
         try:
             if client.unsent:
                 with contextlib.suppress(BlockingIOError):
                     del client.unsent[: client.sock.send(client.unsent)]
-                while client.backlog and len(client.unsent) <= MAX_DEPOT_FRAME_BYTES:
+                while client.backlog and len(client.unsent) <= MAX_STORE_FRAME_BYTES:
                     client.unsent += frame(*client.backlog.popleft())
             if not client.behind:
                 self._receive(client)
             client.behind = True
             for _ in range(FAIR_SHARE):
-                if len(client.unsent) > MAX_DEPOT_FRAME_BYTES or client.number not in self._sockets:
+                if len(client.unsent) > MAX_STORE_FRAME_BYTES or client.number not in self._sockets:
                     break
                 if reader.pending and self._must_wait(client):
                     break
@@ -167,22 +167,22 @@ class DepotDriver:
                 self._flush()
         except (OSError, WireError) as error:
             if isinstance(error, WireError):
-                self._log.warn("malformed depot messages", f"closed a connection to the depot: {error}")
+                self._log.warn("malformed store messages", f"closed a connection to the store: {error}")
             self._close(client)
             self._flush()
         self._watch(client)
         self._start_ticking()
 
-    def _must_wait(self, client: DepotSocket) -> bool:
-        """Return whether the depot has no room for another request of this client."""
+    def _must_wait(self, client: StoreSocket) -> bool:
+        """Return whether the store has no room for another request of this client."""
         return False
 
     def _start_ticking(self) -> None:
         if not self._ticking:
             self._ticking = True
-            self._loop.call_later(DEPOT_TICK_S, self._tick)
+            self._loop.call_later(STORE_TICK_S, self._tick)
 
-    def _receive(self, client: DepotSocket) -> None:
+    def _receive(self, client: StoreSocket) -> None:
         try:
             count = client.sock.recv_into(self._buffer)
         except BlockingIOError:
@@ -191,7 +191,7 @@ class DepotDriver:
             raise ConnectionResetError
         client.reader.pending += self._buffer[:count]
 
-    def _watch(self, client: DepotSocket) -> None:
+    def _watch(self, client: StoreSocket) -> None:
         """Update the watched events.  A client with requests left resumes once its socket is writable."""
         events = OUT if client.behind else IN | OUT if client.unsent else IN
         if client.behind and not client.unsent and self._must_wait(client):
@@ -207,13 +207,13 @@ class DepotDriver:
                 continue
             if body is None:
                 self._close(client)
-            elif len(client.unsent) > MAX_DEPOT_FRAME_BYTES:
+            elif len(client.unsent) > MAX_STORE_FRAME_BYTES:
                 client.backlog.append((number, body))
             else:
                 self._send(client, frame(number, body))
         self._entrance.outbox.clear()
 
-    def _send(self, client: DepotSocket, data: bytes) -> None:
+    def _send(self, client: StoreSocket, data: bytes) -> None:
         try:
             sent = 0 if client.unsent else client.sock.send(data)
         except OSError:  # if the connection is broken, its next turn closes it
@@ -223,17 +223,17 @@ class DepotDriver:
             self._watch(client)
 
     def _pass_time(self) -> bool:
-        return self.switchboard.tick(time.monotonic())
+        return self.dispatcher.tick(time.monotonic())
 
     def _tick(self) -> None:
         self._ticking = self._pass_time()
         self._flush()
         if self._ticking:
-            self._loop.call_later(DEPOT_TICK_S, self._tick)
+            self._loop.call_later(STORE_TICK_S, self._tick)
 
     # -- departures --------------------------------------------------------------------------------------
 
-    def _close(self, client: DepotSocket) -> None:
+    def _close(self, client: StoreSocket) -> None:
         if self._sockets.pop(client.number, None) is not None:
             self._loop.unwatch(client.sock.fileno())
             hang_up(client.sock)
@@ -242,11 +242,11 @@ class DepotDriver:
 
     def node_lost(self, node: int) -> None:
         """Disconnect the workers of a dead node."""
-        self.switchboard.node_lost(node, time.monotonic())
+        self.dispatcher.node_lost(node, time.monotonic())
         self._flush()
 
     def close(self) -> None:
         """Disconnect all clients."""
-        self.switchboard.services.clear()  # free no blocks: the heaps have already shut down
+        self.dispatcher.services.clear()  # free no blocks: the heaps have already shut down
         for client in list(self._sockets.values()):
             self._close(client)

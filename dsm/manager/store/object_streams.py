@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 
-from dsm.base.limits import DEPOT_TIMEOUT_S, OBJECT_PIECE_BYTES
+from dsm.base.limits import OBJECT_PIECE_BYTES, STORE_TIMEOUT_S
 from dsm.manager.pages.driver import PageDriver
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.wire.store.objects import HEAP_PREFIX, STREAM_REQUEST
@@ -40,7 +40,7 @@ class ObjectStream:
         if (sent := self._sent) == before:
             self._close()
         else:
-            self._loop.call_later(DEPOT_TIMEOUT_S, lambda: self._check_progress(sent))
+            self._loop.call_later(STORE_TIMEOUT_S, lambda: self._check_progress(sent))
 
     def _close(self) -> None:
         self._loop.unwatch(self._sock.fileno())

@@ -1,4 +1,4 @@
-"""Runs the depot in a cluster that can outlive its first node.
+"""Runs the store in a cluster that can outlive its first node.
 
 Every manager accepts its own clients, and passes their requests over its link to the leader of company 0.
 `dsm.protocol.store.proxy` and `dsm.protocol.store.replicated` contain the protocol.
@@ -17,15 +17,15 @@ from dsm.errors import Status, WireError
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.manager.peers.link import Inbox, Link
 from dsm.manager.peers.membership import Membership
-from dsm.manager.store.driver import DepotDriver, DepotSocket
+from dsm.manager.store.driver import StoreDriver, StoreSocket
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.store.proxy import DepotFront
-from dsm.protocol.store.replicated import DepotHost
+from dsm.protocol.store.proxy import StoreProxy
+from dsm.protocol.store.replicated import StoreHost
 from dsm.protocol.wire import control
 from dsm.protocol.wire.header import Family, Fields, pack
-from dsm.protocol.wire.memory.heaps import DEPOT_ORIGIN, PoolRequestId
-from dsm.protocol.wire.store.framing import DEPOT_COMPANY, Forwarded, ForwardKind
+from dsm.protocol.wire.memory.heaps import STORE_ORIGIN, PoolRequestId
+from dsm.protocol.wire.store.framing import STORE_COMPANY, Forwarded, ForwardKind
 from dsm.protocol.wire.store.objects import ObjectBlock
 from dsm.system.log import LimitedLog
 from dsm.system.loop import Loop
@@ -34,8 +34,8 @@ from dsm.system.loop import Loop
 _CONGESTED_S = 0.002
 
 
-class MovableDepot(DepotDriver):
-    """Connects this node's clients to its front, and its front and host to the links."""
+class MovableStore(StoreDriver):
+    """Connects this node's clients to its proxy, and its proxy and host to the links."""
 
     def __init__(
         self, loop: Loop, log: LimitedLog, heaps: HeapRequests, key: bytes, members: Membership, inbox: Inbox,
@@ -45,19 +45,19 @@ class MovableDepot(DepotDriver):
         super().__init__(loop, log, self, key)
         self._heaps = heaps
         self._members = members
-        self._leader = partial(replicator.leader, DEPOT_COMPANY)
+        self._leader = partial(replicator.leader, STORE_COMPANY)
         #: Blocks to free and heaps to destroy, by serial number.  A new leader repeats them.
         self._disposals: OrderedDict[int, ObjectBlock | int] = OrderedDict()
         self._queues: dict[Link, deque[tuple[ForwardKind, Forwarded]]] = {}
-        self._paused: set[DepotSocket] = set()
+        self._paused: set[StoreSocket] = set()
         self._is_awake = False
-        self._entrance = self._front = DepotFront(self._to_leader)
-        self._host = DepotHost(
-            self.switchboard, replicator, self._to_front, time.monotonic, lambda node: node in members.nodes
+        self._entrance = self._proxy = StoreProxy(self._to_leader)
+        self._host = StoreHost(
+            self.dispatcher, replicator, self._to_proxy, time.monotonic, lambda node: node in members.nodes
         )
-        self.switchboard.journal.keep("disposal", ObjectBlock | int, self._disposals, self._dispose)
-        self.switchboard.on_late_answer = lambda: loop.call_later(0, self._host.commit)
-        inbox.families[Family.DEPOT] = self._message
+        self.dispatcher.journal.keep("disposal", ObjectBlock | int, self._disposals, self._dispose)
+        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._host.commit)
+        inbox.families[Family.STORE] = self._message
         replicator.on_new_leader.append(self._new_leader)
 
     # -- links -------------------------------------------------------------------------------------------
@@ -67,13 +67,13 @@ class MovableDepot(DepotDriver):
             self._host.receive(self._members.node, message)
             self._start_ticking()
         else:
-            self._transmit(self._leader(), ForwardKind.TO_DEPOT, message)
+            self._transmit(self._leader(), ForwardKind.TO_STORE, message)
 
-    def _to_front(self, node: int, message: Forwarded) -> None:
+    def _to_proxy(self, node: int, message: Forwarded) -> None:
         if node != self._members.node:
-            self._transmit(node, ForwardKind.TO_FRONT, message)
+            self._transmit(node, ForwardKind.TO_PROXY, message)
             return
-        self._front.deliver(message)
+        self._proxy.deliver(message)
         if not self._is_awake:  # writing to a client can close it, which must not interrupt the host
             self._is_awake = True
             self._loop.call_later(0, self._serve_clients)
@@ -91,7 +91,7 @@ class MovableDepot(DepotDriver):
         while queue and link.unread < CHAIN_WINDOW_BYTES:
             kind, (serial, seen, connection, number, body) = queue.popleft()
             fields = len(body), number, *divmod(connection, 1 << 32), serial, seen
-            link.send(pack(Family.DEPOT, kind, 0, members.node, members.epoch, *fields), body or None)
+            link.send(pack(Family.STORE, kind, 0, members.node, members.epoch, *fields), body or None)
             link.flush()
         if queue and not link.closed:
             self._loop.call_later(_CONGESTED_S, partial(self._feed, link))
@@ -102,18 +102,18 @@ class MovableDepot(DepotDriver):
         _, _, _, kind, _, _, _, _, number, high, low, serial, seen = fields
         connection = high << 32 | low
         message = Forwarded(serial, seen, connection, number, bytes(payload))
-        if kind == ForwardKind.TO_DEPOT and link.node >= 0 and connection < 1 << 40:
+        if kind == ForwardKind.TO_STORE and link.node >= 0 and connection < 1 << 40:
             self._host.receive(link.node, message)
             self._start_ticking()
-        elif kind == ForwardKind.TO_FRONT and link.node == self._leader():
-            self._front.deliver(message)
+        elif kind == ForwardKind.TO_PROXY and link.node == self._leader():
+            self._proxy.deliver(message)
             self._serve_clients()
         else:
-            raise WireError(f"{link.name} sent a depot message that this node does not expect from it")
+            raise WireError(f"{link.name} sent a store message that this node does not expect from it")
 
     def _new_leader(self, company: int) -> None:
-        if company == DEPOT_COMPANY:
-            self._front.leader_changed()
+        if company == STORE_COMPANY:
+            self._proxy.leader_changed()
             self._start_ticking()
 
     def node_lost(self, node: int) -> None:
@@ -128,24 +128,24 @@ class MovableDepot(DepotDriver):
 
     # -- clients -----------------------------------------------------------------------------------------
 
-    def open_pair(self, session: WorkerSession, number: int, request: control.OpenDepot) -> None:
+    def open_pair(self, session: WorkerSession, number: int, request: control.OpenStore) -> None:
         if self._is_lost():
             text = (
-                "cannot reach the depot: its node has died without a backup, so versioned pages and data "
+                "cannot reach the store: its node has died without a backup, so versioned pages and data "
                 "objects are lost. Start the cluster again with more replicas"
             )
             session.fail(number, Status.NODE_LOST, text)
         else:
             super().open_pair(session, number, request)
 
-    def adopt(self, sock: socket.socket, closed: Callable[[], None] = lambda: None) -> DepotSocket:
+    def adopt(self, sock: socket.socket, closed: Callable[[], None] = lambda: None) -> StoreSocket:
         client = super().adopt(sock, closed)
         if self._is_lost():
             self._close(client)
         return client
 
-    def _must_wait(self, client: DepotSocket) -> bool:
-        if full := self._front.is_full(client.number):
+    def _must_wait(self, client: StoreSocket) -> bool:
+        if full := self._proxy.is_full(client.number):
             self._paused.add(client)
         return full
 
@@ -160,16 +160,16 @@ class MovableDepot(DepotDriver):
         return self._host.tick()
 
     def close(self) -> None:
-        self._entrance = DepotFront(lambda message: None)  # the next leader ends this node's sessions
+        self._entrance = StoreProxy(lambda message: None)  # the next leader ends this node's sessions
         super().close()
 
     # -- `PoolHeaps`: memory is freed only when the decision is safe, and exactly once -------------------
 
     def destroy_heap(self, heap: int) -> None:
-        self._dispose(next(self.switchboard.serials), heap)
+        self._dispose(next(self.dispatcher.serials), heap)
 
     def free_block(self, block: ObjectBlock) -> None:
-        self._dispose(next(self.switchboard.serials), block)
+        self._dispose(next(self.dispatcher.serials), block)
 
     def _dispose(self, serial: int, what: ObjectBlock | int) -> None:
         def start() -> None:
@@ -177,12 +177,12 @@ class MovableDepot(DepotDriver):
                 self._heaps.destroy_heap(what, done)
             else:
                 oldest = next(iter(self._disposals))
-                self._heaps.free_block(what, done, PoolRequestId(DEPOT_ORIGIN, serial, oldest))
+                self._heaps.free_block(what, done, PoolRequestId(STORE_ORIGIN, serial, oldest))
 
         def done() -> None:
             del self._disposals[serial]
-            self.switchboard.journal.mark("disposal", serial)
+            self.dispatcher.journal.mark("disposal", serial)
 
         self._disposals[serial] = what
-        self.switchboard.journal.mark("disposal", serial)
+        self.dispatcher.journal.mark("disposal", serial)
         self._host.effects.append(start)

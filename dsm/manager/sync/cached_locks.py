@@ -2,8 +2,8 @@
 threads' calls for that lock.
 
 This module receives a lock when the home lends it, returns it on recall, and handles calls that were sent
-while the lock was in transit.  `dsm.protocol.sync.cached_lock` keeps the holder and the waiters of each lent
-lock.
+while the lock was in transit.  `dsm.protocol.sync.cached_lock` keeps the holder and the waiters of each
+cached lock.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from dsm.base.types import SyncObject
 from dsm.errors import Status
 from dsm.manager.sync.calls import NO_TICKET, PendingCalls, Stage
 from dsm.manager.sync.ordering import Ordering
-from dsm.protocol.sync.cached_lock import LentLocks
+from dsm.protocol.sync.cached_lock import CachedLocks
 from dsm.protocol.sync.queue import Party, Waiter, parties
 from dsm.protocol.sync.state import Description, Reply
 from dsm.protocol.wire.calls import Op, SyncKind
@@ -55,7 +55,7 @@ class Lending:
         self._ordering = ordering
         self._request = request
         self._finish = finish
-        self.locks = LentLocks(node)
+        self.locks = CachedLocks(node)
 
     def __contains__(self, number: int) -> bool:
         return number in self.locks
@@ -84,7 +84,7 @@ class Lending:
         return True
 
     def cancel(self, number: int, ticket: int) -> bool:
-        """Remove a call that is waiting for a lent lock; return False if it is not waiting here."""
+        """Remove a call that is waiting for a cached lock; return False if it is not waiting here."""
         return self.locks.cancel(number, ticket)
 
     def _deliver(self, replies: Iterable[Reply]) -> None:
@@ -154,7 +154,7 @@ class Lending:
             self.recall(number)
 
     def drop(self, number: int) -> None:
-        """Forget a lent lock whose home has died.  Do nothing if this node does not have the lock."""
+        """Forget a cached lock whose home has died.  Do nothing if this node does not have the lock."""
         self.locks.remove(number)
 
     def describe(self, known: Mapping[int, SyncObject]) -> Iterator[Description]:

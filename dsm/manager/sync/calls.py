@@ -49,7 +49,7 @@ class SlotCall(msgspec.Struct, gc=False):
     stage: Stage = Stage.UNSENT
     #: True if a CANCEL was sent for this call.
     cancelled: bool = False
-    #: True if the thread has already arrived at a lent barrier, so the home must learn of the call.
+    #: True if the thread has already arrived at a tree barrier, so the home must learn of the call.
     resubmitted: bool = False
 
     def must_follow(self, other: SlotCall) -> bool:
@@ -73,7 +73,7 @@ class PendingCalls:
 
     def add(self, call: SlotCall) -> int:
         """Add a call and return its ticket."""
-        self._last_ticket = ticket = self._last_ticket % 0x7FFF_FFFF + 1  # short paths use the rest
+        self._last_ticket = ticket = self._last_ticket % 0x7FFF_FFFF + 1  # fast paths use the rest
         self.waiting[ticket] = call
         return ticket
 
@@ -138,16 +138,16 @@ class PendingCalls:
         self.waiting = {t: call for t, call in self.waiting.items() if call.worker != worker}
         self.withdrawn = {t: call for t, call in self.withdrawn.items() if call.worker != worker}
 
-    def expire(self, patience: int) -> list[tuple[SlotCall, int]]:
-        """Advance the timeout counter; remove and return the calls that have waited `patience` ticks.
+    def expire(self, timeout_ticks: int) -> list[tuple[SlotCall, int]]:
+        """Advance the timeout counter; remove and return the calls that have waited `timeout_ticks` ticks.
 
-        With `patience` 0, no call expires.  Calls that are waiting for other threads never expire here.  Each
-        call is paired with a result code that identifies the stage that timed out.
+        With `timeout_ticks` 0, no call expires.  Calls that are waiting for other threads never expire here.
+        Each call is paired with a result code that identifies the stage that timed out.
         """
         self.age += 1
         expired = []
         for ticket, call in list(self.waiting.items()):
-            if patience and call.op not in WAITING and call.began <= self.age - patience:
+            if timeout_ticks and call.op not in WAITING and call.began <= self.age - timeout_ticks:
                 del self.waiting[ticket]
                 expired.append((call, _TIMEOUT_RESULTS[call.stage]))
         return expired

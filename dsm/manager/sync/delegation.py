@@ -1,7 +1,8 @@
 """Delegates locks, semaphores and atomics to C code in the workers or the manager, and reclaims them.
 
-* A lent lock goes into a *cell* of the node board, where workers acquire and release it (``cell.h``).
-* Any other object goes into a *record* of the short path (``fast_sync.c``).  At the object's home, the record
+* A cached lock goes into a *cell* of the node control block, where workers acquire and release it
+  (``cell.h``).
+* Any other object goes into a *record* of the fast path (``fast_sync.c``).  At the object's home, the record
   has its state (`dsm.manager.sync.records`).  On other nodes, it has the calls that are waiting for a reply.
 
 While an object is delegated, its Python state is stale.  So the manager reclaims an object before it reads or
@@ -22,7 +23,7 @@ from dsm.manager.pages.driver import SLOT_BITS
 from dsm.manager.sync import records
 from dsm.manager.sync.calls import PendingCalls, SlotCall, Stage
 from dsm.manager.sync.ordering import Ordering
-from dsm.protocol.sync.cached_lock import LentLocks
+from dsm.protocol.sync.cached_lock import CachedLocks
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.wire.calls import WAITING
 
@@ -51,7 +52,7 @@ class Delegation:
         node: int,
         objects: Mapping[int, SyncObject],
         home: SyncHome,
-        lent: LentLocks,
+        lent: CachedLocks,
         calls: PendingCalls,
         ordering: Ordering,
     ) -> None:
@@ -76,10 +77,10 @@ class Delegation:
         self._records: dict[int, Any] = {}
 
     def start(self, node_fd: int) -> Any:
-        """Map the node board and begin to delegate; return the short path's C state."""
+        """Map the node control block and begin to delegate; return the fast path's C state."""
         path = lib.dsm_records_new(node_fd, self._node)
         if not path:
-            check(-ffi.errno or -errno.EINVAL, "map the node board")
+            check(-ffi.errno or -errno.EINVAL, "map the node control block")
         self._path = ffi.gc(path, lib.dsm_records_free)
         self.is_running = True
         return self._path

@@ -1,4 +1,4 @@
-"""The manager's side of lent barriers in C: meetings (``local_barrier.h``) and trees (``tree_barrier.c``)."""
+"""The manager's side of tree barriers in C: ``local_barrier.h`` and ``tree_barrier.c``."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ from dsm.base.types import SyncObject
 from dsm.protocol.sync.barrier_tree import BarrierPlan
 from dsm.protocol.vector_time import Time
 
-#: What a thread posts when it has filled a meeting, and the number of meetings on a node board (shared.h).
-OP_GATHERED, MEETINGS = 4, 256
+#: What a thread posts when it has filled a local barrier, and the number of local barriers on a node control
+#: block (shared.h).
+OP_GATHERED, LOCAL_BARRIERS = 4, 256
 #: Bytes for each party in ARRIVE and PROCEED.
 PARTY_BYTES = 8
 
 
 class SeatedThread(NamedTuple):
-    """A thread that is waiting in a meeting."""
+    """A thread that is waiting in a local barrier."""
 
     worker: int
     slot: int
@@ -26,31 +27,38 @@ class SeatedThread(NamedTuple):
     since: int
 
 
-class Meetings:
-    """The meetings on the node board in the file `node_fd`."""
+class LocalBarriers:
+    """The local barriers on the node control block in the file `node_fd`."""
 
     def __init__(self, node_fd: int) -> None:
         path = lib.dsm_barriers_new(node_fd)
         if not path:
-            check(-ffi.errno, "map the node board")
-        #: The state of the short path.
+            check(-ffi.errno, "map the node control block")
+        #: The state of the fast path.
         self.path = ffi.gc(path, lib.dsm_barriers_free)
-        self.shared = lib.dsm_barriers_meetings(path)
+        self.shared = lib.dsm_barriers_local_barriers(path)
 
 
-class Meeting:
-    """An open meeting, with this node's part of the tree.  Call `close` before dropping it."""
+class LocalBarrier:
+    """An open local barrier, with this node's part of the tree.  Call `close` before dropping it."""
 
-    def __init__(self, meetings: Meetings, node: int, info: SyncObject, loan: int, plan: BarrierPlan) -> None:
+    def __init__(
+        self, local_barriers: LocalBarriers, node: int, info: SyncObject, loan: int, plan: BarrierPlan
+    ) -> None:
         self.info, self.loan, self.plan = info, loan, plan
         #: The joined vector times of the nodes in the subtree that have arrived.
         self.time: Time = ()
         #: The time that the last round has brought to all nodes.  Messages omit the times that it covers.
         self.common_time: Time = ()
-        self._meetings = meetings
+        self._local_barriers = local_barriers
         self._first = list(accumulate((plan.quota, *plan.children.values())))
         tree = self._tree = ffi.new("struct dsm_tree *")
-        tree.meetings, tree.object, tree.parties, tree.loan = meetings.shared, info.object, info.value, loan
+        tree.local_barriers, tree.object, tree.parties, tree.loan = (
+            local_barriers.shared,
+            info.object,
+            info.value,
+            loan,
+        )
         tree.node, tree.parent, tree.first = node, plan.parent, self._first
         tree.children, tree.child = len(plan.children), list(plan.children)
         tree.seated = self._seated = ffi.new("struct dsm_seated[]", plan.quota)
@@ -58,13 +66,15 @@ class Meeting:
         tree.indices = self._indices = ffi.new("uint64_t[]", plan.total)
         tree.stage = lib.DSM_GATHERING if plan.quota else lib.DSM_RELEASED
         kinds = bytes(plan.workers.get(worker, -1) + 1 for worker in range(MAX_WORKERS_PER_NODE))
-        lib.dsm_meeting_open(meetings.shared, info.object, plan.quota, kinds, plan.is_local)
+        lib.dsm_local_barrier_open(local_barriers.shared, info.object, plan.quota, kinds, plan.is_local)
         tree.is_fenced = plan.is_fenced
         self.serve(not plan.is_fenced)
 
     def serve(self, is_in_c: bool) -> None:
-        """Let the short path run the rounds, or leave them to Python."""
-        lib.dsm_barriers_serve(self._meetings.path, self.info.object, self._tree if is_in_c else ffi.NULL)
+        """Let the fast path run the rounds, or leave them to Python."""
+        lib.dsm_barriers_serve(
+            self._local_barriers.path, self.info.object, self._tree if is_in_c else ffi.NULL
+        )
 
     @property
     def rounds(self) -> int:
@@ -121,14 +131,14 @@ class Meeting:
 
     def seated(self) -> list[SeatedThread]:
         """Return the waiting threads in order of arrival."""
-        shared, number = self._meetings.shared, self.info.object
-        return self._threads(lib.dsm_meeting_list(shared, number, self._seated, self.plan.quota))
+        shared, number = self._local_barriers.shared, self.info.object
+        return self._threads(lib.dsm_local_barrier_list(shared, number, self._seated, self.plan.quota))
 
     def close(self) -> list[SeatedThread]:
         """Admit no more threads; return the seated ones, which now wait for answers in their slots."""
-        shared, number = self._meetings.shared, self.info.object
+        shared, number = self._local_barriers.shared, self.info.object
         self.serve(False)
-        return self._threads(lib.dsm_meeting_close(shared, number, self._seated, self.plan.quota))
+        return self._threads(lib.dsm_local_barrier_close(shared, number, self._seated, self.plan.quota))
 
     def _threads(self, count: int) -> list[SeatedThread]:
         return [

@@ -5,7 +5,7 @@ known to have acquired, and the order of each worker's calls.  A call with relea
 node's writes have reached the homes of their pages, and later calls from the same worker wait behind it.  A
 call carries the vector time of the calling node, and its reply carries the time of the object.  Both include
 any write notices that the receiver may lack.  As long as no region in the cluster uses
-the multiple-writer protocol, messages carry no times, and calls wait only for savepoints.
+the multiple-writer protocol, messages carry no times, and calls wait only for backup batches.
 
 A payload consists of a u16 count, that many u32 values (the time), and intervals (see
 `dsm.protocol.coherence.release.intervals`).
@@ -60,13 +60,13 @@ class Ordering:
     @property
     def is_needed(self) -> bool:
         """Whether any region needs memory releases."""
-        return bool(self._fence.regions or self._fence.savepoint)
+        return bool(self._fence.regions or self._fence.backup_batch)
 
     @property
     def is_unused(self) -> bool:
         """Whether calls need no memory release, carry no time and wait for no earlier call."""
         fence = self._fence
-        return not (fence.regions or fence.savepoint or fence.time or self._waiting)
+        return not (fence.regions or fence.backup_batch or fence.time or self._waiting)
 
     @property
     def has_waiting_calls(self) -> bool:
@@ -83,7 +83,7 @@ class Ordering:
         If `is_deferred()` returns true when the call's turn comes, `then()` is called without a memory
         release.
         """
-        if not (self._fence.regions or self._fence.savepoint) and worker not in self._waiting:
+        if not (self._fence.regions or self._fence.backup_batch) and worker not in self._waiting:
             then()
             return
 
@@ -101,7 +101,7 @@ class Ordering:
 
     def release_now(self, then: Callable[[], None]) -> None:
         """Call `then()` after a memory release, independently of the workers' calls."""
-        self._fence.count_synchronization()  # the workers use a lent lock without calls
+        self._fence.count_synchronization()  # the workers use a cached lock without calls
         if self.is_needed:
             self._driver.release(lambda _: then())
         else:

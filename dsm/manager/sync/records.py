@@ -26,7 +26,7 @@ KINDS: dict[str, int] = {
 
 
 def write(record: Any, state: SyncState) -> bool:
-    """Copy an object's state into a new record; return False if the short path cannot continue from it."""
+    """Copy an object's state into a new record; return False if the fast path cannot continue from it."""
     return _WRITERS[state.info.kind](record, state)
 
 

@@ -80,7 +80,9 @@ class SyncReplicas:
     def start(self, home: SyncHome) -> None:
         """Start replicating the objects of this node's own company."""
         self.homes.led[self._node] = SyncMachine(home, self._ordering.times)
-        self._unflushed = set(self._replicator.roster.nodes) - {self._node} if home.has_objects else set()
+        self._unflushed = (
+            set(self._replicator.group_config.nodes) - {self._node} if home.has_objects else set()
+        )
         if self._unflushed:  # ordering rule 41
             self._replicator.hold_fill()
         for node in self._unflushed:
@@ -179,7 +181,7 @@ class SyncReplicas:
 
     def survives(self, company: int) -> bool:
         """Return whether a company has a leader."""
-        companies = self._replicator.roster.companies
+        companies = self._replicator.group_config.companies
         return any(each.number == company and each.leader != NO_LEADER for each in companies)
 
     def _new_leader(self, company: int) -> None:
@@ -215,8 +217,8 @@ class SyncReplicas:
 
     def _report_casualties(self, *dead: int) -> None:
         """Report all losses so far, because an earlier leader may have missed some (ordering rule 42)."""
-        living, missing = set(self._replicator.roster.nodes), self._missing.items()
-        founders = {each.number for each in self._replicator.roster.companies}
+        living, missing = set(self._replicator.group_config.nodes), self._missing.items()
+        founders = {each.number for each in self._replicator.group_config.companies}
         casualties = Casualties(
             frozenset({*founders, *dead, *self._missing.values()} - living),
             tuple(sorted(rank for rank, node in missing if node not in living)),

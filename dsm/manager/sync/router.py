@@ -31,7 +31,7 @@ from dsm.manager.sync.calls import NO_TICKET, PendingCalls, SlotCall, Stage
 from dsm.manager.sync.delegation import Delegation
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.replicas import NUMBERED, SyncReplicas, check_object
-from dsm.manager.sync.tree_barriers import LentBarriers
+from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.machine import HomeCall
@@ -79,7 +79,7 @@ class Sync:
         Timer: ``call_later(seconds, callback)``.
     ordering
         Memory ordering of this node.
-    patience
+    timeout_ticks
         Number of `expire_calls` invocations after which a call that is not waiting for other threads fails; 0
         for never.
     replicator
@@ -95,14 +95,14 @@ class Sync:
         wake: Callable[[int, int, int], None],
         call_later: Callable[[float, Callable[[], None]], None],
         ordering: Ordering,
-        patience: int = 0,
+        timeout_ticks: int = 0,
         replicator: Replicator | None = None,
         grace_s: float = 0,
     ) -> None:
         self.node = node
-        self.patience = patience
+        self.timeout_ticks = timeout_ticks
         self.epoch = 0
-        #: Number of messages that no short path has handled.
+        #: Number of messages that no fast path has handled.
         self.python_events = 0
         self.ordering = ordering
         self.calls = PendingCalls()
@@ -128,7 +128,7 @@ class Sync:
             lambda reply, object_time: self._reply(reply.ticket, reply.status, reply.result, object_time),
             partial(call_later, grace_s),
         )
-        self.barriers = LentBarriers(
+        self.barriers = TreeBarriers(
             node,
             links,
             self.home.barriers,
@@ -225,7 +225,7 @@ class Sync:
             self.ordering.in_order(call.worker, send)
 
     def _resubmit(self, call: SlotCall, is_released: bool) -> None:
-        """Send the call of a thread that was waiting at a lent barrier, even if it stops waiting first."""
+        """Send the call of a thread that was waiting at a tree barrier, even if it stops waiting first."""
         call.resubmitted = True
         ticket = self.calls.add(call)
 
@@ -268,7 +268,7 @@ class Sync:
 
         The home replies with CANCELLED, or with the result if it has already finished the call.  If no reply
         arrives in time, the call is withdrawn: the thread continues without a reply.  `number` is the call's
-        object, which is needed to find a call for a delegated object or a lent barrier.
+        object, which is needed to find a call for a delegated object or a tree barrier.
         """
         self.delegation.reclaim(number)
         self.barriers.close(number)
@@ -299,7 +299,7 @@ class Sync:
     def expire_calls(self) -> None:
         """End calls that have waited too long for a reply.  The manager invokes this at regular intervals."""
         self.delegation.reclaim_timed_calls()
-        for call, result in self.calls.expire(self.patience):
+        for call, result in self.calls.expire(self.timeout_ticks):
             self._wake(call.waiter, Status.PAGE_TIMEOUT, result)
 
     # -- requests and replies ------------------------------------------------------------------------------

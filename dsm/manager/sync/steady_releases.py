@@ -1,4 +1,4 @@
-"""Lets C run the rounds of lent barriers while memory releases are *steady*.
+"""Lets C run the rounds of tree barriers while memory releases are *steady*.
 
 A steady release only exchanges the same pages as the last one, or has nothing to do.  It closes no interval,
 so the barrier needs no vector times and no acquire.  Before each wait, this module tells C whether releases
@@ -15,8 +15,8 @@ import numpy as np
 
 from dsm._native import ffi, lib, words
 from dsm.manager.pages.driver import PageDriver
-from dsm.manager.sync.local_barriers import Meetings
-from dsm.manager.sync.tree_barriers import LentBarriers
+from dsm.manager.sync.local_barriers import LocalBarriers
+from dsm.manager.sync.tree_barriers import TreeBarriers
 from dsm.protocol.coherence.release.carried.carrier import Group
 from dsm.protocol.coherence.release.carried.sharing import RECENT_ROUNDS
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -69,12 +69,12 @@ class _CarriedRegion:
 class SteadyRounds:
     """Passes the steady releases of one node to C and back."""
 
-    def __init__(self, pages: PageDriver, barriers: LentBarriers, meetings: Meetings) -> None:
+    def __init__(self, pages: PageDriver, barriers: TreeBarriers, local_barriers: LocalBarriers) -> None:
         self._pages = pages
         self._fence = pages.engine.fence
         self._barriers = barriers
-        self._native = lib.dsm_barriers_exchanges(meetings.path)
-        self._native.short_path = pages.short.native
+        self._native = lib.dsm_barriers_exchanges(local_barriers.path)
+        self._native.fast_path = pages.fast.native
         self._regions: dict[int, _CarriedRegion] = {}
         #: The carriers' lists of groups that C was last given, and the same groups as a C array.
         self._lists: list[list[Group]] = []
@@ -109,7 +109,7 @@ class SteadyRounds:
         if self._paused_period is not None and self._paused_period == self._period:
             return False
         self._paused_period = None
-        if not fence.is_idle or fence.savepoint or fence.evictions:
+        if not fence.is_idle or fence.backup_batch or fence.evictions:
             return False
         return all(region.is_steady and self._has_plain_frames(region.number) for region in active)
 
@@ -117,14 +117,14 @@ class SteadyRounds:
         frames = self._pages.frames[number]
         if self._pages.gate or frames.on_disk or frames.sheddings or frames.failed:
             return False
-        return number in self._pages.short.regions and frames.page_size <= _MAX_STEADY_PAGE_BYTES
+        return number in self._pages.fast.regions and frames.page_size <= _MAX_STEADY_PAGE_BYTES
 
     def _set_groups(self, active: list[ReleaseRegion]) -> None:
         for region in active:
             if region.number not in self._regions:
                 self._regions[region.number] = _CarriedRegion(region, self._pages)
             carried = self._regions[region.number].native
-            carried.table = self._pages.short.regions[region.number].native
+            carried.table = self._pages.fast.regions[region.number].native
             carried.idle_rounds = region.sharing.idle_rounds
         lists = [region.writer.carrier.groups for region in active]
         if list(map(id, lists)) != list(map(id, self._lists)):

@@ -1,8 +1,8 @@
-"""Lent barriers: threads combine in their node's shared memory, and nodes combine in a tree.
+"""Tree barriers: threads combine in their node's shared memory, and nodes combine in a tree.
 
-When the same workers keep meeting at a barrier, its home lends it by sending each of their nodes a plan
-(`dsm.protocol.sync.barrier_tree`).  A lent barrier can only complete rounds.  For anything else, a node
-closes its meeting and
+When the same workers keep arriving at a barrier, its home lends it by sending each of their nodes a plan
+(`dsm.protocol.sync.barrier_tree`).  A tree barrier can only complete rounds.  For anything else, a node
+closes its local barrier and
 *resubmits* the waiting threads as ordinary calls.  Any call makes the home recall the loan, so
 `dsm.protocol.sync.barrier` alone decides when a barrier breaks or recovers.
 
@@ -24,7 +24,7 @@ from dsm.base.types import SyncObject
 from dsm.errors import WireError
 from dsm.manager.pages.driver import SLOT_BITS
 from dsm.manager.sync.calls import SlotCall
-from dsm.manager.sync.local_barriers import MEETINGS, PARTY_BYTES, Meeting, Meetings
+from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.protocol.sync.barrier import BarrierState
 from dsm.protocol.sync.barrier_tree import BarrierPlan, make_plans
@@ -54,7 +54,7 @@ class _TreeMessage(msgspec.Struct, gc=False):
     time: Time
 
 
-class LentBarriers:
+class TreeBarriers:
     """The barriers that one node has lent or borrowed.
 
     Parameters
@@ -98,12 +98,12 @@ class LentBarriers:
         self._call_later = call_later
         self._resubmit = resubmit
         #: While this is None, the node neither lends nor borrows barriers.
-        self.meetings: Meetings | None = None
-        self._open: dict[int, Meeting] = {}
+        self.local_barriers: LocalBarriers | None = None
+        self._open: dict[int, LocalBarrier] = {}
         #: The number of each barrier's latest known loan, and the messages that overtook the next plan.
         self._loans: dict[int, int] = {}
         self._early: dict[int, list[_TreeMessage]] = {}
-        #: At the home: the plans of each lent barrier, and the nodes that have yet to confirm a recall.
+        #: At the home: the plans of each tree barrier, and the nodes that have yet to confirm a recall.
         self._lent: dict[int, dict[int, BarrierPlan]] = {}
         self._unconfirmed: dict[int, set[int]] = {}
         #: Resets and cancellations that are waiting for these confirmations.
@@ -118,8 +118,8 @@ class LentBarriers:
 
     @property
     def rounds(self) -> int:
-        """The completed rounds of all open meetings.  Nodes that use the same barriers agree on it."""
-        return sum(meeting.rounds for meeting in self._open.values())
+        """The completed rounds of all open local barriers.  Nodes that use the same barriers agree on it."""
+        return sum(local_barrier.rounds for local_barrier in self._open.values())
 
     @property
     def _needs_fence(self) -> bool:
@@ -162,7 +162,7 @@ class LentBarriers:
     def offer(self, number: int) -> None:
         """Lend a barrier if its regular parties have just completed a round.  Call this before replying."""
         state = self._states.get(number)
-        if state is None or self.meetings is None or not (parties := state.regular_parties()):
+        if state is None or self.local_barriers is None or not (parties := state.regular_parties()):
             return
         if self._is_recalling(number) or self._is_taken(number):
             return
@@ -170,7 +170,7 @@ class LentBarriers:
         plans = self._lent[number] = make_plans(self._node, parties, self._needs_fence)
         for node, plan in plans.items():
             if node == self._node:
-                self._open[number] = Meeting(self.meetings, node, state.info, loan, plan)
+                self._open[number] = LocalBarrier(self.local_barriers, node, state.info, loan, plan)
             else:
                 self._send(node, SyncKind.PLAN, number, 0, 0, loan, 0, msgspec.msgpack.encode(plan))
 
@@ -208,7 +208,7 @@ class LentBarriers:
         if not self._is_recalling(number):
             self._run_delayed(number)
 
-    # -- opening and closing meetings ----------------------------------------------------------------------
+    # -- opening and closing local barriers ----------------------------------------------------------------
 
     def _receive_plan(self, node: int, fields: Fields, payload: memoryview) -> None:
         number, loan = fields[8], fields[11]
@@ -229,28 +229,28 @@ class LentBarriers:
             raise WireError(f"malformed plan for barrier {number} of {info.value} parties: {plan}")
         self._loans[number] = loan
         # If this node declines the plan, its next call ends the loan.
-        if self.meetings and plan.is_fenced == self._needs_fence and not self._is_taken(number):
-            self._open[number] = Meeting(self.meetings, self._node, info, loan, plan)
+        if self.local_barriers and plan.is_fenced == self._needs_fence and not self._is_taken(number):
+            self._open[number] = LocalBarrier(self.local_barriers, self._node, info, loan, plan)
         for message in self._early.pop(number, ()):
             if not self._take(number, message):  # an error here would blame the home
                 self.close(number)
 
     def _is_taken(self, number: int) -> bool:
-        """Return whether another barrier has this barrier's meeting; if so, free it for the next attempt."""
-        rivals = [other for other in self._open if (other - number) % MEETINGS == 0]
+        """Return whether another barrier has this one's place; if so, free it for the next attempt."""
+        rivals = [other for other in self._open if (other - number) % LOCAL_BARRIERS == 0]
         for other in rivals:
             self.close(other)
         return bool(rivals)
 
     def close(self, number: int) -> None:
-        """Close a barrier's meeting, if it has one, and resubmit the waiting threads."""
+        """Close a barrier's local barrier, if it has one, and resubmit the waiting threads."""
         self.recall(number)
-        meeting = self._open.pop(number, None)
-        if meeting is None:
+        local_barrier = self._open.pop(number, None)
+        if local_barrier is None:
             return
-        threads, round = meeting.close(), meeting.released_round
+        threads, round = local_barrier.close(), local_barrier.released_round
         for position, (worker, slot, token, since) in enumerate(threads):
-            kind = meeting.plan.workers.get(worker, 0)
+            kind = local_barrier.plan.workers.get(worker, 0)
             b = arrival_word(kind, time.monotonic_ns() - since, round, position)
             call = SlotCall(worker << SLOT_BITS | slot, number, worker, Op.BARRIER_WAIT, token, b, 0)
             self._resubmit(call, round is not None)
@@ -264,13 +264,13 @@ class LentBarriers:
 
     def stop(self) -> None:
         """End all loans permanently, because backups must see every round."""
-        self.meetings = None
+        self.local_barriers = None
         self.close_all()
 
     def review(self) -> None:
-        """Close the meetings whose plans no longer fit, after a change of regions or nodes."""
-        for number, meeting in list(self._open.items()):
-            if meeting.plan.is_fenced != self._needs_fence:
+        """Close the local barriers whose plans no longer fit, after a change of regions or nodes."""
+        for number, local_barrier in list(self._open.items()):
+            if local_barrier.plan.is_fenced != self._needs_fence:
                 self.close(number)
 
     def serve_steady(self, is_steady: Callable[[], bool]) -> bool:
@@ -278,31 +278,31 @@ class LentBarriers:
 
         Returns whether there are any (ordering rule 89).
         """
-        fenced = [meeting for meeting in self._open.values() if meeting.plan.is_fenced]
+        fenced = [local_barrier for local_barrier in self._open.values() if local_barrier.plan.is_fenced]
         quiet = [it for it in fenced if covers(it.common_time, join(it.time, self._ordering.time))]
         is_served = bool(quiet) and not self._ordering.has_waiting_calls and is_steady()
-        for meeting in fenced:
-            meeting.serve(is_served and meeting in quiet)
+        for local_barrier in fenced:
+            local_barrier.serve(is_served and local_barrier in quiet)
         return is_served
 
-    # -- rounds that the short path has left to Python (ordering rule 58) ----------------------------------
+    # -- rounds that the fast path has left to Python (ordering rule 58) ----------------------------------
 
     def gathered(self, op: int, number: int, a: int, b: int, c: int, waiter: int, worker: int) -> None:
-        """Handle a thread's report that it has filled a meeting."""
-        meeting = self._open.get(number)
-        if meeting is not None and meeting.gather():
+        """Handle a thread's report that it has filled a local barrier."""
+        local_barrier = self._open.get(number)
+        if local_barrier is not None and local_barrier.gather():
             self.release(number)
 
     def release(self, number: int) -> None:
-        """Perform the memory release for a full meeting, and continue its round."""
-        meeting = self._open[number]
-        release = partial(self._ordering.release_now, partial(self._released, meeting))
-        self._ordering.after_calls(meeting.plan.workers, release)
+        """Perform the memory release for a full local barrier, and continue its round."""
+        local_barrier = self._open[number]
+        release = partial(self._ordering.release_now, partial(self._released, local_barrier))
+        self._ordering.after_calls(local_barrier.plan.workers, release)
 
-    def _released(self, meeting: Meeting) -> None:
-        if self._open.get(meeting.info.object) is meeting:
-            meeting.set_released()
-            self._advance(meeting, self._ordering.time)
+    def _released(self, local_barrier: LocalBarrier) -> None:
+        if self._open.get(local_barrier.info.object) is local_barrier:
+            local_barrier.set_released()
+            self._advance(local_barrier, self._ordering.time)
 
     def _receive_round(self, node: int, fields: Fields, payload: memoryview) -> None:
         _, _, _, kind, _, _, _, _, number, count, _, loan, round = fields
@@ -320,60 +320,70 @@ class LentBarriers:
             early = self._early.setdefault(number, [])
             early.append(message)
             return len(early) <= BARRIER_FANOUT
-        meeting = self._open.get(number)
-        if meeting is None or meeting.loan != message.loan:
+        local_barrier = self._open.get(number)
+        if local_barrier is None or local_barrier.loan != message.loan:
             return True
         if message.kind == _ARRIVE:
-            if not meeting.arrive(message.sender, message.round, message.parties, time.monotonic_ns()):
+            if not local_barrier.arrive(message.sender, message.round, message.parties, time.monotonic_ns()):
                 return False
-            self._advance(meeting, message.time)
+            self._advance(local_barrier, message.time)
         else:
-            if not meeting.proceed(message.sender, message.round, message.parties):
+            if not local_barrier.proceed(message.sender, message.round, message.parties):
                 return False
-            self._proceed(meeting, message.time)
+            self._proceed(local_barrier, message.time)
         return True
 
-    def _advance(self, meeting: Meeting, arrived: Time) -> None:
-        meeting.time = join(meeting.time, arrived)
-        if not meeting.combine(time.monotonic_ns()):
+    def _advance(self, local_barrier: LocalBarrier, arrived: Time) -> None:
+        local_barrier.time = join(local_barrier.time, arrived)
+        if not local_barrier.combine(time.monotonic_ns()):
             return
-        if meeting.plan.parent == NO_NODE:
-            self._ordering.times.join(meeting.info.object, meeting.time)
-            self._proceed(meeting, self._ordering.times.of(meeting.info.object))
+        if local_barrier.plan.parent == NO_NODE:
+            self._ordering.times.join(local_barrier.info.object, local_barrier.time)
+            self._proceed(local_barrier, self._ordering.times.of(local_barrier.info.object))
         else:
-            self._pass_on(meeting, meeting.plan.parent, _ARRIVE, meeting.ages(), meeting.time)
+            self._pass_on(
+                local_barrier, local_barrier.plan.parent, _ARRIVE, local_barrier.ages(), local_barrier.time
+            )
 
-    def _proceed(self, meeting: Meeting, target: Time) -> None:
-        for position, child in enumerate(meeting.plan.children):
-            self._pass_on(meeting, child, _PROCEED, meeting.indices_for(position), target)
-        meeting.common_time = join(meeting.common_time, target)
-        if target and meeting.plan.is_fenced and meeting.plan.quota:
-            self._ordering.acquire(target, partial(self._acquired, meeting))
+    def _proceed(self, local_barrier: LocalBarrier, target: Time) -> None:
+        for position, child in enumerate(local_barrier.plan.children):
+            self._pass_on(local_barrier, child, _PROCEED, local_barrier.indices_for(position), target)
+        local_barrier.common_time = join(local_barrier.common_time, target)
+        if target and local_barrier.plan.is_fenced and local_barrier.plan.quota:
+            self._ordering.acquire(target, partial(self._acquired, local_barrier))
         else:
-            self._acquired(meeting)
+            self._acquired(local_barrier)
 
-    def _acquired(self, meeting: Meeting) -> None:
-        if self._open.get(meeting.info.object) is meeting:
-            for worker, slot, index in meeting.restart():
+    def _acquired(self, local_barrier: LocalBarrier) -> None:
+        if self._open.get(local_barrier.info.object) is local_barrier:
+            for worker, slot, index in local_barrier.restart():
                 self._wake(worker << SLOT_BITS | slot, 0, index)
 
-    def _pass_on(self, meeting: Meeting, node: int, kind: int, parties: bytes, upto: Time) -> None:
-        has_news = meeting.plan.is_fenced and not covers(meeting.common_time, upto)
+    def _pass_on(self, local_barrier: LocalBarrier, node: int, kind: int, parties: bytes, upto: Time) -> None:
+        has_news = local_barrier.plan.is_fenced and not covers(local_barrier.common_time, upto)
         notices = self._ordering.payload(node, upto, len(parties)) if has_news else b""
-        count, round = len(parties) // PARTY_BYTES, meeting.rounds - (kind == _PROCEED)
-        self._send(node, kind, meeting.info.object, count, 0, meeting.loan, round, parties + notices)
+        count, round = len(parties) // PARTY_BYTES, local_barrier.rounds - (kind == _PROCEED)
+        self._send(
+            node, kind, local_barrier.info.object, count, 0, local_barrier.loan, round, parties + notices
+        )
 
     # -- status --------------------------------------------------------------------------------------------
 
     def describe(self) -> Iterator[Description]:
-        """Describe the meetings with their waiting threads, which the homes do not know about."""
-        for number, meeting in self._open.items():
-            if meeting.plan.quota:
-                seated = meeting.seated() if meeting.released_round in (None, meeting.rounds) else []
+        """Describe the local barriers with their waiting threads, which the homes do not know about."""
+        for number, local_barrier in self._open.items():
+            if local_barrier.plan.quota:
+                seated = (
+                    local_barrier.seated()
+                    if local_barrier.released_round in (None, local_barrier.rounds)
+                    else []
+                )
                 waiting = tuple(Party(self._node, it.worker, it.token, it.since) for it in seated)
-                yield Description(number, "barrier", meeting.info.name, None, waiting, meeting.info.value)
+                yield Description(
+                    number, "barrier", local_barrier.info.name, None, waiting, local_barrier.info.value
+                )
 
     def waiting_for_memory(self) -> set[int]:
         """Return the slots whose threads are waiting for this node's memory release or acquire."""
-        fenced = (meeting for meeting in self._open.values() if meeting.waits_for_memory)
-        return {it.worker << SLOT_BITS | it.slot for meeting in fenced for it in meeting.seated()}
+        fenced = (local_barrier for local_barrier in self._open.values() if local_barrier.waits_for_memory)
+        return {it.worker << SLOT_BITS | it.slot for local_barrier in fenced for it in local_barrier.seated()}

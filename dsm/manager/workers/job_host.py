@@ -82,14 +82,14 @@ class JobHost:
     def _started(self, outcome: meta.Reply) -> None:
         if self._outcome is None:
             self._outcome = outcome
-            self.remove_invitation()
+            self.remove_join_token()
             while self._attaching:
                 self._attaching.pop()()
             self.review()
 
-    def remove_invitation(self) -> None:
-        """Delete this host's files that contain the invitation."""
-        for path in self._plan.invitation_files:
+    def remove_join_token(self) -> None:
+        """Delete this host's files that contain the join token."""
+        for path in self._plan.join_token_files:
             with contextlib.suppress(OSError):
                 os.unlink(path)
 

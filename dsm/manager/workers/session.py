@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from dsm._native import Board, worker_board_bytes
+from dsm._native import ControlBlock, worker_control_block_bytes
 from dsm.base.limits import (
     FAIR_SHARE,
     MAX_CONTROL_BYTES,
@@ -65,7 +65,7 @@ class WorkerSession:
         self.rank = -1
         #: True if the worker announced its exit, which distinguishes a normal exit from a crash.
         self.left = False
-        self.board_fd = -1
+        self.control_block_fd = -1
         #: Wakes the worker's service thread.
         self.nudge_fd = -1
         #: Open requests by number, with the time in nanoseconds at which each arrived, for `dsm status`.
@@ -173,8 +173,8 @@ class Sessions:
 
     Parameters
     ----------
-    loop, board
-        The manager's loop, and the node's board.
+    loop, control_block
+        The manager's loop, and the node's control block.
     name
         Name of the local socket, ``@dsm-…``.
     log
@@ -186,13 +186,13 @@ class Sessions:
     def __init__(
         self,
         loop: Loop,
-        board: Board,
+        control_block: ControlBlock,
         name: str,
         log: LimitedLog,
         listener: socket.socket | None = None,
     ) -> None:
         self._loop = loop
-        self._board = board
+        self._control_block = control_block
         self._handlers: dict[type, RequestHandler] = {}
         #: Called once with the session of each worker that has ended.
         self.on_ended: Callable[[WorkerSession], None] = lambda session: None
@@ -325,7 +325,7 @@ class Sessions:
                 session.fail(call.number, Status.LIMIT, shortage(error))
 
     def admit(self, session: WorkerSession) -> None:
-        """Make a process a worker by giving it a number and a board.
+        """Make a process a worker by giving it a number and a control block.
 
         Raises
         ------
@@ -341,14 +341,14 @@ class Sessions:
                 "Start fewer processes per node, or start another node."
             )
         with contextlib.ExitStack() as undo:
-            board_fd = os.memfd_create(f"dsm-board-{session.pid}", os.MFD_CLOEXEC)
-            undo.callback(os.close, board_fd)
-            os.ftruncate(board_fd, worker_board_bytes())
+            control_block_fd = os.memfd_create(f"dsm-control_block-{session.pid}", os.MFD_CLOEXEC)
+            undo.callback(os.close, control_block_fd)
+            os.ftruncate(control_block_fd, worker_control_block_bytes())
             nudge_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
             undo.callback(os.close, nudge_fd)
-            self._board.add(free, board_fd, nudge_fd)
+            self._control_block.add(free, control_block_fd, nudge_fd)
             undo.pop_all()
-        session.board_fd, session.nudge_fd = board_fd, nudge_fd
+        session.control_block_fd, session.nudge_fd = control_block_fd, nudge_fd
         session.worker = free
         self._unattached.pop(session, None)
         self.workers[free] = session
@@ -380,8 +380,8 @@ class Sessions:
             return
         del self.workers[session.worker]
         self.on_ended(session)
-        self._board.remove(session.worker)
-        os.close(session.board_fd)
+        self._control_block.remove(session.worker)
+        os.close(session.control_block_fd)
         os.close(session.nudge_fd)
 
     def close(self) -> None:

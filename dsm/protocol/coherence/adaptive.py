@@ -13,8 +13,8 @@ for writing in one interval.  Four kinds of events change this *contention*:
 * A single page that this node takes for writing is part of a scattered write, which no read-ahead can
   combine with others.  Untouched and planned pages do not count.
 * A single page that a worker has announced lowers it, because only the single writer can fetch such pages
-  together.  Only the short path serves announcements.
-* A short window of read-ahead lowers it too, if the short path has requested it.
+  together.  Only the fast path serves announcements.
+* A short window of read-ahead lowers it too, if the fast path has requested it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ from dsm.protocol.coherence.sequential.transactions import Revocation
 
 _WRITE, _PLANNED, _INVALIDATE = int(Flag.WRITE), int(Flag.PLANNED), int(Kind.INVALIDATE)
 _FRESH = int(Flag.FRESH)
-#: Added to the stamp of pages that read-ahead has obtained untouched.  C checks whether they have changed.
+#: Added to the timestamp of pages that read-ahead has obtained untouched.  C checks whether they have
+#: changed.
 _FRESH_BIT = 128
 
 
@@ -76,7 +77,7 @@ class AdaptiveBulks(BulkRequests):
 
 
 class AdaptiveRequester(Requester):
-    """Stamps the pages that arrive for writing, and sends no requests while the region is frozen."""
+    """Timestamps the pages that arrive for writing, and sends no requests while the region is frozen."""
 
     __slots__ = ()
 
@@ -93,15 +94,15 @@ class AdaptiveRequester(Requester):
             super().post(kind, event, page, count, flags)
 
     def install(self, message: Message) -> None:
-        """Let workers use pages, and stamp those that are needed for writing or untouched."""
+        """Let workers use pages, and timestamp those that are needed for writing or untouched."""
         region = self.region
         pages = slice(message.page, message.page + message.count)
         # A guess: an answer may have lost its flag, and read-ahead may overlap with a prefetch.
         is_needed = message.count == 1 or message.flags & _PLANNED or self.bulks.active
         if message.flags & _WRITE and is_needed:
-            region.stamps[pages] = region.current_stamp
+            region.timestamps[pages] = region.current_timestamp
         elif message.flags & _FRESH:
-            region.stamps[pages] = region.current_stamp | _FRESH_BIT
+            region.timestamps[pages] = region.current_timestamp | _FRESH_BIT
             region.fresh_interval[0] = region.engine.interval[0]
         if message.count == 1 and message.flags & (_WRITE | _FRESH | _PLANNED) == _WRITE:
             region.add_contention(1)
@@ -124,8 +125,8 @@ class AdaptiveHolder(Holder):
     def _start(self, revocation: Revocation) -> None:
         message, region = revocation.message, self.region
         takes_all = message.flags & _WRITE or message.kind == _INVALIDATE
-        stamps = region.stamps[message.page : message.page + message.count]
-        if takes_all and message.value != GUESSED and region.current_stamp in stamps:
+        timestamps = region.timestamps[message.page : message.page + message.count]
+        if takes_all and message.value != GUESSED and region.current_timestamp in timestamps:
             region.add_contention(CONFLICT_WEIGHT)
         super()._start(revocation)
 
@@ -143,7 +144,7 @@ class AdaptiveRegion(SequentialRegion):
         "is_wanted",
         "on_progress",
         "postponed_evictions",
-        "stamps",
+        "timestamps",
     )
 
     requester_class = AdaptiveRequester
@@ -153,8 +154,8 @@ class AdaptiveRegion(SequentialRegion):
     def __init__(self, engine: EngineBase, info: RegionInfo) -> None:
         super().__init__(engine, info)
         self.info = info
-        #: For each page, the stamp that `install` or C last gave it; 0 if neither has.
-        self.stamps = np.zeros(info.pages, np.uint8)
+        #: For each page, the timestamp that `install` or C last gave it; 0 if neither has.
+        self.timestamps = np.zeros(info.pages, np.uint8)
         #: The last interval in which untouched pages arrived, shared with C.
         self.fresh_interval = np.zeros(1, np.uint32).data
         #: The contention and the interval that it belongs to, shared with C.
@@ -175,8 +176,8 @@ class AdaptiveRegion(SequentialRegion):
     # -- asking for the switch -----------------------------------------------------------------------------
 
     @property
-    def current_stamp(self) -> int:
-        """The stamp of the current interval, which is above 0 and below `_FRESH_BIT`."""
+    def current_timestamp(self) -> int:
+        """The timestamp of the current interval, which is above 0 and below `_FRESH_BIT`."""
         return self.engine.interval[0] % (_FRESH_BIT - 1) + 1
 
     def add_contention(self, weight: int) -> None:

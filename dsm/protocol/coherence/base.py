@@ -44,7 +44,7 @@ class EngineBase(abc.ABC):
         #: Number of calls to `Engine.age`.
         self.ages = 0
         #: One number, which increases whenever a worker of this node synchronizes.  The manager replaces it
-        #: with its board's counter.
+        #: with its control block's counter.
         self.interval = memoryview(bytearray(4)).cast("I")
         #: The members of the current epoch, including this node.
         self.nodes: tuple[int, ...] = ()
@@ -69,7 +69,7 @@ class EngineBase(abc.ABC):
         self._to_resume: list[RegionBase] = []
         #: Token of a `Lower` -> its region.
         self._lowering: dict[int, RegionBase] = {}
-        #: Numbers of the regions whose reservations may have changed since the last hand-over to the short
+        #: Numbers of the regions whose reservations may have changed since the last hand-over to the fast
         #: path.
         self.changed: set[int] = set()
         self.last_token = 0

@@ -58,21 +58,21 @@ class Engine(EngineBase):
     ----------
     node
         This node's number, below `MAX_NODES`.
-    patience
+    timeout_ticks
         Number of calls to `age` after which a wait for a page times out; 0 disables the timeout.
     """
 
-    def __init__(self, node: int, patience: int = 0) -> None:
+    def __init__(self, node: int, timeout_ticks: int = 0) -> None:
         super().__init__(node)
-        self.patience = patience
+        self.timeout_ticks = timeout_ticks
         self.regions: dict[int, AnyRegion] = {}
         #: Orders the releases and acquires of all `release` regions together.
         self.fence = Fence(self)
         self.turns = Turns(self, self.regions)
         #: The unfinished switches from the single-writer protocol, by region.
         self.switches: dict[int, RegionSwitch] = {}
-        #: Set by `SavepointService`: creates a `sequential` or `bounded` region that has replicas.
-        self.make_savepointed: Callable[[RegionInfo], SequentialRegion]
+        #: Set by `BackupBatchService`: creates a `sequential` or `bounded` region that has replicas.
+        self.make_backed_up: Callable[[RegionInfo], SequentialRegion]
         #: Called with the number of each destroyed region.
         self.on_dropped: Callable[[int], None] = lambda number: None
         self._recent: deque[Message] = deque(maxlen=_HISTORY_LENGTH)
@@ -87,7 +87,7 @@ class Engine(EngineBase):
         elif info.options.consistency == "release":
             self.regions[number] = self.fence.add_region(info)
         elif info.options.replicas:
-            self.regions[number] = self.make_savepointed(info)
+            self.regions[number] = self.make_backed_up(info)
         elif info.options.consistency == "bounded":
             self.regions[number] = BoundedRegion(self, info)
         else:
@@ -126,17 +126,17 @@ class Engine(EngineBase):
         self.fence.advance()
 
     def age(self, now: int) -> None:
-        """End waits with `PAGE_TIMEOUT` once they have lasted for `patience` calls to this method.
+        """End waits with `PAGE_TIMEOUT` once they have lasted for `timeout_ticks` calls to this method.
 
         The driver calls it at fixed intervals.  Because the engine counts calls, not seconds, the timeout
         does not run while this node itself is stopped.
         """
         self.now = now
         self.ages += 1
-        if self.patience:
+        if self.timeout_ticks:
             self.turns.age()
             for region in self.regions.values():
-                region.requester.expire_waits(self.ages - self.patience)
+                region.requester.expire_waits(self.ages - self.timeout_ticks)
             self._drain()
 
     def switch(self, number: int, step: SwitchStep, now: int) -> bool:

@@ -73,9 +73,9 @@ class Kind(IntEnum):
     REFUSED = 19
     #: New H to other nodes, without replicas: I am the home of these pages.
     REHOMED = 20
-    #: Old H to R, with replicas: the next answer gives you the title `value` to these pages.
-    TITLE = 21
-    #: New H to old H: my backups have these pages under the title `value`.
+    #: Old H to R, with replicas: the next answer gives you the home claim `value` to these pages.
+    HOME_CLAIM = 21
+    #: New H to old H: my backups have these pages under the home claim `value`.
     TAKEN = 22
     #: C or O to D: I want to drop my copies of these pages.  Each page is answered by `KEEPER`.
     EVICT = 23
@@ -119,7 +119,7 @@ class Flag(IntFlag):
     #: The requester has a copy of these pages.
     HAVE = 2
     #: The pages are untouched, so the receiver fills its frames itself.  In a `FETCH`: send the pages from
-    #: an archive.  In an `AHEAD`: a hint to decline all but untouched pages.
+    #: a backup store.  In an `AHEAD`: a hint to decline all but untouched pages.
     FRESH = 4
     #: Belongs to an `AHEAD`.  The data is not confirmed, and is void if an invalidation overtakes it.
     SPECULATIVE = 8
@@ -154,17 +154,17 @@ class Message(msgspec.Struct, frozen=True, gc=False):
     #: clock (0 on the first attempt).  `MOVED`: the home.  `DIFFED`: the number of pages stored.
     #: `DIFF` and `UPDATE`: the writer's interval if this is a carried diff, or else 0.
     #: Other requests of the single-writer protocol: a hint that the holder may defer them (plans.md).
-    #: Other `DATA` of a region with savepoints: at least the stamp of its pages.
+    #: Other `DATA` of a region with backup batches: at least the timestamp of its pages.
     #: `EVICT`, `PROBE`, `KEEPER`, `DROP` and `REJECTED`: a bit mask of pages in the range, or 0 for all.
     value: int = 0
 
 
-class TitleReport(msgspec.Struct, frozen=True):
-    """A message of a census.  A node's first one without rows ends its report; the second means "ready"."""
+class HomeClaimReport(msgspec.Struct, frozen=True, rename={"home_recovery": "census"}):
+    """In a home recovery, a node's first message without rows ends its report; the second means "ready"."""
 
-    census: int
+    home_recovery: int
     region: int = 0
-    #: Title, company, page, count.
+    #: Home claim, company, page, count.
     rows: list[tuple[int, int, int, int]] = []
 
 

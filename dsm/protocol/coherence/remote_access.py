@@ -305,7 +305,7 @@ class RemoteAccess:
         """Time out the calls that have waited too long.  Call this after `Engine.age`."""
         engine = self._engine
         for call, node, *_ in self.asked.values():
-            is_overdue = 0 < engine.patience <= engine.ages - call.began
+            is_overdue = 0 < engine.timeout_ticks <= engine.ages - call.began
             if is_overdue and now >= call.expires and call in self.calls:
                 self._forget_guesses(node)
                 self._end(call, Status.PAGE_TIMEOUT, node)

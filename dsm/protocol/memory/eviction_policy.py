@@ -119,13 +119,13 @@ class Budget:
         Carries out the decisions.
     limit
         Number of bytes up to which demands are granted.
-    patience
+    timeout_ticks
         Number of ticks after which a demand is refused even though evictions are in flight; 0 for never.
     """
 
-    def __init__(self, store: SectionStore, limit: int, patience: int) -> None:
+    def __init__(self, store: SectionStore, limit: int, timeout_ticks: int) -> None:
         self._store = store
-        self._patience = patience
+        self._timeout_ticks = timeout_ticks
         #: Eviction aims at `target`, which is at most `limit`.
         self.limit = self.target = limit
         #: The sum of `charges`, plus the overhead.
@@ -448,7 +448,7 @@ class Budget:
                 is_over = demand.age >= THROTTLED_TICKS
             else:
                 demand.stalled += is_stalled
-                is_over = demand.stalled >= STALLED_TICKS or 0 < self._patience <= demand.age
+                is_over = demand.stalled >= STALLED_TICKS or 0 < self._timeout_ticks <= demand.age
             if is_over:
                 self.demands.remove(demand)
                 self._futile_ticks = 0

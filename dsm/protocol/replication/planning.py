@@ -11,27 +11,27 @@ from collections.abc import Mapping, Set
 
 from msgspec.structs import replace
 
-from dsm.protocol.wire.companies import NO_LEADER, Company, Roster
+from dsm.protocol.wire.companies import NO_LEADER, Company, GroupConfig
 
 
-def plan(roster: Roster, hosts: Mapping[int, str], filled: int | None = None) -> Roster:
-    """Return the roster for the live nodes.
+def plan(group_config: GroupConfig, hosts: Mapping[int, str], filled: int | None = None) -> GroupConfig:
+    """Return the group configuration for the live nodes.
 
     Parameters
     ----------
-    roster
-        The current roster.
+    group_config
+        The current group configuration.
     hosts
         The host of each live node.
     filled
         A company whose leader has reported, in the current term, that its new backups are complete.
     """
-    if not roster.replicas:
-        return roster
-    known = {each.number: each for each in roster.companies}
+    if not group_config.replicas:
+        return group_config
+    known = {each.number: each for each in group_config.companies}
     old = {node: Company(node, node) for node in hosts} | known
     companies = [_survivors(old[number], hosts, number == filled) for number in sorted(old)]
-    wanted = _Choice(roster, hosts, companies).wanted
+    wanted = _Choice(group_config, hosts, companies).wanted
     planned = []
     for company in companies:
         new = replace(company, wanted=tuple(wanted.get(company.number, ())))
@@ -42,12 +42,14 @@ def plan(roster: Roster, hosts: Mapping[int, str], filled: int | None = None) ->
         before = old[company.number]
         is_same = (new.chain, new.backups) == (before.chain, before.backups)
         planned.append(new if is_same else replace(new, term=before.term + 1))
-    return Roster(roster.replicas, tuple(planned), tuple(node for node in roster.draining if node in hosts))
+    return GroupConfig(
+        group_config.replicas, tuple(planned), tuple(node for node in group_config.draining if node in hosts)
+    )
 
 
-def survives(roster: Roster, nodes: Set[int]) -> bool:
+def survives(group_config: GroupConfig, nodes: Set[int]) -> bool:
     """Return whether `nodes` have a complete copy of every company that is not already lost."""
-    led = (each for each in roster.companies if each.leader != NO_LEADER)
+    led = (each for each in group_config.companies if each.leader != NO_LEADER)
     return all(each.leader in nodes or not nodes.isdisjoint(each.backups) for each in led)
 
 
@@ -62,17 +64,17 @@ def _survivors(company: Company, hosts: Mapping[int, str], is_filled: bool) -> C
 class _Choice:
     """Finds the wanted backups of all companies that have a leader."""
 
-    def __init__(self, roster: Roster, hosts: Mapping[int, str], companies: list[Company]) -> None:
+    def __init__(self, group_config: GroupConfig, hosts: Mapping[int, str], companies: list[Company]) -> None:
         self._hosts = hosts
-        self._replicas = roster.replicas
-        self._staying = sorted(set(hosts) - set(roster.draining))
+        self._replicas = group_config.replicas
+        self._staying = sorted(set(hosts) - set(group_config.draining))
         led = [company for company in companies if company.leader != NO_LEADER]
         self.wanted = {company.number: self._kept(company) for company in led}
         #: The number of companies that each node belongs to.
         self._load = Counter(node for each in led for node in (each.leader, *self.wanted[each.number]))
         for company in led:
             # A leader that is draining needs a successor in addition to the usual backups.
-            size = roster.replicas + len(company.added) + (company.leader in roster.draining)
+            size = group_config.replicas + len(company.added) + (company.leader in group_config.draining)
             self._resize(company, size)
         while any(self._improve(company) for company in led):
             pass

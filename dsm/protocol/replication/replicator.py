@@ -1,4 +1,4 @@
-"""Replicates the state of a node's services: pages, synchronization objects, heaps and the depot.
+"""Replicates the state of a node's services: pages, synchronization objects, heaps and the store.
 
 On a leader, a service calls `Replicator.record` for each change, and holds back every message that reveals
 the change until `Replicator.when_safe` calls back (ordering rule 27).  On a backup, the replicator passes the
@@ -15,7 +15,7 @@ from typing import Protocol
 from dsm.base.limits import FILL_STEP_BYTES
 from dsm.errors import WireError
 from dsm.protocol.replication.chain import Chain
-from dsm.protocol.wire.companies import NO_LEADER, ChainKind, ChainMessage, Company, Roster, Topic
+from dsm.protocol.wire.companies import NO_LEADER, ChainKind, ChainMessage, Company, GroupConfig, Topic
 
 
 class Replicated(Protocol):
@@ -56,7 +56,7 @@ class Replicator:
         self, node: int, send: Callable[[int, ChainMessage], None], report_filled: Callable[[int, int], None]
     ) -> None:
         self.node = node
-        self.roster = Roster()
+        self.group_config = GroupConfig()
         #: Called with the number of each company whose leader has died, after any `take_over`.
         self.on_new_leader: list[Callable[[int], None]] = []
         #: Called when the cluster gets its first replicas, before any `snapshot`.
@@ -155,16 +155,16 @@ class Replicator:
 
     # -- inputs ------------------------------------------------------------------------------------------
 
-    def update(self, roster: Roster) -> None:
-        """Adopt the roster of a new epoch."""
-        old, was_enabled = self._companies, self.roster.replicas > 0
-        self.roster = roster
-        self._companies = {company.number: company for company in roster.companies}
-        changed = [c for c in roster.companies if c.number not in old or old[c.number].term != c.term]
+    def update(self, group_config: GroupConfig) -> None:
+        """Adopt the group configuration of a new epoch."""
+        old, was_enabled = self._companies, self.group_config.replicas > 0
+        self.group_config = group_config
+        self._companies = {company.number: company for company in group_config.companies}
+        changed = [c for c in group_config.companies if c.number not in old or old[c.number].term != c.term]
         moved = [c for c in changed if c.leader != (old[c.number].leader if c.number in old else c.number)]
         for company in changed:
             self._begin_term(company)
-        if roster.replicas and not was_enabled:
+        if group_config.replicas and not was_enabled:
             for enabled in self.on_enabled:
                 enabled()
         for service in self._services.values():

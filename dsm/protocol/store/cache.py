@@ -7,9 +7,9 @@ Threads and signal handlers share a cache without a lock.  This is safe because 
 
 * A read inserts its entry *before* it sends its request, and fills that same entry afterwards.  If an
   invalidation overtakes the answer, it removes the entry, and the old data never becomes visible.
-* A read takes its stamp *after* it inserts its entry, and a commit takes its stamp *before* it removes
-  entries.  So if a read has a lower stamp than the commit, its entry is already gone, and the depot does not
-  need to send the writer an invalidation for it.
+* A read takes its timestamp *after* it inserts its entry, and a commit takes its timestamp *before* it
+  removes entries.  So if a read has a lower timestamp than the commit, its entry is already gone, and the
+  store does not need to send the writer an invalidation for it.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from collections.abc import Generator, Mapping
 from typing import Any, TypeAlias, TypeVar
 
 from dsm.errors import LeaseExpiredError
-from dsm.protocol.wire.store.framing import DepotRequest
+from dsm.protocol.wire.store.framing import StoreRequest
 from dsm.protocol.wire.store.pages import CommitPages, LockPage, PageKey, ReadPage
 
 T = TypeVar("T")
-Steps: TypeAlias = Generator[DepotRequest, Any, T]
+Steps: TypeAlias = Generator[StoreRequest, Any, T]
 #: The contents of a page and its version.
 Versioned: TypeAlias = tuple[bytes, int]
 
-_stamps = itertools.count()
+_timestamps = itertools.count()
 
 
 class CachedPage:
-    """An entry of the cache.  After `expiry`, the depot must confirm the version of its `page`."""
+    """An entry of the cache.  After `expiry`, the store must confirm the version of its `page`."""
 
     __slots__ = ("expiry", "page")
 
@@ -74,8 +74,8 @@ class PageCache:
         if valid and known:
             return known
         entry = self.insert(index, known)
-        stamp = next(_stamps) if self.capacity else None
-        data, version, seconds = yield ReadPage((self.number, index), known[1] if known else None, stamp)
+        timestamp = next(_timestamps) if self.capacity else None
+        data, version, seconds = yield ReadPage((self.number, index), known[1] if known else None, timestamp)
         page = entry.page = self._received(known, data, version)
         if seconds:
             entry.expiry = now + seconds
@@ -106,10 +106,10 @@ def commit(
     timeout: float | None, lock: int | None = None,
 ) -> Steps[list[int]]:  # fmt: skip
     """Write pages if all `expected` versions match; return the new versions.  See `CommitPages`."""
-    stamp = next(_stamps)
+    timestamp = next(_timestamps)
     for number, index in writes:
         caches[number].drop(index)
-    versions: list[int] = yield CommitPages(expected, writes, stamp, thread, timeout, lock)
+    versions: list[int] = yield CommitPages(expected, writes, timestamp, thread, timeout, lock)
     for position, ((number, index), data) in enumerate(writes.items()):
         cache = caches[number]
         cache.insert(index, (cache.padded(data), versions[position]))

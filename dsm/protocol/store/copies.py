@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 
 from dsm.base.limits import COPY_EXPIRY_S
 from dsm.protocol.replication.journal import RecordKind
-from dsm.protocol.store.dispatcher import DepotCall, DepotService, Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.pages import INVALIDATE, Invalidated, PageKey
 
-#: Clients stop using a copy a little early, in case their clocks run more slowly than the depot's.
+#: Clients stop using a copy a little early, in case their clocks run more slowly than the store's.
 _CLIENT_EXPIRY_S = 0.98 * COPY_EXPIRY_S
 
 
@@ -27,57 +27,59 @@ class GrantedCopy:
     key: PageKey
     session: int
     serial: int
-    #: The highest stamp of the reads that this copy covers.
-    stamp: int
+    #: The highest timestamp of the reads that this copy covers.
+    timestamp: int
     expiry: float
     #: Functions to call when the copy is gone.
     waiters: list[Callable[[], None]] = field(default_factory=list)
 
 
-class PageCopies(DepotService):
+class PageCopies(StoreService):
     """The cached copies of all tables."""
 
-    def __init__(self, switchboard: Switchboard) -> None:
-        self._switchboard = switchboard
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
         #: Page -> session -> copy.  Pages without copies are absent.
         self.pages: dict[PageKey, dict[int, GrantedCopy]] = {}
         #: In order of expiry.
         self._by_serial: OrderedDict[int, GrantedCopy] = OrderedDict()
         #: How many changes are waiting for each page or whole table.
         self._frozen: Counter[PageKey | int] = Counter()
-        switchboard.services.append(self)
-        switchboard.handlers[Invalidated] = self._acknowledged
-        self._journal = switchboard.journal
+        dispatcher.services.append(self)
+        dispatcher.handlers[Invalidated] = self._acknowledged
+        self._journal = dispatcher.journal
         self._journal.kinds["copy"] = RecordKind(
             tuple[PageKey, int, int, float],
             lambda: zip(self._by_serial),
-            lambda serial: (it := self._by_serial.get(serial)) and (it.key, it.session, it.stamp, it.expiry),
+            lambda serial: (
+                (it := self._by_serial.get(serial)) and (it.key, it.session, it.timestamp, it.expiry)
+            ),
             self._restore,
         )
 
     def _restore(self, serial: int, saved: tuple[PageKey, int, int, float]) -> None:
-        key, session, stamp, expiry = saved
-        copy = GrantedCopy(key, session, serial, stamp, expiry)
+        key, session, timestamp, expiry = saved
+        copy = GrantedCopy(key, session, serial, timestamp, expiry)
         self.pages.setdefault(key, {})[session] = self._by_serial[serial] = copy
 
-    def grant(self, key: PageKey, session: int, stamp: int) -> float:
+    def grant(self, key: PageKey, session: int, timestamp: int) -> float:
         """Let a session cache a page; return the copy's lifetime in seconds from sending the request."""
         if key in self._frozen or key[0] in self._frozen:
             return 0.0
         copies = self.pages.setdefault(key, {})
         if session in copies:
-            stamp = max(stamp, self._by_serial.pop(copies[session].serial).stamp)
+            timestamp = max(timestamp, self._by_serial.pop(copies[session].serial).timestamp)
             self._journal.mark("copy", copies[session].serial)
-        serial = next(self._switchboard.serials)
+        serial = next(self._dispatcher.serials)
         self._journal.mark("copy", serial)
-        copy = GrantedCopy(key, session, serial, stamp, self._switchboard.now + COPY_EXPIRY_S)
+        copy = GrantedCopy(key, session, serial, timestamp, self._dispatcher.now + COPY_EXPIRY_S)
         copies[session] = self._by_serial[copy.serial] = copy
         return _CLIENT_EXPIRY_S
 
-    def dropped(self, key: PageKey, session: int, stamp: int) -> None:
-        """Record that a session has dropped its copy of a page, unless it has read it since `stamp`."""
+    def dropped(self, key: PageKey, session: int, timestamp: int) -> None:
+        """Record that a session has dropped its copy of a page, unless it has read it since `timestamp`."""
         copy = self.pages[key].get(session) if key in self.pages else None
-        if copy is not None and copy.stamp < stamp:
+        if copy is not None and copy.timestamp < timestamp:
             self._remove(copy)
 
     def invalidate(
@@ -100,9 +102,9 @@ class PageCopies(DepotService):
         self._frozen.update(frozen)
         for copy in copies:
             copy.waiters.append(gone)
-            self._switchboard.notify(copy.session, INVALIDATE, *copy.key, copy.serial)
+            self._dispatcher.notify(copy.session, INVALIDATE, *copy.key, copy.serial)
 
-    def _acknowledged(self, call: DepotCall, request: Invalidated) -> None:
+    def _acknowledged(self, call: StoreCall, request: Invalidated) -> None:
         copy = self._by_serial.get(request.serial)
         if copy is not None and copy.session == call.session:
             self._remove(copy)
@@ -121,7 +123,7 @@ class PageCopies(DepotService):
     def tick(self) -> None:
         while (
             self._by_serial
-            and (oldest := next(iter(self._by_serial.values()))).expiry <= self._switchboard.now
+            and (oldest := next(iter(self._by_serial.values()))).expiry <= self._dispatcher.now
         ):
             self._remove(oldest)
 

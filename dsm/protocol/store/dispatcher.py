@@ -1,8 +1,8 @@
-"""Connects the depot's clients with its services.
+"""Connects the store's clients with its services.
 
 A client has one *session*, which consists of a connection for notices and any number of connections for
 requests.  The driver reports requests, closed connections and the time.  After each call, it sends the
-entries of `Switchboard.outbox` in order.
+entries of `Dispatcher.outbox` in order.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from dsm.errors import DSMError, NodeLostError, Status, WaitTimeoutError, WireEr
 from dsm.protocol.replication.journal import RecordKind, StateJournal
 from dsm.protocol.wire.store.framing import (
     BeginSession,
-    DepotRequest,
     EndSession,
     JoinSession,
     ServedBy,
+    StoreRequest,
     Withdraw,
 )
 
-#: A handler returns this if it calls `Switchboard.answer` or `Switchboard.fail` itself, now or later.
+#: A handler returns this if it calls `Dispatcher.answer` or `Dispatcher.fail` itself, now or later.
 LATER: Final = object()
 
 
-class DepotCall(msgspec.Struct, frozen=True, gc=False):
+class StoreCall(msgspec.Struct, frozen=True, gc=False):
     """Identifies a request."""
 
     session: int
@@ -43,12 +43,12 @@ class DepotCall(msgspec.Struct, frozen=True, gc=False):
         """The key of records about this request."""
         return self.session, self.connection, self.number
 
-    def sibling(self, number: int) -> DepotCall:
-        """Return the `DepotCall` for another request on the same connection."""
-        return DepotCall(self.session, self.connection, number)
+    def sibling(self, number: int) -> StoreCall:
+        """Return the `StoreCall` for another request on the same connection."""
+        return StoreCall(self.session, self.connection, number)
 
 
-class DepotService:
+class StoreService:
     """Base class of services that handle timeouts, cancellations and disconnects."""
 
     def busy(self) -> bool:
@@ -58,7 +58,7 @@ class DepotService:
     def tick(self) -> None:
         """Handle the deadlines that have passed."""
 
-    def withdraw(self, call: DepotCall) -> bool:
+    def withdraw(self, call: StoreCall) -> bool:
         """Cancel a request, or release what it acquired.  Return whether the request was known."""
         return False
 
@@ -78,7 +78,7 @@ class ClientSession:
     connections: set[int] = field(default_factory=set)
 
 
-class Switchboard:
+class Dispatcher:
     """Passes requests to their handlers, and collects answers and notices."""
 
     def __init__(self) -> None:
@@ -86,9 +86,9 @@ class Switchboard:
         self.now = 0.0
         #: Frames to send: connection, number, body.  A body of None closes the connection.
         self.outbox: list[tuple[int, int, Any]] = []
-        self.services: list[DepotService] = []
+        self.services: list[StoreService] = []
         #: A handler returns the value of the answer or `LATER`, or raises a `DSMError` for the client.
-        self.handlers: dict[type, Callable[[DepotCall, Any], Any]] = {
+        self.handlers: dict[type, Callable[[StoreCall, Any], Any]] = {
             EndSession: lambda call, _: self._end(call.session, cleanly=True),
             Withdraw: self._withdraw,
         }
@@ -99,7 +99,7 @@ class Switchboard:
         #: Ascending numbers for all services.  They stay unique across takeovers.
         self.serials = itertools.count()
         #: The requests that a new leader must start again: order and time of arrival, and the request.
-        self.postponed: dict[DepotCall, tuple[int, float, Any]] = {}
+        self.postponed: dict[StoreCall, tuple[int, float, Any]] = {}
         #: Tells the driver about output that none of its own calls has caused.
         self.on_late_answer: Callable[[], None] = lambda: None
         #: The state of all services, as records for the backups.
@@ -114,15 +114,15 @@ class Switchboard:
         self.journal.keep("gateway", int, self.gateways)
 
     def request_type(self) -> Any:
-        """Return the union of all request types, for a `DepotReader`."""
+        """Return the union of all request types, for a `StoreReader`."""
         return functools.reduce(operator.or_, self.handlers, BeginSession | JoinSession | ServedBy)
 
     # -- events from the driver --------------------------------------------------------------------------
 
-    def receive(self, connection: int, number: int, request: DepotRequest, now: float) -> None:
+    def receive(self, connection: int, number: int, request: StoreRequest, now: float) -> None:
         """Handle a request.  The driver never reuses the number of a connection."""
         self.now = now
-        call = DepotCall(self.session_of.get(connection, -1), connection, number)
+        call = StoreCall(self.session_of.get(connection, -1), connection, number)
         handler = self.handlers.get(type(request), self._greet) if call.session >= 0 else self._greet
         try:
             value = handler(call, request)
@@ -169,24 +169,24 @@ class Switchboard:
 
     # -- for services ------------------------------------------------------------------------------------
 
-    def postpone(self, call: DepotCall, request: DepotRequest) -> None:
+    def postpone(self, call: StoreCall, request: StoreRequest) -> None:
         """Keep a request that may wait, and that has no lasting effect until it is answered."""
         if self.journal.active:
             self.postponed[call] = next(self.serials), self.now, request
             self.journal.mark("postponed", *call.key)
 
-    def _settle(self, call: DepotCall) -> None:
+    def _settle(self, call: StoreCall) -> None:
         if self.postponed.pop(call, None):
             self.journal.mark("postponed", *call.key)
 
-    def answer(self, call: DepotCall, value: Any) -> None:
+    def answer(self, call: StoreCall, value: Any) -> None:
         """Answer a request."""
         if self.postponed:
             self._settle(call)
         if call.number:
             self.outbox.append((call.connection, call.number, (0, value)))
 
-    def fail(self, call: DepotCall, error: DSMError) -> None:
+    def fail(self, call: StoreCall, error: DSMError) -> None:
         """Answer a request with an error, which the client raises."""
         self._settle(call)
         status = Status.CANCELLED if isinstance(error, WaitTimeoutError) else status_of(error)
@@ -200,20 +200,20 @@ class Switchboard:
 
     # -- sessions ----------------------------------------------------------------------------------------
 
-    def _greet(self, call: DepotCall, request: Any) -> Any:
+    def _greet(self, call: StoreCall, request: Any) -> Any:
         if call.session < 0 and isinstance(request, ServedBy):
             self.gateways.setdefault(call.connection, request.node)
             self.journal.mark("gateway", call.connection)
             return
         if call.session >= 0 or not isinstance(request, BeginSession | JoinSession):
             raise WireError(
-                "malformed depot request: a connection must first begin or join exactly one session"
+                "malformed store request: a connection must first begin or join exactly one session"
             )
         if isinstance(request, BeginSession):
             self.sessions.setdefault(request.session, ClientSession(request.node, call.connection))
             self.journal.mark("session", request.session)
         elif request.session not in self.sessions:
-            raise NodeLostError("cannot reach the depot: it has closed this client's session. Try again")
+            raise NodeLostError("cannot reach the store: it has closed this client's session. Try again")
         self._join(call.connection, request.session)
 
     def _join(self, connection: int, session: int) -> None:
@@ -221,7 +221,7 @@ class Switchboard:
         self.session_of[connection] = session
         self.journal.mark("connection", connection)
 
-    def _withdraw(self, call: DepotCall, request: Withdraw) -> bool:
+    def _withdraw(self, call: StoreCall, request: Withdraw) -> bool:
         other = call.sibling(request.number)
         if found := any(service.withdraw(other) for service in self.services):
             self._settle(other)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from dsm.errors import ConflictError, DSMError, WaitTimeoutError, WireError
 from dsm.protocol.replication.journal import RecordKind
-from dsm.protocol.store.dispatcher import DepotCall, DepotService, Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.pages import PageKey
 
 
@@ -24,7 +24,7 @@ from dsm.protocol.wire.store.pages import PageKey
 class PageClaim:
     """A request that holds pages or waits for them."""
 
-    call: DepotCall
+    call: StoreCall
     thread: int
     #: In ascending order.
     keys: list[PageKey]
@@ -64,22 +64,22 @@ def _remove(claims: list[PageClaim] | deque[PageClaim], claim: PageClaim) -> Non
         claims.remove(claim)
 
 
-class PageLocks(DepotService):
+class PageLocks(StoreService):
     """The locks of all tables.  `describe` returns the name of a page for error messages."""
 
-    def __init__(self, switchboard: Switchboard, describe: Callable[[PageKey], str]) -> None:
-        self._switchboard = switchboard
+    def __init__(self, dispatcher: Dispatcher, describe: Callable[[PageKey], str]) -> None:
+        self._dispatcher = dispatcher
         self._describe = describe
         self.pages: dict[PageKey, LockedPage] = {}
-        self.claims: dict[DepotCall, PageClaim] = {}
+        self.claims: dict[StoreCall, PageClaim] = {}
         #: The page for which each queued claim waits.
         self._waiting: dict[PageClaim, PageKey] = {}
         #: The latest such page of each owner.
         self._awaited: dict[tuple[int, int], PageKey] = {}
         #: Claims that can take their next step, beginning with the one that is taking it.
         self._ready: deque[PageClaim] = deque()
-        switchboard.services.append(self)
-        switchboard.journal.kinds["lock"] = RecordKind(
+        dispatcher.services.append(self)
+        dispatcher.journal.kinds["lock"] = RecordKind(
             tuple[int, PageKey, bool, float],
             lambda: (call.key for call in self.claims),
             self._saved,
@@ -88,7 +88,7 @@ class PageLocks(DepotService):
 
     def _saved(self, *call: int) -> tuple[int, PageKey, bool, float] | None:
         """Return the record of a granted lock.  The other claims belong to postponed requests."""
-        claim = self.claims.get(DepotCall(*call))
+        claim = self.claims.get(StoreCall(*call))
         if claim is None or claim.expiry == math.inf:
             return None
         return claim.thread, claim.keys[0], claim.shared, claim.expiry
@@ -97,30 +97,30 @@ class PageLocks(DepotService):
         self, session: int, connection: int, number: int, saved: tuple[int, PageKey, bool, float]
     ) -> None:
         thread, key, shared, expiry = saved
-        call = DepotCall(session, connection, number)
+        call = StoreCall(session, connection, number)
         claim = self.claims[call] = PageClaim(call, thread, [key], shared, lambda _: None, 1, expiry=expiry)
         self.pages.setdefault(key, LockedPage()).holders.append(claim)
-        if connection not in self._switchboard.session_of:  # its client left in the middle of the commit
+        if connection not in self._dispatcher.session_of:  # its client left in the middle of the commit
             self.release(claim)
 
     def hold_for(self, claim: PageClaim, duration: float) -> None:
         """Let a granted lock expire `duration` seconds from now."""
-        claim.expiry = self._switchboard.now + duration
+        claim.expiry = self._dispatcher.now + duration
         self._changed(claim)
 
     def _changed(self, claim: PageClaim) -> None:
-        if self._switchboard.journal.active:
-            self._switchboard.journal.mark("lock", *claim.call.key)
+        if self._dispatcher.journal.active:
+            self._dispatcher.journal.mark("lock", *claim.call.key)
 
     def acquire(self, claim: PageClaim, timeout: float | None) -> None:
         """Lock the pages of a claim and call `claim.granted`, or answer its request with an error."""
         if claim.call in self.claims:
-            raise WireError(f"malformed depot request: number {claim.call.number} is still in use")
+            raise WireError(f"malformed store request: number {claim.call.number} is still in use")
         for key in claim.keys:
             if key in self.pages and (self.pages[key].queue or not self.pages[key].admits(claim)):
                 self._revoke_expired(key)
         if timeout is not None:
-            claim.deadline = self._switchboard.now + timeout
+            claim.deadline = self._dispatcher.now + timeout
         self.claims[claim.call] = claim
         self._resume([claim])
 
@@ -167,7 +167,7 @@ class PageLocks(DepotService):
         claim.granted(claim)
 
     def _wait(self, claim: PageClaim, key: PageKey) -> None:
-        if claim.deadline <= self._switchboard.now:
+        if claim.deadline <= self._dispatcher.now:
             self._time_out(claim, key)
         elif self._would_deadlock(claim, key):
             message = (
@@ -198,7 +198,7 @@ class PageLocks(DepotService):
 
     def refuse(self, claim: PageClaim, error: DSMError) -> None:
         """End a claim, and fail its request."""
-        self._switchboard.fail(claim.call, error)
+        self._dispatcher.fail(claim.call, error)
         self.release(claim)
 
     def _time_out(self, claim: PageClaim, key: PageKey) -> None:
@@ -207,7 +207,7 @@ class PageLocks(DepotService):
 
     def _revoke_expired(self, key: PageKey) -> None:
         for holder in list(self.pages[key].holders) if key in self.pages else ():
-            if holder.expiry <= self._switchboard.now:
+            if holder.expiry <= self._dispatcher.now:
                 self.withdraw(holder.call)
 
     def busy(self) -> bool:
@@ -216,11 +216,11 @@ class PageLocks(DepotService):
     def tick(self) -> None:
         for key in dict.fromkeys(self._waiting.values()):
             self._revoke_expired(key)
-        for claim in [each for each in self._waiting if each.deadline <= self._switchboard.now]:
+        for claim in [each for each in self._waiting if each.deadline <= self._dispatcher.now]:
             if claim in self._waiting:
                 self._time_out(claim, self._waiting[claim])
 
-    def withdraw(self, call: DepotCall) -> bool:
+    def withdraw(self, call: StoreCall) -> bool:
         claim = self.claims.get(call)
         if claim is None or claim.committing:
             return False

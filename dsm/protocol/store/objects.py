@@ -1,4 +1,4 @@
-"""The depot's service for data objects: their records, references, names and type tags.
+"""The store's service for data objects: their records, references, names and type tags.
 
 An object lives while a session holds it, a name refers to it, or a relayed job may touch it.  A wrapped
 object is also freed when the session that owns its memory ends.  The contents of objects are never stored
@@ -29,10 +29,10 @@ from dsm.errors import (
     WireError,
 )
 from dsm.protocol.replication.journal import RecordKind
-from dsm.protocol.store.dispatcher import LATER, DepotCall, DepotService, Switchboard
+from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall, StoreService
 from dsm.protocol.store.pools import PoolHeaps, PoolService
 from dsm.protocol.store.relay import JobRelay, RelayedJob
-from dsm.protocol.wire.monitoring.status import MAX_ENTRIES, DataObjectStatus, DepotStatus, ObjectTypeInfo
+from dsm.protocol.wire.monitoring.status import MAX_ENTRIES, DataObjectStatus, ObjectTypeInfo, StoreStatus
 from dsm.protocol.wire.store import objects as wire
 
 
@@ -62,7 +62,7 @@ class StoredObject:
 class NameWaiter:
     """A request that waits for a name to be published, and then takes a reference to the object."""
 
-    call: DepotCall
+    call: StoreCall
     token: int
     name: str
 
@@ -72,13 +72,13 @@ def _check_room(count: int, limit: int, what: str) -> None:
         raise LimitError(f"too many {what}: the limit is {limit}. Release or remove some")
 
 
-class ObjectService(DepotService):
+class ObjectService(StoreService):
     """Handles the requests about data objects.  `key` is the secret that authenticates workers."""
 
-    def __init__(self, switchboard: Switchboard, heaps: PoolHeaps, key: bytes) -> None:
-        self._switchboard = switchboard
+    def __init__(self, dispatcher: Dispatcher, heaps: PoolHeaps, key: bytes) -> None:
+        self._dispatcher = dispatcher
         self._key = key
-        self.pools = PoolService(switchboard, heaps)
+        self.pools = PoolService(dispatcher, heaps)
         self.objects: dict[int, StoredObject] = {}
         self.names: dict[str, StoredObject] = {}
         #: The tags that are registered or in use.
@@ -89,11 +89,11 @@ class ObjectService(DepotService):
         #: All waiters by name, in order of arrival.  Those of `NeedObject` also have a deadline.
         self._waiters: defaultdict[str, dict[NameWaiter, None]] = defaultdict(dict)
         self._deadlines: dict[NameWaiter, float] = {}
-        self._mark = switchboard.journal.mark
+        self._mark = dispatcher.journal.mark
         self._describe_records()
-        self.relay = JobRelay(switchboard, self._job_succeeded, self._count_job)
-        switchboard.services.append(self)
-        switchboard.handlers |= {
+        self.relay = JobRelay(dispatcher, self._job_succeeded, self._count_job)
+        dispatcher.services.append(self)
+        dispatcher.handlers |= {
             wire.CreateObject: self._create,
             wire.HoldObject: self._hold,
             wire.ReleaseObjects: lambda call, request: self._release(call.session, request.tokens),
@@ -113,7 +113,7 @@ class ObjectService(DepotService):
     # -- records for the backups -------------------------------------------------------------------------
 
     def _describe_records(self) -> None:
-        journal = self._switchboard.journal
+        journal = self._dispatcher.journal
         journal.keep("tag", ObjectTypeInfo, self._tags)
         journal.kinds["object"] = RecordKind(
             tuple[wire.ObjectRecord, int | None, int, str | None],
@@ -165,29 +165,29 @@ class ObjectService(DepotService):
     def _check_token(self, session: int, token: int) -> None:
         _check_room(len(self._tokens[session]), MAX_OBJECTS, "references in this process")
         if token in self._tokens[session]:
-            raise WireError("malformed depot request: the token is in use")
+            raise WireError("malformed store request: the token is in use")
 
-    def _is_worker(self, call: DepotCall, proof: bytes) -> bool:
+    def _is_worker(self, call: StoreCall, proof: bytes) -> bool:
         return hmac.compare_digest(proof, wire.worker_proof(self._key, call.session))
 
-    def _controls(self, call: DepotCall, proof: bytes, stored: StoredObject) -> bool:
+    def _controls(self, call: StoreCall, proof: bytes, stored: StoredObject) -> bool:
         return call.session == stored.creator or self._is_worker(call, proof)
 
-    def _check_writable(self, call: DepotCall, proof: bytes, stored: StoredObject, action: str) -> None:
+    def _check_writable(self, call: StoreCall, proof: bytes, stored: StoredObject, action: str) -> None:
         if stored.protected_as is not None and not self._controls(call, proof, stored):
             raise NotPermittedError(
                 f"cannot {action} object {stored.protected_as!r}: it is read-only for remote clients. "
                 "Publish a deep copy under another name"
             )
 
-    def _check_worker(self, call: DepotCall, proof: bytes) -> None:
+    def _check_worker(self, call: StoreCall, proof: bytes) -> None:
         if not self._is_worker(call, proof):
             raise NotPermittedError("only a worker of this cluster can provide shared memory for objects")
 
-    def _create(self, call: DepotCall, request: wire.CreateObject) -> object:
+    def _create(self, call: StoreCall, request: wire.CreateObject) -> object:
         record = request.record
         if record.border > record.size:
-            raise WireError("malformed depot request: the data starts after the end of the object")
+            raise WireError("malformed store request: the data starts after the end of the object")
         if record.block is not None:
             self._check_worker(call, request.proof)
         if record.block is not None or request.heap is None:
@@ -196,7 +196,7 @@ class ObjectService(DepotService):
         job = "allocate", request.heap, record.padded_size
         return self.relay.start(call, self.relay.agent(call), request, job, len(record.schema))
 
-    def _allocated(self, call: DepotCall | None, record: wire.ObjectRecord, value: Any) -> object:
+    def _allocated(self, call: StoreCall | None, record: wire.ObjectRecord, value: Any) -> object:
         try:
             block = msgspec.convert(value, wire.ObjectBlock)
         except msgspec.ValidationError:
@@ -211,7 +211,7 @@ class ObjectService(DepotService):
         try:
             self._check_token(session, record.number)
             if record.number in self.objects:
-                raise WireError("malformed depot request: the object's number is in use")
+                raise WireError("malformed store request: the object's number is in use")
             _check_room(len(self.objects), MAX_OBJECTS, "data objects")
             tag = self._tag(record.tag)
             pool = self.pools.add(block) if block else None
@@ -220,7 +220,7 @@ class ObjectService(DepotService):
                 self.pools.free(block)
             raise
         record = replace(
-            record, pool=pool, node=block.node if block else self._switchboard.sessions[session].node
+            record, pool=pool, node=block.node if block else self._dispatcher.sessions[session].node
         )
         stored = self._insert(StoredObject(record, None if block else session, session))
         self._mark("object", record.number)
@@ -233,7 +233,7 @@ class ObjectService(DepotService):
             self._wrapped[stored.owner].add(stored.record.number)
         return stored
 
-    def _hold(self, call: DepotCall, request: wire.HoldObject) -> wire.ObjectRecord:
+    def _hold(self, call: StoreCall, request: wire.HoldObject) -> wire.ObjectRecord:
         self._check_token(call.session, request.token)
         return self._take(call.session, request.token, self._find(request.number))
 
@@ -269,11 +269,11 @@ class ObjectService(DepotService):
             self.pools.remove(record.block)
         if stored.owner is not None:
             self._wrapped[stored.owner].remove(record.number)
-            self._switchboard.notify(stored.owner, wire.FREED, record.number)
+            self._dispatcher.notify(stored.owner, wire.FREED, record.number)
 
     # -- names -------------------------------------------------------------------------------------------
 
-    def _publish(self, call: DepotCall, request: wire.PublishObject) -> None:
+    def _publish(self, call: StoreCall, request: wire.PublishObject) -> None:
         name, stored = request.name, self._find(request.number)
         protects = not request.remote_writes and stored.protected_as is None
         if protects and not self._controls(call, request.proof, stored):
@@ -286,7 +286,7 @@ class ObjectService(DepotService):
             stored.protected_as = name
             self._mark("object", request.number)
 
-    def _add_name(self, call: DepotCall, request: wire.PublishObject, stored: StoredObject) -> None:
+    def _add_name(self, call: StoreCall, request: wire.PublishObject, stored: StoredObject) -> None:
         name = request.name
         self._check_writable(call, request.proof, stored, "add a name to")
         if name in self.names and not request.replace:
@@ -310,13 +310,13 @@ class ObjectService(DepotService):
             self._deadlines[waiter] = deadline
         self._mark("token", waiter.call.session, waiter.token)
 
-    def _wait(self, call: DepotCall, request: wire.NeedObject | wire.WantObject) -> object:
+    def _wait(self, call: StoreCall, request: wire.NeedObject | wire.WantObject) -> object:
         self._check_token(call.session, request.token)
         deadline = None
         if isinstance(request, wire.WantObject):
-            self._switchboard.answer(call, None)
+            self._dispatcher.answer(call, None)
         else:
-            deadline = math.inf if request.timeout is None else self._switchboard.now + request.timeout
+            deadline = math.inf if request.timeout is None else self._dispatcher.now + request.timeout
         self._enqueue(NameWaiter(call, request.token, request.name), deadline)
         if request.name in self.names:
             self._wake(request.name)
@@ -326,9 +326,9 @@ class ObjectService(DepotService):
         for waiter in self._waiters.pop(name, {}):
             record = self._take(waiter.call.session, waiter.token, self.names[name])
             if self._deadlines.pop(waiter, None) is None:
-                self._switchboard.notify(waiter.call.session, wire.PUBLISHED, waiter.token, record)
+                self._dispatcher.notify(waiter.call.session, wire.PUBLISHED, waiter.token, record)
             else:
-                self._switchboard.answer(waiter.call, record)
+                self._dispatcher.answer(waiter.call, record)
 
     def _forget(self, waiter: NameWaiter) -> None:
         self._tokens[waiter.call.session].pop(waiter.token, None)
@@ -338,7 +338,7 @@ class ObjectService(DepotService):
         if not self._waiters[waiter.name]:
             del self._waiters[waiter.name]
 
-    def _drop(self, call: DepotCall, request: wire.DropName | wire.PublishObject) -> bool:
+    def _drop(self, call: StoreCall, request: wire.DropName | wire.PublishObject) -> bool:
         name = request.name
         stored = self.names.get(name)
         if stored is not None:
@@ -349,7 +349,7 @@ class ObjectService(DepotService):
             self._collect(stored)
         return stored is not None
 
-    def _list(self, call: DepotCall, request: wire.ListNames) -> list[str]:
+    def _list(self, call: StoreCall, request: wire.ListNames) -> list[str]:
         prefix, after = request.prefix, request.after
         return heapq.nsmallest(OBJECT_BATCH, (n for n in self.names if n > after and n.startswith(prefix)))
 
@@ -367,33 +367,33 @@ class ObjectService(DepotService):
         if not info.objects and not info.registered:
             del self._tags[info.tag]
 
-    def _register(self, call: DepotCall, request: wire.RegisterTag) -> None:
+    def _register(self, call: StoreCall, request: wire.RegisterTag) -> None:
         self._count(replace(self._tag(request.tag), registered=request.registered), 0, 0)
 
     def _types(self) -> list[ObjectTypeInfo]:
         return [self._tags[tag] for tag in sorted(self._tags)]
 
-    def status(self) -> DepotStatus:
+    def status(self) -> StoreStatus:
         """Return the pools, the types and the oldest objects, for ``dsm status``."""
         listed = []
         for stored in itertools.islice(self.objects.values(), MAX_ENTRIES):
             it, name = stored.record, min(stored.names, default=None)
             about = f"{it.number:x}", it.tag, it.size, it.pool, it.node, stored.references, name
             listed.append(DataObjectStatus(*about, remote_writes=stored.protected_as is None))
-        return DepotStatus(list(map(self.pools.describe, self.pools.totals)), self._types(), listed)
+        return StoreStatus(list(map(self.pools.describe, self.pools.totals)), self._types(), listed)
 
     # -- relayed jobs ------------------------------------------------------------------------------------
 
-    def _add_agent(self, call: DepotCall, request: wire.OfferAgent) -> None:
+    def _add_agent(self, call: StoreCall, request: wire.OfferAgent) -> None:
         self._check_worker(call, request.proof)
         self.relay.agents.add(call.session)
         self._mark("agent", call.session)
 
-    def _check_pool(self, call: DepotCall, request: wire.CheckPool) -> object:
+    def _check_pool(self, call: StoreCall, request: wire.CheckPool) -> object:
         self.pools.find(request.heap)
         return self.relay.start(call, self.relay.agent(call), request, ("check", request.heap))
 
-    def _access(self, call: DepotCall, request: wire.AccessObject) -> object:
+    def _access(self, call: StoreCall, request: wire.AccessObject) -> object:
         stored, action, length = self._find(request.number), request.action, request.length
         sizes = {
             "get": (length, 0),
@@ -402,19 +402,19 @@ class ObjectService(DepotService):
             "compare_exchange": (8, 16),
         }
         if (length, len(request.data)) != sizes[action] or request.offset + length > stored.record.size:
-            raise WireError("malformed depot request: the access has the wrong size or is out of bounds")
+            raise WireError("malformed store request: the access has the wrong size or is out of bounds")
         if action != "get":
             self._check_writable(call, request.proof, stored, "write to")
         job = "access", replace(stored.record, schema=b""), action, request.offset, length, request.data
         return self.relay.start(call, self._server(call, stored), replace(request, data=b""), job, length)
 
-    def _server(self, call: DepotCall, stored: StoredObject) -> int:
+    def _server(self, call: StoreCall, stored: StoredObject) -> int:
         """Choose the session for an access.  It must not overtake a write whose caller has timed out."""
         for write in stored.writes.values():
             if (
                 write.call is None
                 or write.call.session == call.session
-                or call.connection not in self._switchboard.gateways
+                or call.connection not in self._dispatcher.gateways
             ):
                 return write.session
         return self.relay.agent(call, stored.record.node) if stored.owner is None else stored.owner
@@ -446,13 +446,13 @@ class ObjectService(DepotService):
 
     def tick(self) -> None:
         for waiter in [
-            each for each, deadline in self._deadlines.items() if deadline <= self._switchboard.now
+            each for each, deadline in self._deadlines.items() if deadline <= self._dispatcher.now
         ]:
             self._forget(waiter)
             text = f"no object named {waiter.name!r} was published in time. Check the name, or wait longer"
-            self._switchboard.fail(waiter.call, WaitTimeoutError(text))
+            self._dispatcher.fail(waiter.call, WaitTimeoutError(text))
 
-    def withdraw(self, call: DepotCall) -> bool:
+    def withdraw(self, call: StoreCall) -> bool:
         waiter = next((each for each in self._deadlines if each.call == call), None)
         if waiter is not None:
             self._forget(waiter)

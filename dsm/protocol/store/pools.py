@@ -13,7 +13,7 @@ from dsm.base.limits import MAX_OBJECT_POOLS
 from dsm.base.types import HeapOptions
 from dsm.errors import ClosedError, DSMError, LimitError, UsageError
 from dsm.protocol.replication.journal import RecordKind
-from dsm.protocol.store.dispatcher import LATER, DepotCall, Switchboard
+from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall
 from dsm.protocol.wire.monitoring.status import ObjectPoolInfo
 from dsm.protocol.wire.store import objects as wire
 
@@ -30,23 +30,23 @@ class PoolHeaps(Protocol):
 class PoolService:
     """Opens and closes pools, and counts their blocks."""
 
-    def __init__(self, switchboard: Switchboard, heaps: PoolHeaps) -> None:
+    def __init__(self, dispatcher: Dispatcher, heaps: PoolHeaps) -> None:
         self._heaps = heaps
         #: By the number of the heap.  A closed pool stays here while it has objects.
         self.totals: dict[int, ObjectPoolInfo] = {}
         self._options: dict[int, HeapOptions] = {}
         self._open: dict[str, int] = {}
         #: Name -> the requests that wait for the heap of a new pool.
-        self._opening: dict[str, list[tuple[DepotCall, wire.OpenPool]]] = {}
-        self._switchboard = switchboard
-        self._changed = partial(switchboard.journal.mark, "pool")
-        switchboard.journal.kinds["pool"] = RecordKind(
+        self._opening: dict[str, list[tuple[StoreCall, wire.OpenPool]]] = {}
+        self._dispatcher = dispatcher
+        self._changed = partial(dispatcher.journal.mark, "pool")
+        dispatcher.journal.kinds["pool"] = RecordKind(
             tuple[ObjectPoolInfo, HeapOptions],
             lambda: zip(self.totals),
             lambda heap: (pool := self.totals.get(heap)) and (pool, self._options[heap]),
             lambda heap, saved: self._insert(heap, *saved),
         )
-        switchboard.handlers |= {
+        dispatcher.handlers |= {
             wire.OpenPool: self._open_pool,
             wire.ClosePool: self._close,
             wire.DescribePool: lambda _, request: self.describe(request.heap),
@@ -70,18 +70,18 @@ class PoolService:
             self._open[pool.name] = heap
         self._changed(heap)
 
-    def _open_pool(self, call: DepotCall, request: wire.OpenPool) -> object:
+    def _open_pool(self, call: StoreCall, request: wire.OpenPool) -> object:
         name = request.name
         if name in self._open:
             return self._matching(request)
-        self._switchboard.postpone(call, request)
+        self._dispatcher.postpone(call, request)
         if name in self._opening:
             self._opening[name].append((call, request))
             return LATER
         if len(self.totals) + len(self._opening) >= MAX_OBJECT_POOLS:
             raise LimitError(f"cannot start a pool: the limit is {MAX_OBJECT_POOLS} pools. Close one first")
         values = {str(key): value for key, value in request.options.items()}
-        options, _ = heap_options(f"{wire.HEAP_PREFIX}{next(self._switchboard.serials) + 1}", values, {})
+        options, _ = heap_options(f"{wire.HEAP_PREFIX}{next(self._dispatcher.serials) + 1}", values, {})
         self._opening[name] = [(call, request)]
         self._heaps.create_heap(options, partial(self._created, name, options))
         return LATER
@@ -93,10 +93,10 @@ class PoolService:
             try:
                 if isinstance(heap, DSMError):
                     raise heap
-                self._switchboard.answer(call, self._matching(request))
+                self._dispatcher.answer(call, self._matching(request))
             except DSMError as error:
-                self._switchboard.fail(call, error)
-        self._switchboard.on_late_answer()
+                self._dispatcher.fail(call, error)
+        self._dispatcher.on_late_answer()
 
     def _matching(self, request: wire.OpenPool) -> int:
         heap = self._open[request.name]
@@ -108,7 +108,7 @@ class PoolService:
                 )
         return heap
 
-    def _close(self, call: DepotCall, request: wire.ClosePool) -> int:
+    def _close(self, call: StoreCall, request: wire.ClosePool) -> int:
         pool = self.totals.get(request.heap)
         if pool is None:
             return 0

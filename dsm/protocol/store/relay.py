@@ -14,7 +14,7 @@ from typing import Any
 from dsm.base.limits import MAX_RELAYED_BYTES
 from dsm.errors import DSMError, FullError, NodeLostError, PageTimeoutError, error_for
 from dsm.protocol.replication.journal import RecordKind
-from dsm.protocol.store.dispatcher import LATER, DepotCall, DepotService, Switchboard
+from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.objects import JOB, AccessObject, CheckPool, CreateObject, JobDone
 
 _JOB_BYTES = 1024
@@ -27,7 +27,7 @@ class RelayedJob:
 
     serial: int
     #: None once the caller has stopped waiting.
-    call: DepotCall | None
+    call: StoreCall | None
     session: int
     deadline: float
     nbytes: int
@@ -35,7 +35,7 @@ class RelayedJob:
     request: AccessObject | CheckPool | CreateObject
 
 
-class JobRelay(DepotService):
+class JobRelay(StoreService):
     """The jobs in flight, and the *agents*: the sessions of lease servers, which act for remote clients.
 
     ``succeeded(job, result)`` returns the answer for the caller.  ``count(job, 1)`` is called when a job
@@ -43,16 +43,16 @@ class JobRelay(DepotService):
     """
 
     def __init__(
-        self, switchboard: Switchboard, succeeded: Callable[[RelayedJob, Any], Any],
+        self, dispatcher: Dispatcher, succeeded: Callable[[RelayedJob, Any], Any],
         count: Callable[[RelayedJob, int], None],
     ) -> None:  # fmt: skip
-        self._switchboard = switchboard
+        self._dispatcher = dispatcher
         self._succeeded = succeeded
         self._count = count
         self.agents: set[int] = set()
         self.jobs: dict[int, RelayedJob] = {}
         self._load: Counter[int] = Counter()
-        self._journal = switchboard.journal
+        self._journal = dispatcher.journal
         self._journal.keep("job", RelayedJob, self.jobs, lambda _, job: self._begin(job))
         self._journal.kinds["agent"] = RecordKind(
             bool,
@@ -60,32 +60,32 @@ class JobRelay(DepotService):
             lambda session: session in self.agents or None,
             lambda session, _: self.agents.add(session),
         )
-        switchboard.services.append(self)
-        switchboard.handlers[JobDone] = self._done
+        dispatcher.services.append(self)
+        dispatcher.handlers[JobDone] = self._done
 
-    def agent(self, call: DepotCall, node: int | None = None) -> int:
+    def agent(self, call: StoreCall, node: int | None = None) -> int:
         """Choose an agent, preferring those without overdue jobs, and then those on `node`.
 
         With replicas, prefer the caller's own node instead, so that no other node's death can fail the call.
         """
-        node = self._switchboard.gateways.get(call.connection, node)
+        node = self._dispatcher.gateways.get(call.connection, node)
         if not self.agents:
             raise NodeLostError("cannot reach the object's memory: the lease server has ended. Connect again")
-        late = {job.session for job in self.jobs.values() if job.deadline <= self._switchboard.now}
-        sessions = self._switchboard.sessions
+        late = {job.session for job in self.jobs.values() if job.deadline <= self._dispatcher.now}
+        sessions = self._dispatcher.sessions
         return min(self.agents, key=lambda each: (each in late, sessions[each].node != node, each))
 
     def start(
-        self, call: DepotCall, session: int, request: AccessObject | CheckPool | CreateObject,
+        self, call: StoreCall, session: int, request: AccessObject | CheckPool | CreateObject,
         job: tuple[Any, ...], nbytes: int = 0,
     ) -> object:  # fmt: skip
         """Send a job to a session; return `LATER`.  `nbytes` is the amount of data that it transfers."""
         nbytes += _JOB_BYTES
         if self._load[session] + nbytes > MAX_RELAYED_BYTES:
             raise FullError("cannot reach the object: the process that serves it is overloaded. Try again")
-        serial, deadline = next(self._switchboard.serials), self._switchboard.now + request.timeout
+        serial, deadline = next(self._dispatcher.serials), self._dispatcher.now + request.timeout
         self._begin(RelayedJob(serial, call, session, deadline, nbytes, request))
-        self._switchboard.notify(session, JOB, serial, *job)
+        self._dispatcher.notify(session, JOB, serial, *job)
         return LATER
 
     def _begin(self, job: RelayedJob) -> None:
@@ -94,7 +94,7 @@ class JobRelay(DepotService):
         self._journal.mark("job", job.serial)
         self._count(job, 1)
 
-    def _done(self, call: DepotCall, request: JobDone) -> None:
+    def _done(self, call: StoreCall, request: JobDone) -> None:
         job = self.jobs.get(request.serial)
         if job is None or job.session != call.session:
             return
@@ -106,14 +106,14 @@ class JobRelay(DepotService):
                 raise error_for(request.status, request.value if isinstance(request.value, str) else "")
             value = self._succeeded(job, request.value)
             if job.call is not None:
-                self._switchboard.answer(job.call, value)
+                self._dispatcher.answer(job.call, value)
         except DSMError as error:
             self._fail(job, error)
         self._count(job, -1)
 
     def _fail(self, job: RelayedJob, error: DSMError) -> None:
         if job.call is not None:
-            self._switchboard.fail(job.call, error)
+            self._dispatcher.fail(job.call, error)
         self._abandon(job)
 
     def _abandon(self, job: RelayedJob) -> None:
@@ -125,11 +125,11 @@ class JobRelay(DepotService):
 
     def tick(self) -> None:
         for job in self.jobs.values():
-            if job.call is not None and job.deadline <= self._switchboard.now:
+            if job.call is not None and job.deadline <= self._dispatcher.now:
                 text = "the process that serves the object did not answer in time: it is stopped or cut off"
                 self._fail(job, PageTimeoutError(f"{text}. {_UNKNOWN}"))
 
-    def withdraw(self, call: DepotCall) -> bool:
+    def withdraw(self, call: StoreCall) -> bool:
         for job in self.jobs.values():
             if job.call == call:
                 self._abandon(job)

@@ -1,10 +1,10 @@
-"""Runs the depot on the leader of company 0, so that a backup can continue where the leader stopped.
+"""Runs the store on the leader of company 0, so that a backup can continue where the leader stopped.
 
 After each event, the host sends one batch to the backups: the records that changed, the answers and notices
 that resulted, and the number of the message that caused them.  Only when that batch is safe do the answers
 leave (ordering rule 46).  Reads take the same path, so a leader that was declared dead answers nothing.
 
-Deadlines use the depot's own clock, which stands still during a takeover.  So no lock or cached copy expires
+Deadlines use the store's own clock, which stands still during a takeover.  So no lock or cached copy expires
 early on the new leader (ordering rule 48).
 """
 
@@ -22,33 +22,33 @@ from dsm.errors import WireError
 from dsm.protocol.replication.journal import RecordKind
 from dsm.protocol.replication.ledger import Key, Ledger
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.store.dispatcher import DepotCall, Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher, StoreCall
 from dsm.protocol.wire.companies import Topic
-from dsm.protocol.wire.store.framing import DEPOT_COMPANY, Forwarded
+from dsm.protocol.wire.store.framing import STORE_COMPANY, Forwarded
 
 _encode = msgspec.msgpack.Encoder().encode
 #: While requests are waiting, the backups get the time at least this often.
 _CLOCK_S = 1.0
 
 
-class FrontProgress(msgspec.Struct, array_like=True):
-    """The serial numbers of the last messages from and to a node's front."""
+class ProxyProgress(msgspec.Struct, array_like=True):
+    """The serial numbers of the last messages from and to a node's proxy."""
 
     received: int = 0
     sent: int = 0
 
 
-class DepotHost:
-    """Every node has a host, which stays empty until the node leads the depot.
+class StoreHost:
+    """Every node has a host, which stays empty until the node leads the store.
 
     Parameters
     ----------
-    switchboard
+    dispatcher
         Has all its services, and no state yet.
     replicator
         Where the host registers.
     send
-        ``send(node, message)`` queues a message for the front of a node, which may be this one.
+        ``send(node, message)`` queues a message for the proxy of a node, which may be this one.
     clock
         Returns monotonic seconds.
     is_alive
@@ -56,25 +56,25 @@ class DepotHost:
     """
 
     def __init__(
-        self, switchboard: Switchboard, replicator: Replicator, send: Callable[[int, Forwarded], None],
+        self, dispatcher: Dispatcher, replicator: Replicator, send: Callable[[int, Forwarded], None],
         clock: Callable[[], float], is_alive: Callable[[int], bool],
     ) -> None:  # fmt: skip
-        self._switchboard = switchboard
+        self._dispatcher = dispatcher
         self._replicator = replicator
         self._send = send
         self._clock = clock
         self._is_alive = is_alive
         self._offset = self._recorded_at = 0.0
-        self._decode = msgspec.msgpack.Decoder(switchboard.request_type()).decode
-        self._fronts: defaultdict[int, FrontProgress] = defaultdict(FrontProgress)
-        #: By node: the messages that its front has not acknowledged.
+        self._decode = msgspec.msgpack.Decoder(dispatcher.request_type()).decode
+        self._proxies: defaultdict[int, ProxyProgress] = defaultdict(ProxyProgress)
+        #: By node: the messages that its proxy has not acknowledged.
         self._kept: defaultdict[int, deque[Forwarded]] = defaultdict(deque)
-        #: Actions outside the depot, which wait until the current event is safe.
+        #: Actions outside the store, which wait until the current event is safe.
         self.effects: list[Callable[[], None]] = []
-        journal = self._journal = switchboard.journal
+        journal = self._journal = dispatcher.journal
         journal.active = True
-        journal.keep("front", FrontProgress, self._fronts)
-        journal.kinds["clock"] = RecordKind(float, lambda: [()], lambda: switchboard.now, self._set_clock)
+        journal.keep("proxy", ProxyProgress, self._proxies)
+        journal.kinds["clock"] = RecordKind(float, lambda: [()], lambda: dispatcher.now, self._set_clock)
         journal.kinds["output"] = RecordKind(
             Forwarded,
             lambda: ((node, each.serial) for node, kept in self._kept.items() for each in kept),
@@ -83,28 +83,28 @@ class DepotHost:
         )
         waiting: Any = tuple
         journal.kinds["postponed"] = RecordKind(
-            waiting[int, float, switchboard.request_type()],
-            lambda: (call.key for call in switchboard.postponed),
-            lambda *call: switchboard.postponed.get(DepotCall(*call)),
-            lambda *record: switchboard.postponed.update({DepotCall(*record[:3]): record[3]}),
+            waiting[int, float, dispatcher.request_type()],
+            lambda: (call.key for call in dispatcher.postponed),
+            lambda *call: dispatcher.postponed.get(StoreCall(*call)),
+            lambda *record: dispatcher.postponed.update({StoreCall(*record[:3]): record[3]}),
         )
         self._ledger = Ledger(
             replicator,
-            Topic.DEPOT,
-            lambda company: journal.records() if company == DEPOT_COMPANY else (),
+            Topic.STORE,
+            lambda company: journal.records() if company == STORE_COMPANY else (),
             self._take_over,
         )
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node serves the depot."""
-        return self._replicator.leader(DEPOT_COMPANY) == self._replicator.node
+        """Whether this node serves the store."""
+        return self._replicator.leader(STORE_COMPANY) == self._replicator.node
 
     def _now(self) -> float:
-        return max(self._switchboard.now, self._clock() + self._offset)
+        return max(self._dispatcher.now, self._clock() + self._offset)
 
     def _set_clock(self, now: float) -> None:
-        self._switchboard.now, self._offset = now, now - self._clock()
+        self._dispatcher.now, self._offset = now, now - self._clock()
 
     def _output(self, node: int, serial: int) -> Forwarded | None:
         kept = self._kept.get(node)
@@ -113,29 +113,29 @@ class DepotHost:
     # -- events ------------------------------------------------------------------------------------------
 
     def receive(self, node: int, message: Forwarded) -> None:
-        """Handle a message from a node's front; raise `WireError` if it is invalid."""
-        if not self.is_leader or message.serial > self._fronts[node].received + 1:
-            raise WireError(f"node {node} sent message {message.serial} to the depot out of turn")
+        """Handle a message from a node's proxy; raise `WireError` if it is invalid."""
+        if not self.is_leader or message.serial > self._proxies[node].received + 1:
+            raise WireError(f"node {node} sent message {message.serial} to the store out of turn")
         if self._is_repeated(node, message):
             return
         try:
             request = self._decode(message.body) if message.body else None
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
-            raise WireError(f"node {node} forwarded a malformed depot request: {error}") from None
-        self._fronts[node].received = message.serial
+            raise WireError(f"node {node} forwarded a malformed store request: {error}") from None
+        self._proxies[node].received = message.serial
         self._forget_output(node, message.seen)
         connection = message.connection * MAX_NODES + node
         if request is None:
-            self._switchboard.disconnected(connection, self._now())
+            self._dispatcher.disconnected(connection, self._now())
         else:
-            self._switchboard.receive(connection, message.number, request, self._now())
+            self._dispatcher.receive(connection, message.number, request, self._now())
         self.commit(node)
 
     def _is_repeated(self, node: int, message: Forwarded) -> bool:
-        return message.serial <= self._fronts[node].received
+        return message.serial <= self._proxies[node].received
 
     def _forget_output(self, node: int, serial: int) -> None:
-        self._journal.mark("front", node)
+        self._journal.mark("proxy", node)
         kept = self._kept[node]
         while kept and kept[0].serial <= serial:
             self._journal.mark("output", node, kept.popleft().serial)
@@ -144,7 +144,7 @@ class DepotHost:
         """Handle the deadlines that have passed; return whether others are pending."""
         if not self.is_leader:
             return False
-        busy = self._switchboard.tick(self._now())
+        busy = self._dispatcher.tick(self._now())
         if busy and self._now() > self._recorded_at + _CLOCK_S:
             self._journal.mark("clock")
         self.commit()
@@ -152,23 +152,23 @@ class DepotHost:
 
     def remove_dead(self) -> None:
         """Close the connections of dead nodes."""
-        switchboard = self._switchboard
-        for node in [each for each in self._fronts if not self._is_alive(each)]:
-            self._forget_output(node, self._fronts.pop(node).sent)
+        dispatcher = self._dispatcher
+        for node in [each for each in self._proxies if not self._is_alive(each)]:
+            self._forget_output(node, self._proxies.pop(node).sent)
             del self._kept[node]
-            for connection in [*switchboard.session_of, *switchboard.gateways]:
+            for connection in [*dispatcher.session_of, *dispatcher.gateways]:
                 if connection % MAX_NODES == node:
-                    switchboard.disconnected(connection, self._now())
+                    dispatcher.disconnected(connection, self._now())
         self.commit()
 
     def _take_over(self, company: int, records: dict[Key, bytes]) -> None:
-        if company != DEPOT_COMPANY:
+        if company != STORE_COMPANY:
             return
-        [term] = [each.term for each in self._replicator.roster.companies if each.number == company]
+        [term] = [each.term for each in self._replicator.group_config.companies if each.number == company]
         self._journal.restore(records)
         output = [(node, each) for node, kept in self._kept.items() for each in kept]
-        self._reveal(output + list(map(self._acknowledgement, self._fronts)), [])
-        self._switchboard.resume(term)
+        self._reveal(output + list(map(self._acknowledgement, self._proxies)), [])
+        self._dispatcher.resume(term)
         self.remove_dead()
 
     # -- output ------------------------------------------------------------------------------------------
@@ -176,34 +176,34 @@ class DepotHost:
     def commit(self, sender: int | None = None) -> None:
         """Replicate the results of an event, and then send them.  `sender` needs an acknowledgement."""
         journal, output = self._journal, []
-        for address, number, body in self._switchboard.outbox:
+        for address, number, body in self._dispatcher.outbox:
             connection, node = divmod(address, MAX_NODES)
-            if (front := self._fronts.get(node)) is not None:
-                front.sent += 1
+            if (proxy := self._proxies.get(node)) is not None:
+                proxy.sent += 1
                 data = b"" if body is None else _encode(body)
-                message = Forwarded(front.sent, front.received, connection, number, data)
+                message = Forwarded(proxy.sent, proxy.received, connection, number, data)
                 self._kept[node].append(message)
                 output.append((node, message))
-                journal.mark("front", node)
-                journal.mark("output", node, front.sent)
-        self._switchboard.outbox.clear()
+                journal.mark("proxy", node)
+                journal.mark("output", node, proxy.sent)
+        self._dispatcher.outbox.clear()
         if not journal.changed and not self.effects:
             return
         if sender is not None and all(node != sender for node, _ in output):
             output.append(self._acknowledgement(sender))
         journal.mark("clock")
-        self._recorded_at = self._switchboard.now
-        if self._replicator.has_backups(DEPOT_COMPANY):
-            self._ledger.write(DEPOT_COMPANY, journal.changes())
+        self._recorded_at = self._dispatcher.now
+        if self._replicator.has_backups(STORE_COMPANY):
+            self._ledger.write(STORE_COMPANY, journal.changes())
         journal.changed.clear()
         effects, self.effects = self.effects, []
         self._reveal(output, effects)
 
     def _acknowledgement(self, node: int) -> tuple[int, Forwarded]:
-        return node, Forwarded(0, self._fronts[node].received, 0, 0, b"")
+        return node, Forwarded(0, self._proxies[node].received, 0, 0, b"")
 
     def _reveal(self, output: list[tuple[int, Forwarded]], effects: list[Callable[[], None]]) -> None:
-        self._replicator.when_safe(DEPOT_COMPANY, partial(self._emit, output, effects))
+        self._replicator.when_safe(STORE_COMPANY, partial(self._emit, output, effects))
 
     def _emit(self, output: list[tuple[int, Forwarded]], effects: list[Callable[[], None]]) -> None:
         for effect in effects:

@@ -1,4 +1,4 @@
-"""The depot's service for versioned pages.
+"""The store's service for versioned pages.
 
 Updates, edits and transactions all end in the same *commit*:
 
@@ -31,7 +31,7 @@ from dsm.errors import (
 from dsm.protocol.replication.journal import RecordKind
 from dsm.protocol.store.cache import lock_expired
 from dsm.protocol.store.copies import PageCopies
-from dsm.protocol.store.dispatcher import LATER, DepotCall, Switchboard
+from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall
 from dsm.protocol.store.locks import PageClaim, PageLocks
 from dsm.protocol.wire.store import pages as wire
 from dsm.protocol.wire.store.pages import CommitPages, PageKey
@@ -59,7 +59,7 @@ class TableService:
 
     Parameters
     ----------
-    switchboard
+    dispatcher
         Delivers the requests.
     max_bytes
         The limit for the size of all tables together.
@@ -67,16 +67,16 @@ class TableService:
         A random number for the first table, so that a client cannot confuse the tables of two clusters.
     """
 
-    def __init__(self, switchboard: Switchboard, max_bytes: int, first_number: int) -> None:
-        self._switchboard = switchboard
+    def __init__(self, dispatcher: Dispatcher, max_bytes: int, first_number: int) -> None:
+        self._dispatcher = dispatcher
         self._max_bytes = max_bytes
         self._reserved = 0
         self._numbers = itertools.count(first_number)
         self._named: dict[str, int] = {}
         self.tables: dict[int, StoredTable] = {}
-        self.locks = PageLocks(switchboard, self._describe)
-        self.copies = PageCopies(switchboard)
-        switchboard.handlers |= {
+        self.locks = PageLocks(dispatcher, self._describe)
+        self.copies = PageCopies(dispatcher)
+        dispatcher.handlers |= {
             wire.OpenTable: self._open,
             wire.DescribeTable: self._info,
             wire.ResizeTable: self._resize,
@@ -86,7 +86,7 @@ class TableService:
             wire.RenewLock: self._renew,
             wire.CommitPages: self._commit,
         }
-        self._journal = switchboard.journal
+        self._journal = dispatcher.journal
         self._journal.kinds["table"] = RecordKind(
             StoredTable,
             lambda: zip(self.tables),
@@ -106,7 +106,7 @@ class TableService:
 
     # -- tables ------------------------------------------------------------------------------------------
 
-    def _open(self, _: DepotCall, request: wire.OpenTable) -> tuple[int, int]:
+    def _open(self, _: StoreCall, request: wire.OpenTable) -> tuple[int, int]:
         name = request.name
         if name not in self._named:
             if request.count is None:
@@ -141,7 +141,7 @@ class TableService:
             )
         self._reserved, table.count = reserved, count
 
-    def _resize(self, call: DepotCall, request: wire.ResizeTable) -> object:
+    def _resize(self, call: StoreCall, request: wire.ResizeTable) -> object:
         number, count = request.table, request.count or 0
 
         def resize() -> None:
@@ -150,7 +150,7 @@ class TableService:
                 before = table.count
                 self._set_count(table, count)
             except DSMError as error:
-                self._switchboard.fail(call, error)
+                self._dispatcher.fail(call, error)
                 return
             self._journal.mark("table", number)
             if request.count is None:
@@ -163,14 +163,14 @@ class TableService:
                     if count <= index < before:
                         table.pages[index] = b"", version + 1
                         self._journal.mark("page", number, index)
-            self._switchboard.answer(call, None)
+            self._dispatcher.answer(call, None)
 
-        self._switchboard.postpone(call, request)
+        self._dispatcher.postpone(call, request)
         removed = [key for key in self.copies.pages if key[0] == number and key[1] >= count]
         self.copies.invalidate(removed, [number], resize)
         return LATER
 
-    def _info(self, _: DepotCall, request: wire.DescribeTable) -> tuple[Any, ...]:
+    def _info(self, _: StoreCall, request: wire.DescribeTable) -> tuple[Any, ...]:
         table = self._table(request.table)
         queues = [len(page.queue) for key, page in self.locks.pages.items() if key[0] == request.table]
         counters = table.reads, table.transfers, table.writes, table.conflicts
@@ -196,41 +196,45 @@ class TableService:
         table.transfers += version != known
         return None if version == known else data, version
 
-    def _read(self, call: DepotCall, request: wire.ReadPage) -> tuple[bytes | None, int, float]:
+    def _read(self, call: StoreCall, request: wire.ReadPage) -> tuple[bytes | None, int, float]:
         data, version = self._fetch(request.key, request.known)
-        stamp = request.stamp
-        return data, version, 0.0 if stamp is None else self.copies.grant(request.key, call.session, stamp)
+        timestamp = request.timestamp
+        return (
+            data,
+            version,
+            0.0 if timestamp is None else self.copies.grant(request.key, call.session, timestamp),
+        )
 
-    def _lock(self, call: DepotCall, request: wire.LockPage) -> object:
+    def _lock(self, call: StoreCall, request: wire.LockPage) -> object:
         def granted(claim: PageClaim) -> None:
             self.locks.hold_for(claim, request.duration)
             try:
-                self._switchboard.answer(call, (call.number, *self._fetch(request.key, request.known)))
+                self._dispatcher.answer(call, (call.number, *self._fetch(request.key, request.known)))
             except DSMError as error:  # the page was removed during the wait
                 self.locks.refuse(claim, error)
 
         self._page(request.key)
-        self._switchboard.postpone(call, request)
+        self._dispatcher.postpone(call, request)
         self.locks.acquire(
             PageClaim(call, request.thread, [request.key], request.shared, granted), request.timeout
         )
         return LATER
 
-    def _held(self, call: DepotCall, lock: int) -> PageClaim:
+    def _held(self, call: StoreCall, lock: int) -> PageClaim:
         claim = self.locks.claims.get(call.sibling(lock))
         if claim is None or claim.committing or claim.held < len(claim.keys):
             raise lock_expired()
         return claim
 
-    def _renew(self, call: DepotCall, request: wire.RenewLock) -> None:
+    def _renew(self, call: StoreCall, request: wire.RenewLock) -> None:
         self.locks.hold_for(self._held(call, request.lock), request.duration)
 
     # -- committing --------------------------------------------------------------------------------------
 
-    def _commit(self, call: DepotCall, request: CommitPages) -> object:
+    def _commit(self, call: StoreCall, request: CommitPages) -> object:
         in_use = False
         for key in request.writes:
-            self.copies.dropped(key, call.session, request.stamp)
+            self.copies.dropped(key, call.session, request.timestamp)
             in_use = in_use or key in self.locks.pages or key in self.copies.pages
         if request.lock is None and not in_use:
             return self._store(request)
@@ -239,7 +243,7 @@ class TableService:
             claim.committing = True
             self.copies.invalidate(claim.keys, claim.keys, lambda: self._finish(call, request, claim))
 
-        self._switchboard.postpone(call, request)
+        self._dispatcher.postpone(call, request)
         keys = sorted(request.writes)
         if request.lock is None:
             self._validate(request)  # do not wait if the commit has already lost
@@ -251,11 +255,11 @@ class TableService:
             invalidate(claim)
         return LATER
 
-    def _finish(self, call: DepotCall, request: CommitPages, claim: PageClaim) -> None:
+    def _finish(self, call: StoreCall, request: CommitPages, claim: PageClaim) -> None:
         try:
-            self._switchboard.answer(call, self._store(request))
+            self._dispatcher.answer(call, self._store(request))
         except DSMError as error:
-            self._switchboard.fail(call, error)
+            self._dispatcher.fail(call, error)
         self.locks.release(claim)
 
     def _validate(self, request: CommitPages) -> None:

@@ -37,7 +37,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from dsm.base.limits import BARRIER_STREAK, MAX_LENT_PARTIES
+from dsm.base.limits import BARRIER_STREAK, MAX_TREE_PARTIES
 from dsm.base.types import JOB_BARRIER, SyncObject
 from dsm.errors import InternalError, Status
 from dsm.protocol.sync.queue import Departure, Owner, Waiter, WaitQueue
@@ -198,7 +198,7 @@ class BarrierState(SyncState):
 
     def regular_parties(self) -> list[tuple[int, int, Parties]]:
         """Return the node, worker and operand of each party if the barrier can be lent now, else nothing."""
-        if self._streak < BARRIER_STREAK or self._waiting or self._parties > MAX_LENT_PARTIES:
+        if self._streak < BARRIER_STREAK or self._waiting or self._parties > MAX_TREE_PARTIES:
             return []
         if self._is_broken or (self._is_of_ranks and self._missing):
             return []

@@ -1,4 +1,4 @@
-"""Plans of lent barriers: which threads each node expects, and its place in the tree of nodes."""
+"""Plans of tree barriers: which threads each node expects, and its place in the tree of nodes."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from typing import Annotated
 
 import msgspec
 
-from dsm.base.limits import BARRIER_FANOUT, MAX_LENT_PARTIES, MAX_NODES, MAX_WORKERS_PER_NODE
+from dsm.base.limits import BARRIER_FANOUT, MAX_NODES, MAX_TREE_PARTIES, MAX_WORKERS_PER_NODE
 from dsm.protocol.sync.queue import NO_NODE
 from dsm.protocol.wire.calls import Parties
 
 _Node = Annotated[int, msgspec.Meta(ge=NO_NODE, lt=MAX_NODES)]
-_Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_LENT_PARTIES)]
+_Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_TREE_PARTIES)]
 _Worker = Annotated[int, msgspec.Meta(ge=0, lt=MAX_WORKERS_PER_NODE)]
 
 
 class BarrierPlan(msgspec.Struct, array_like=True):
-    """One node's part in a lent barrier."""
+    """One node's part in a tree barrier."""
 
     #: Whether each round needs a memory release and acquire.
     is_fenced: bool

@@ -1,13 +1,13 @@
 """Locks that are lent to this node, so that its threads can share them without messages to the home.
 
-This module tracks the holder of each lent lock, and the threads of this node that are waiting for it.  The
+This module tracks the holder of each cached lock, and the threads of this node that are waiting for it.  The
 home lends a lock in the same reply that grants it to a thread (`dsm.protocol.sync.lock`).  While the lock is
 lent, the home knows only which node has the lock.
 
 *Deferred releases.*  Before a thread releases a lock at its home, its node performs a memory release: it
-sends its writes to their homes and waits for the acknowledgements.  A thread that releases a lent lock skips
-this step, because the next holder on this node sees the same frames.  Instead, the node performs the memory
-release just before it returns the lock.
+sends its writes to their homes and waits for the acknowledgements.  A thread that releases a cached lock
+skips this step, because the next holder on this node sees the same frames.  Instead, the node performs the
+memory release just before it returns the lock.
 
 *Return.* The home recalls the lock when a thread on another node wants it.  The node returns the lock
 immediately, even if a thread holds it.  It tells the home which thread that is, and both nodes continue as
@@ -62,8 +62,8 @@ class ReturnedLock(msgspec.Struct, frozen=True, gc=False):
     waiting: tuple[Waiter, ...]
 
 
-class _LentLock:
-    """State of one lent lock."""
+class _CachedLock:
+    """State of one cached lock."""
 
     __slots__ = ("cause", "died", "is_returning", "needs_release", "owner", "since", "waiting")
 
@@ -81,7 +81,7 @@ class _LentLock:
         self.cause = 0
 
 
-class LentLocks:
+class CachedLocks:
     """The locks that are lent to one node.
 
     Parameters
@@ -92,7 +92,7 @@ class LentLocks:
 
     def __init__(self, node: int) -> None:
         self._node = node
-        self._locks: dict[int, _LentLock] = {}
+        self._locks: dict[int, _CachedLock] = {}
 
     def __contains__(self, number: int) -> bool:
         return number in self._locks
@@ -102,18 +102,18 @@ class LentLocks:
         return iter(list(self._locks))
 
     def add(self, number: int, owner: Owner | None, waiting: Iterable[Waiter], now: int) -> None:
-        """Add a newly lent lock that `owner` holds; `owner` is None if the granted call was withdrawn.
+        """Add a newly cached lock that `owner` holds; `owner` is None if the granted call was withdrawn.
 
         `waiting` lists this node's other calls for the lock.  The home has dropped them from its queue.
         """
         if number in self._locks:
             raise InternalError(f"lock {number} was lent twice")
-        self._locks[number] = lock = _LentLock(owner, now)
+        self._locks[number] = lock = _CachedLock(owner, now)
         for waiter in waiting:
             lock.waiting.add(waiter)
 
     def owner(self, number: int) -> Owner | None:
-        """Return the thread that holds a lent lock."""
+        """Return the thread that holds a cached lock."""
         return self._locks[number].owner
 
     def needs_release(self, number: int) -> bool:
@@ -138,7 +138,7 @@ class LentLocks:
         return [*self._pass_on(number, lock, now), self._reply(number, ticket)]
 
     def cancel(self, number: int, ticket: int) -> bool:
-        """Remove a call that is waiting for a lent lock; return False if it is not waiting here."""
+        """Remove a call that is waiting for a cached lock; return False if it is not waiting here."""
         lock = self._locks.get(number)
         return lock is not None and lock.waiting.remove(self._node, ticket) is not None
 
@@ -198,7 +198,7 @@ class LentLocks:
         lock = self._locks[number]
         lock.owner, lock.since, lock.needs_release = owner, since, True
 
-    def _pass_on(self, number: int, lock: _LentLock, now: int) -> list[Reply]:
+    def _pass_on(self, number: int, lock: _CachedLock, now: int) -> list[Reply]:
         """Grant a lock to the next waiter, or leave it free."""
         if not lock.waiting or lock.is_returning:
             lock.owner = None

@@ -45,14 +45,14 @@ class SyncHome:
     ----------
     may_lend
         Returns whether locks may be lent to a node.  By default, no locks are lent.
-    has_short_path
-        Returns whether the short path serves the locks that are not lent.
+    has_fast_path
+        Returns whether the fast path serves the locks that are not lent.
     """
 
     def __init__(
         self,
         may_lend: Callable[[int], bool] = lambda node: False,
-        has_short_path: Callable[[], bool] = lambda: False,
+        has_fast_path: Callable[[], bool] = lambda: False,
     ) -> None:
         self._states: dict[int, SyncState] = {}
         #: The highest number of an object created here.  An object with a lower number and no state was
@@ -65,7 +65,7 @@ class SyncHome:
         self.barriers: dict[int, BarrierState] = {}
         self._kinds: dict[str, Callable[[SyncObject], SyncState]] = {
             "lock": lambda info: LockState(
-                info, lambda node: self._lost is None and may_lend(node), has_short_path
+                info, lambda node: self._lost is None and may_lend(node), has_fast_path
             ),
             "condition": self._new_condition,
             "rwlock": RWLockState,

@@ -18,7 +18,7 @@ waiting when the notification was sent*; if there is no such thread, it is dropp
 *Lending.* A lock without conditions is lent to a node that gets it twice in a row while no other node is
 waiting.  That node then decides which thread holds it (`dsm.protocol.sync.cached_lock`), until a thread on
 another node wants the lock and the home recalls it.  If the node dies while it has the lock, that counts as
-the death of the owner, because writes made under the lock may be lost.  Where the short path serves locks, a
+the death of the owner, because writes made under the lock may be lost.  Where the fast path serves locks, a
 loan saves much less.  There, a lock that has moved between nodes is lent only after `LOAN_STREAK` grants in a
 row, or to a thread that takes it again immediately after releasing it.
 """
@@ -39,7 +39,7 @@ _NOT_OWNER = int(Status.NOT_OWNER)
 _CANCELLED = int(Status.CANCELLED)
 _USAGE = int(Status.USAGE)
 
-#: A loan and its recall in Python take about as long as this many acquires on the short path.
+#: A loan and its recall in Python take about as long as this many acquires on the fast path.
 LOAN_STREAK = 32
 
 
@@ -73,8 +73,8 @@ class LockState(SyncState):
         The lock.
     may_lend
         Whether the lock may be lent to a node.
-    has_short_path
-        Whether the short path serves the lock while it is not lent.
+    has_fast_path
+        Whether the fast path serves the lock while it is not lent.
     """
 
     SAVED: ClassVar = {
@@ -91,7 +91,7 @@ class LockState(SyncState):
     WAITER = Waiter | _ConditionWaiter
 
     def __init__(
-        self, info: SyncObject, may_lend: Callable[[int], bool], has_short_path: Callable[[], bool]
+        self, info: SyncObject, may_lend: Callable[[int], bool], has_fast_path: Callable[[], bool]
     ) -> None:
         #: Empty while the lock is free.
         self._waiting: WaitQueue[Waiter] = WaitQueue(fair=True)
@@ -109,7 +109,7 @@ class LockState(SyncState):
         #: The lock's conditions, by number.
         self.conditions: dict[int, ConditionState] = {}
         self._may_lend = may_lend
-        self._has_short_path = has_short_path
+        self._has_fast_path = has_fast_path
         #: The thread that holds the lock; None when the lock is free or lent.
         self._node: int | None = None
         self._owner: Owner | None = None
@@ -184,7 +184,7 @@ class LockState(SyncState):
             self._died = False
             self._set_owner(node, waiter.owner, now)
             return self.reply(waiter, _OWNER_DIED, self._cause)
-        is_earned = again and (self._streak >= LOAN_STREAK or not self._has_short_path())
+        is_earned = again and (self._streak >= LOAN_STREAK or not self._has_fast_path())
         if (
             not is_earned
             or self.conditions
@@ -283,7 +283,7 @@ class LockState(SyncState):
     # -- state -------------------------------------------------------------------------------------------
 
     def plain(self) -> PlainLock | None:
-        """Return the state for the short path; None if the lock is not plain."""
+        """Return the state for the fast path; None if the lock is not plain."""
         if self._died or self.conditions or self._lent_to != NO_NODE or self._last_node == NO_NODE:
             return None
         owner = None
@@ -292,7 +292,7 @@ class LockState(SyncState):
         return PlainLock(owner, self._last_node, self._streak, *self._waiting.save())
 
     def resume(self, plain: PlainLock) -> None:
-        """Continue from the state that the short path has reached."""
+        """Continue from the state that the fast path has reached."""
         self._node = self._owner = None
         if plain.owner is not None:
             self._set_owner(plain.owner.node, plain.owner.owner, plain.owner.since)

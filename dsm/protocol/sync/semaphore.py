@@ -101,11 +101,11 @@ class SemaphoreState(SyncState):
         return self._serve(departure.now)
 
     def plain(self) -> PlainSemaphore:
-        """Return the state for the short path."""
+        """Return the state for the fast path."""
         return PlainSemaphore(self._free, self._shares, list(self._waiting))
 
     def resume(self, plain: PlainSemaphore) -> None:
-        """Continue from the state that the short path has reached."""
+        """Continue from the state that the fast path has reached."""
         self._free, self._shares = plain.free, plain.shares
         self._waiting.clear()
         self._waiting.restore(0, plain.waiting)

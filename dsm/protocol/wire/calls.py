@@ -1,8 +1,8 @@
 """Operations that threads request from their manager, and that managers request from each other.
 
 This module defines `Op`, and how each operation affects the order of memory accesses.  A thread requests an
-operation through a slot on its worker's board, with the number of a region or object and the operands a, b
-and c.  The reply is a `dsm.errors.Status` and a 64-bit result.  All words are unsigned 64-bit integers.
+operation through a slot on its worker's control block, with the number of a region or object and the operands
+a, b and c.  The reply is a `dsm.errors.Status` and a 64-bit result.  All words are unsigned 64-bit integers.
 Values of atomics are sent in two's complement.
 
 ============================  ======================  ===============================  ==================
@@ -173,7 +173,7 @@ def notify_word(condition: int, count: int) -> int:
 
 
 def arrival_word(kind: int, waited_ns: int, round: int | None, position: int) -> int:
-    """Return operand b of BARRIER_WAIT for a thread that has been waiting at a lent barrier.
+    """Return operand b of BARRIER_WAIT for a thread that has been waiting at a tree barrier.
 
     `kind` is a value of `Parties`.  `round` is None unless the tree may have counted the thread.  `position`
     is the number of threads that arrived before it on its node.

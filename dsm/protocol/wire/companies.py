@@ -36,7 +36,7 @@ class Company(msgspec.Struct, frozen=True):
         return () if self.leader == NO_LEADER else (self.leader, *self.backups, *self.filling)
 
 
-class Roster(msgspec.Struct, frozen=True):
+class GroupConfig(msgspec.Struct, frozen=True):
     """All companies of a cluster.  A cluster without replicas has none."""
 
     #: How many backups each company should have.
@@ -58,7 +58,7 @@ class Topic(IntEnum):
     SEQUENTIAL_PAGES = 2
     SYNC = 3
     HEAPS = 4
-    DEPOT = 5
+    STORE = 5
 
 
 class ChainKind(IntEnum):

@@ -21,7 +21,9 @@ from dsm.protocol.wire.monitoring.status import SilentNode
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
-    """First message of a worker.  Answer: `Attached` with [node board, worker board, bell, nudge, pidfd].
+    """First message of a worker.
+
+    Answer: `Attached` with [node control block, worker control block, doorbell, nudge, pidfd].
 
     The pidfd refers to the manager, whose process id is meaningless in another PID namespace.
     """
@@ -51,7 +53,7 @@ class Linger(msgspec.Struct, frozen=True, tag=True):
     """Ask for a socket on which this rank waits for the others when it exits.  Answer: `Done`."""
 
 
-class Attached(msgspec.Struct, frozen=True, tag=True):
+class Attached(msgspec.Struct, frozen=True, tag=True, rename={"store_key": "depot_key"}):
     """The identity of the worker and of its cluster."""
 
     node: int
@@ -64,8 +66,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     cluster: str
     #: True when `dsm run` (or another launcher) fixed the number of ranks.
     launched: bool
-    #: Distinguishes a worker from a remote client at the depot.
-    depot_key: bytes = b""
+    #: Distinguishes a worker from a remote client at the store.
+    store_key: bytes = b""
     #: Whether the cluster uses TLS.  Workers then never connect to another node themselves.
     tls: bool = False
     #: True if the worker has only inherited its rank, like a child of the process that holds it.
@@ -181,15 +183,15 @@ class ListNodes(msgspec.Struct, frozen=True, tag=True):
     """Answer: `NodeList`."""
 
 
-class OpenDepot(msgspec.Struct, frozen=True, tag=True):
-    """Answer: `DepotRoute`."""
+class OpenStore(msgspec.Struct, frozen=True, tag="OpenDepot"):
+    """Answer: `StoreRoute`."""
 
     #: True in a lease server.  If it gets a socket, it sends its client's socket through that one.
     for_client: bool
 
 
-class DepotRoute(msgspec.Struct, frozen=True, tag=True):
-    """The coordinator's address and the depot's key.  Workers on the first node get a socket instead.
+class StoreRoute(msgspec.Struct, frozen=True, tag="DepotRoute"):
+    """The coordinator's address and the store's key.  Workers on the first node get a socket instead.
 
     With TLS, the answer also has a socket, which the manager has connected to that address.
     """
@@ -309,13 +311,13 @@ class NodeWarning(msgspec.Struct, frozen=True, tag=True):
 
 Request = (
     Attach | Leave | CreateRegion | OpenRegion | RegionReady | CloseRegion | DestroyRegion | ListRegions
-    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenDepot
+    | OpenSync | ListNodes | CountWorkers | GetStatistics | GetStatus | GetPages | FindAncestor | OpenStore
     | LocateNode | Retire | ListInventory | mapped_leases.Request | heaps.WorkerRequest
     | Observe | Administer | AskAboutFile | Linger
 )  # fmt: skip
 Reply = (
     Attached | Opened | RegionList | SyncOpened | NodeList | WorkerCount | NodeCounters | StatusReply
-    | PageTableRows | Ancestor | DepotRoute | Done | Failed | NodeAddress | Inventory
+    | PageTableRows | Ancestor | StoreRoute | Done | Failed | NodeAddress | Inventory
     | mapped_leases.Reply | heaps.WorkerReply | Administered | FileAnswer | NodeWarning
 )  # fmt: skip
 

@@ -388,18 +388,18 @@ class LeaseHandshake(Handshake):
     server_name = "the lease server"
 
 
-class DepotHandshake(Handshake):
-    """One end of a connection between a worker and the depot; see `Handshake`."""
+class StoreHandshake(Handshake):
+    """One end of a connection between a worker and the store; see `Handshake`."""
 
     magic = b"DSMD"
     version = VERSION
     client_label = b"dsm depot: client\0"
     server_label = b"dsm depot: server\0"
-    protocol = "dsm's depot protocol"
-    server_name = "the depot"
+    protocol = "dsm's store protocol"
+    server_name = "the store"
 
 
-class StreamHandshake(DepotHandshake):
+class StreamHandshake(StoreHandshake):
     """One end of a connection through which a worker reads a data object from another node."""
 
     magic = b"DSMO"

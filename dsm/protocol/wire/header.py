@@ -50,8 +50,8 @@ class Family(IntEnum):
     SYNC = 2
     METADATA = 3
     CHAIN = 4
-    SAVEPOINTS = 5
-    DEPOT = 6
+    BACKUP_BATCHES = 5
+    STORE = 6
     LOANS = 7
     ROOM = 8
 
@@ -65,12 +65,12 @@ LENGTH_LIMITS: dict[int, int] = {
     **{Family.COHERENCE << 8 | kind: MAX_DIFF_BYTES for kind in DIFF_KINDS},
     **{Family.SYNC << 8 | kind: MAX_NOTICE_BYTES for kind in (*SyncKind, *Op) if kind not in LOCAL_OPS},
     **{Family.METADATA << 8 | kind: limit for kind, limit in PAYLOAD_LIMITS.items()},
-    **{Family.DEPOT << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
+    **{Family.STORE << 8 | kind: MAX_CHANGE_BYTES for kind in ForwardKind},
     **{Family.CHAIN << 8 | kind: 0 if kind == ChainKind.SAFE else MAX_CHANGE_BYTES for kind in ChainKind},
     **{Family.LOANS << 8 | kind: MAX_OFFER_BYTES if kind == LoanKind.OFFER else 0 for kind in LoanKind},
     **{Family.ROOM << 8 | kind: 0 for kind in RoomKind},
     Family.ROOM << 8 | RoomKind.OFFER: MAX_OFFERED_PAGES * OFFERED_RUN.size,
-    Family.SAVEPOINTS << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
+    Family.BACKUP_BATCHES << 8 | REPORT_KIND: MAX_NOTICE_BYTES,
 }
 
 _pack = _HEADER.pack

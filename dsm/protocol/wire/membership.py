@@ -13,8 +13,14 @@ import msgspec
 from dsm.base.limits import MAX_JOIN_BYTES, MAX_METADATA_BYTES, MAX_NODES, MESH_NODES
 from dsm.base.types import RegionInfo, SyncObject
 from dsm.base.version import RELEASE
-from dsm.protocol.coherence.messages import HomeReport, RemoteAnswer, RemoteRequest, SwitchStep, TitleReport
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.coherence.messages import (
+    HomeClaimReport,
+    HomeReport,
+    RemoteAnswer,
+    RemoteRequest,
+    SwitchStep,
+)
+from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.control import (
     CountWorkers,
     CreateRegion,
@@ -94,8 +100,8 @@ class MetaKind(IntEnum):
     ASK_ACTION = 26
     #: The answer: `Administered` or `Failed`.
     ACTION = 27
-    #: Node to all others, with replicas: `TitleReport`.
-    TITLES = 28
+    #: Node to all others, with replicas: `HomeClaimReport`.
+    HOME_CLAIMS = 28
     #: Member to each other member, once: `MemorySource`.
     MEMORY_SOURCE = 29
     #: Coordinator to members: destroy the heap in the header's region field; acknowledged.
@@ -183,14 +189,14 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     is_sparse: bool = False
 
 
-class Members(msgspec.Struct, frozen=True):
+class Members(msgspec.Struct, frozen=True, rename={"group_config": "roster"}):
     """The live nodes in ascending order.  A former member that is not listed is dead."""
 
     epoch: int
     nodes: list[int]
     #: Nodes with lower numbers are dead unless they are in `nodes`.
     decided: int = 0
-    roster: Roster = Roster()
+    group_config: GroupConfig = GroupConfig()
 
 
 class MemberChanges(msgspec.Struct, frozen=True):
@@ -384,7 +390,7 @@ PAYLOADS: dict[int, object] = {
     MetaKind.OBSERVATION: ObservationPart,
     MetaKind.ASK_ACTION: NodeAction,
     MetaKind.ACTION: Administered | Failed,
-    MetaKind.TITLES: TitleReport,
+    MetaKind.HOME_CLAIMS: HomeClaimReport,
     MetaKind.MEMORY_SOURCE: MemorySource,
     MetaKind.HEAP_DROP: None,
     MetaKind.ASK_HEAP: PoolRequest,

@@ -1,36 +1,36 @@
-"""The changes that a leader makes to its archive of pages, and the reports between nodes."""
+"""The changes that a leader makes to its backup store of pages, and the reports between nodes."""
 
 from typing import Annotated, TypeAlias
 
 import msgspec
 
-#: The only kind of message in the family SAVEPOINTS.  Its payload is a `PageReport`.
+#: The only kind of message in the family BACKUP_BATCHES.  Its payload is a `PageReport`.
 REPORT_KIND = 1
 
 _Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
 
 
 class StagePages(msgspec.Struct, array_like=True, tag=1):
-    """A part of a savepoint.  It has no effect until `EndSavepoint`."""
+    """A part of a backup batch.  It has no effect until `EndBackupBatch`."""
 
     region: int
     pages: list[_Number]
     contents: list[bytes]
 
 
-class EndSavepoint(msgspec.Struct, array_like=True, tag=2):
-    """Store all staged pages with this stamp, or discard them if the stamp is 0."""
+class EndBackupBatch(msgspec.Struct, array_like=True, tag=2):
+    """Store all staged pages with this timestamp, or discard them if the timestamp is 0."""
 
-    stamp: _Number
+    timestamp: _Number
 
 
 class StorePages(msgspec.Struct, array_like=True, tag=3):
-    """Pages of earlier savepoints, for a new backup."""
+    """Pages of earlier backup batches, for a new backup."""
 
     region: int
     pages: list[_Number]
     contents: list[bytes]
-    stamps: list[_Number]
+    timestamps: list[_Number]
 
 
 class FreePages(msgspec.Struct, array_like=True, tag=4):
@@ -46,7 +46,8 @@ class Holdings(msgspec.Struct, array_like=True, tag=1):
     #: The number of deaths that the sender knows of.
     deaths: int
     region: int
-    #: Rows of three little-endian i64: page, count, stamp.  Stamp 0 means that the sender has a valid frame.
+    #: Rows of three little-endian i64: page, count, timestamp.  Timestamp 0 means that the sender has a valid
+    #: frame.
     runs: bytes
 
 
@@ -57,16 +58,16 @@ class HoldingsEnd(msgspec.Struct, array_like=True, tag=2):
 
 
 class Superseded(msgspec.Struct, array_like=True, tag=3):
-    """These pages are safe in the sender's company, so contents with lower stamps are obsolete."""
+    """These pages are safe in the sender's company, so contents with lower timestamps are obsolete."""
 
     region: int
     #: As in `Holdings`.
     runs: bytes
 
 
-ArchiveChange: TypeAlias = StagePages | EndSavepoint | StorePages | FreePages
+BackupStoreChange: TypeAlias = StagePages | EndBackupBatch | StorePages | FreePages
 PageReport: TypeAlias = Holdings | HoldingsEnd | Superseded
 
 encode = msgspec.msgpack.encode
-decode_change = msgspec.msgpack.Decoder(ArchiveChange).decode
+decode_change = msgspec.msgpack.Decoder(BackupStoreChange).decode
 decode_report = msgspec.msgpack.Decoder(PageReport).decode

@@ -462,7 +462,7 @@ class ObjectPlan:
         session = runner._object_session()
         reference, cluster = ObjectReference(session), session.cluster
         record = self._record(reference.token)
-        if pool._runner._blocking_depot() is not runner._blocking_depot():
+        if pool._runner._blocking_store() is not runner._blocking_store():
             raise UsageError(f"cannot use {pool!r}: another node or client opened it. Pass its name")
         if cluster is not None:
             block, fresh = cluster.allocate(pool._number, record.padded_size)
@@ -470,7 +470,7 @@ class ObjectPlan:
         answer = yield wire.CreateObject(record, pool._number, session.proof, session.timeout)
         if cluster is not None:
             try:
-                cluster.zero(block, fresh)  # only now, so that the depot frees it if this process dies
+                cluster.zero(block, fresh)  # only now, so that the store frees it if this process dies
             except PageLostError:
                 yield wire.ReleaseObjects([reference.token])
                 reference, block = ObjectReference(session), cluster.allocate_zeros(block.heap, block.nbytes)

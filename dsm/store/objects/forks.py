@@ -1,6 +1,6 @@
 """Keeps the objects that a forked child inherits alive until the child exits.
 
-Inherited arrays point into shared memory, but the depot counts only the parent's references.  The parent
+Inherited arrays point into shared memory, but the store counts only the parent's references.  The parent
 therefore keeps them until it reads the end of a pipe that the child and its descendants hold open.
 """
 

@@ -11,7 +11,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 from dsm.protocol.store.cache import Steps
 from dsm.store.objects.memory import ClusterMemory
 from dsm.store.objects.session import ObjectSession, session_of
-from dsm.store.session import DepotClient
+from dsm.store.session import StoreClient
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -21,16 +21,16 @@ T_co = TypeVar("T_co", covariant=True)
 class ObjectRunner:
     """Base class of nodes and clients."""
 
-    _depot: Any
+    _store: Any
     #: None in a remote client.
     _object_heaps: ClusterMemory | None = None
 
-    def _blocking_depot(self) -> DepotClient:
-        depot: DepotClient = self._depot
-        return depot
+    def _blocking_store(self) -> StoreClient:
+        store: StoreClient = self._store
+        return store
 
     def _object_session(self) -> ObjectSession:
-        return session_of(self._blocking_depot(), self._object_heaps)
+        return session_of(self._blocking_store(), self._object_heaps)
 
     def _after_releases(self, steps: Steps[T]) -> Steps[T]:
         yield from self._object_session().flush()
@@ -38,7 +38,7 @@ class ObjectRunner:
 
     def _run_steps(self, steps: Steps[Any]) -> Any:
         """Return the result of an operation; for an asyncio client, return a coroutine."""
-        return self._depot.run(self._after_releases(steps))
+        return self._store.run(self._after_releases(steps))
 
     def _run_after(self, earlier: Future[None], steps: Steps[Any]) -> Any:
         """Like `_run_steps`, but wait for `earlier` first."""
@@ -46,15 +46,15 @@ class ObjectRunner:
         return self._run_steps(steps)
 
     def _run_blocking(self, steps: Steps[T]) -> T:
-        return self._blocking_depot().run(self._after_releases(steps))
+        return self._blocking_store().run(self._after_releases(steps))
 
 
 class AsyncObjectRunner(ObjectRunner):
     """Base class of asyncio clients."""
 
-    def _blocking_depot(self) -> DepotClient:
-        depot: DepotClient = self._depot.client
-        return depot
+    def _blocking_store(self) -> StoreClient:
+        store: StoreClient = self._store.client
+        return store
 
 
 class ObjectOperation(Protocol[P, T_co]):

@@ -1,8 +1,8 @@
-"""A process's references to objects, and the jobs that the depot relays to it.
+"""A process's references to objects, and the jobs that the store relays to it.
 
 A reference is released when Python collects its `ObjectReference`.  A finalizer must not wait, so it only
 records the token.  A background thread or the next operation, whichever runs first, then reports the release
-to the depot.
+to the store.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from typing import Any
 
 import msgspec
 
-from dsm.base.limits import DEPOT_TIMEOUT_S, OBJECT_BATCH
+from dsm.base.limits import OBJECT_BATCH, STORE_TIMEOUT_S
 from dsm.errors import ClosedError, DSMError, status_of
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store import objects as wire
-from dsm.protocol.wire.store.framing import DepotRequest
+from dsm.protocol.wire.store.framing import StoreRequest
 from dsm.store.objects.forks import ForkKeeper
 from dsm.store.objects.memory import ClusterMemory, ObjectMemory
-from dsm.store.session import ENDED, DepotClient, DepotLink
+from dsm.store.session import ENDED, StoreClient, StoreLink
 from dsm.system.callbacks import Callbacks
 from dsm.system.processes import fork_hooks
 
 
 class ObjectReference:
-    """A reference that the depot counts.
+    """A reference that the store counts.
 
     It is created before the request is sent, so it is released even if the call is interrupted.
     """
@@ -39,28 +39,28 @@ class ObjectReference:
     def __init__(self, session: ObjectSession) -> None:
         self.session = session
         self.token = int.from_bytes(os.urandom(8)) >> 1
-        #: The object's own memory; None if this process reaches it only through the depot.
+        #: The object's own memory; None if this process reaches it only through the store.
         self.memory: ObjectMemory | None = None
         weakref.finalize(self, session.release, self.token).atexit = False
 
     def granted(self, record: Any) -> ObjectReference:
-        """Accept the depot's answer.  Return the session's existing reference to the object, or this one."""
+        """Accept the store's answer.  Return the session's existing reference to the object, or this one."""
         self.record = msgspec.convert(record, wire.ObjectRecord)
         self.memory = self.session.memory_of(self.record)
         return self.session.held.setdefault(self.record.number, self)
 
 
 class ObjectSession:
-    """A process's data object state, which lasts only as long as its `DepotLink`."""
+    """A process's data object state, which lasts only as long as its `StoreLink`."""
 
-    def __init__(self, link: DepotLink, cluster: ClusterMemory | None) -> None:
+    def __init__(self, link: StoreLink, cluster: ClusterMemory | None) -> None:
         self.link = link
         self.cluster = cluster
-        #: Shows the depot that this is a worker; empty in a remote client.
+        #: Shows the store that this is a worker; empty in a remote client.
         self.proof = cluster.proof(link.session) if cluster else b""
         self.pid = os.getpid()
         #: How long another process may take for a job.
-        self.timeout = min(link.timeout or DEPOT_TIMEOUT_S, 1e9)
+        self.timeout = min(link.timeout or STORE_TIMEOUT_S, 1e9)
         #: By the number of the object.
         self.held: weakref.WeakValueDictionary[int, ObjectReference] = weakref.WeakValueDictionary()
         self.wrapped: dict[int, ObjectMemory] = {}
@@ -71,7 +71,7 @@ class ObjectSession:
         self._jobs = Callbacks("dsm-object-jobs")
         #: Held while a job runs.
         self.working = threading.Lock()
-        #: Tokens whose release the depot has not acknowledged.
+        #: Tokens whose release the store has not acknowledged.
         self._released: set[int] = set()
 
     def memory_of(self, record: wire.ObjectRecord) -> ObjectMemory | None:
@@ -105,7 +105,7 @@ class ObjectSession:
             for request in self.flush():
                 self.ask(request)
 
-    def ask(self, request: DepotRequest) -> None:
+    def ask(self, request: StoreRequest) -> None:
         """Send a request in this session, and wait for its answer."""
         if self.link.ended:
             raise self.link.failure(ConnectionResetError())
@@ -134,7 +134,7 @@ class ObjectSession:
         serial, name, *arguments = job
         jobs: dict[str, Any] = {"access": self._access, "allocate": self._allocate, "check": self._check}
         with self.working, contextlib.suppress(DSMError):  # without a result, the caller times out
-            if self.link.ended:  # the depot no longer protects the object
+            if self.link.ended:  # the store no longer protects the object
                 return
             try:
                 done = wire.JobDone(serial, 0, jobs[name](*arguments))
@@ -159,12 +159,12 @@ class ObjectSession:
         self.cluster.heap(heap).check()
 
 
-_sessions: dict[DepotLink, ObjectSession] = {}
+_sessions: dict[StoreLink, ObjectSession] = {}
 fork_hooks.in_child.append(_sessions.clear)
 
 
 def references_to(number: int) -> list[ObjectReference]:
-    """Return this process's references to an object, without contacting the depot."""
+    """Return this process's references to an object, without contacting the store."""
     return [held for session in list(_sessions.values()) if (held := session.held.get(number))]
 
 
@@ -175,7 +175,7 @@ def _all_references() -> list[ObjectReference]:
 ForkKeeper(_all_references).install()
 
 
-def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSession:
+def session_of(client: StoreClient, cluster: ClusterMemory | None) -> ObjectSession:
     """Return the current session of a client; begin one if necessary."""
     link = client.link()
     session = _sessions.get(link) or _sessions.setdefault(link, ObjectSession(link, cluster))
@@ -192,7 +192,7 @@ def session_of(client: DepotClient, cluster: ClusterMemory | None) -> ObjectSess
     return session
 
 
-def _ended(link: DepotLink) -> None:
+def _ended(link: StoreLink) -> None:
     if (session := _sessions.pop(link, None)) is not None:
         session.wrapped.clear()
         for token in list(session.wanted):

@@ -27,7 +27,7 @@ NOTHING = memoryview(bytearray())
 def access(
     reference: ObjectReference, action: Action, offset: int, source: bytes | memoryview, target: memoryview
 ) -> Steps[None]:
-    """Like `ObjectMemory.access`, but go through the depot if this process does not have the memory."""
+    """Like `ObjectMemory.access`, but go through the store if this process does not have the memory."""
     if reference.memory is not None:
         reference.memory.access(action, offset, source, target)
         return

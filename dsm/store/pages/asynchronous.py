@@ -12,7 +12,7 @@ from dsm.base.limits import TRANSACTION_ATTEMPTS
 from dsm.base.public import public
 from dsm.errors import ConflictError
 from dsm.protocol.store.cache import PageCache
-from dsm.store.asynchronous import AsyncDepotClient
+from dsm.store.asynchronous import AsyncStoreClient
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
 
 T = TypeVar("T")
@@ -25,19 +25,19 @@ def _task() -> int:
 class AsyncPageCalls:
     """The methods of `AsyncLeaseClient` for versioned pages."""
 
-    _depot: AsyncDepotClient
+    _store: AsyncStoreClient
 
     async def pages(
         self, name: str, count: int | None = None, page_length: int | str | None = None, *,
         cache: int | str | None = None,
     ) -> AsyncVersionedPages:  # fmt: skip
         """Create or open a table of versioned pages; see `dsm.Node.pages`."""
-        steps = open_table(self._depot.client, name, count, page_length, cache)
-        return AsyncVersionedPages(self._depot, name, await self._depot.run(steps))
+        steps = open_table(self._store.client, name, count, page_length, cache)
+        return AsyncVersionedPages(self._store, name, await self._store.run(steps))
 
     def transaction(self, timeout: float | None = TIMEOUT) -> AsyncTransaction:
         """Return a transaction for ``async with``; see `dsm.Node.transaction`."""
-        return AsyncTransaction(self._depot, timeout)
+        return AsyncTransaction(self._store, timeout)
 
     async def transact(
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, attempts: int = TRANSACTION_ATTEMPTS,
@@ -60,23 +60,23 @@ class AsyncPageCalls:
 class AsyncVersionedPages(TableSteps):
     """A `dsm.VersionedPages` for asyncio."""
 
-    def __init__(self, depot: AsyncDepotClient, name: str, cache: PageCache) -> None:
-        super().__init__(depot.client, name, cache)
-        self._depot = depot
+    def __init__(self, store: AsyncStoreClient, name: str, cache: PageCache) -> None:
+        super().__init__(store.client, name, cache)
+        self._store = store
 
     async def read(self, index: int) -> tuple[bytes, int]:
         """Return the contents and the version of a page."""
-        return await self._depot.run(self._read(index))
+        return await self._store.run(self._read(index))
 
     async def version(self, index: int) -> int:
         """Return the version of a page."""
-        return await self._depot.run(self._version(index))
+        return await self._store.run(self._version(index))
 
     async def update(
         self, index: int, data: Any, expected: int | None = None, timeout: float | None = TIMEOUT
     ) -> int:
         """Replace a page, and return its new version."""
-        return (await self._depot.run(self._update(index, data, expected, timeout, _task())))[0]
+        return (await self._store.run(self._update(index, data, expected, timeout, _task())))[0]
 
     def edit(
         self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
@@ -100,15 +100,15 @@ class AsyncVersionedPages(TableSteps):
 
     async def info(self) -> TableInfo:
         """Return the table's current size and counters."""
-        return await self._depot.run(self._info())
+        return await self._store.run(self._info())
 
     async def resize(self, count: int) -> None:
         """Add pages of zeros, or remove pages from the end."""
-        await self._depot.run(self._resize(count))
+        await self._store.run(self._resize(count))
 
     async def destroy(self) -> None:
         """Destroy the table for all clients."""
-        await self._depot.run(self._destroy())
+        await self._store.run(self._destroy())
 
 
 @public
@@ -116,7 +116,7 @@ class AsyncPageLock(LockSteps, Generic[T]):
     """A `dsm.PageLock` for ``async with``."""
 
     async def __aenter__(self) -> T:
-        connection = await self._table._depot.connection()
+        connection = await self._table._store.connection()
         page: T = await connection.run(self._acquire(connection, _task()))
         return page
 
@@ -134,9 +134,9 @@ class AsyncPageLock(LockSteps, Generic[T]):
 class AsyncTransaction(TransactionSteps):
     """A `dsm.Transaction` for ``async with``.  `write` is not a coroutine, because it sends nothing."""
 
-    def __init__(self, depot: AsyncDepotClient, timeout: float | None) -> None:
-        super().__init__(depot.client, timeout)
-        self._depot = depot
+    def __init__(self, store: AsyncStoreClient, timeout: float | None) -> None:
+        super().__init__(store.client, timeout)
+        self._store = store
 
     async def __aenter__(self) -> Self:
         self._begin()
@@ -144,7 +144,7 @@ class AsyncTransaction(TransactionSteps):
 
     async def read(self, table: AsyncVersionedPages, index: int) -> bytes:
         """Return the contents of a page, including this transaction's own write to it."""
-        return await self._depot.run(self._read(table, index))
+        return await self._store.run(self._read(table, index))
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        await self._depot.run(self._finish(error, _task()))
+        await self._store.run(self._finish(error, _task()))

@@ -13,7 +13,7 @@ from dsm.base.limits import TRANSACTION_ATTEMPTS
 from dsm.base.public import public
 from dsm.errors import ConflictError, UsageError
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
-from dsm.store.session import DepotClient, this_thread
+from dsm.store.session import StoreClient, this_thread
 
 T = TypeVar("T")
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 class PageCalls:
     """The methods for versioned pages that `Node` and `LeaseClient` share."""
 
-    _depot: DepotClient
+    _store: StoreClient
 
     def pages(
         self, name: str, count: int | None = None, page_length: int | str | None = None, *,
@@ -55,7 +55,7 @@ class PageCalls:
             The table does not fit within DSM_TABLE_BYTES.
         """
         return VersionedPages(
-            self, name, self._depot.run(open_table(self._depot, name, count, page_length, cache))
+            self, name, self._store.run(open_table(self._store, name, count, page_length, cache))
         )
 
     def transaction(self, timeout: float | None = TIMEOUT) -> Transaction:
@@ -63,7 +63,7 @@ class PageCalls:
 
         The commit waits up to `timeout` seconds for pages that are locked.
         """
-        return Transaction(self._depot, timeout)
+        return Transaction(self._store, timeout)
 
     def transact(
         self, function: Callable[[Transaction], T], *, attempts: int = TRANSACTION_ATTEMPTS,
@@ -104,7 +104,7 @@ class VersionedPages(TableSteps):
     """
 
     def __init__(self, owner: PageCalls, name: str, cache: Any) -> None:
-        super().__init__(owner._depot, name, cache)
+        super().__init__(owner._store, name, cache)
         self._owner = owner
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -22,7 +22,7 @@ from dsm.protocol.store.cache import PageCache, Steps, Versioned, commit, lock_e
 from dsm.protocol.wire.store import pages as wire
 from dsm.protocol.wire.store.framing import Withdraw
 from dsm.protocol.wire.store.pages import PageKey
-from dsm.store.session import DepotClient
+from dsm.store.session import StoreClient
 
 _MAX_U64 = 2**64 - 1
 #: The first and the largest upper bound of the random delay before a retry.  The bound doubles each time.
@@ -41,7 +41,7 @@ class TableInfo:
     locked, waiting
         How many pages are locked now, and how many calls are waiting for them.
     reads, transfers
-        How many reads and locks reached the depot, and how many of those had to transfer the page.
+        How many reads and locks reached the store, and how many of those had to transfer the page.
     writes, conflicts
         How many pages were written, and how many commits failed because a version had changed.
     """
@@ -82,7 +82,7 @@ def _check_process(pid: int) -> None:
 
 
 def open_table(
-    client: DepotClient, name: str, count: int | None, page_length: int | str | None, cache: int | str | None
+    client: StoreClient, name: str, count: int | None, page_length: int | str | None, cache: int | str | None
 ) -> Steps[PageCache]:
     """Create or open a table; return its cache."""
     if check_name(name, "the table") is None:
@@ -105,7 +105,7 @@ def open_table(
 class TableSteps:
     """The operations of a table."""
 
-    def __init__(self, client: DepotClient, name: str, cache: PageCache) -> None:
+    def __init__(self, client: StoreClient, name: str, cache: PageCache) -> None:
         self._client = client
         self._cache = cache
         self._entries = cache.entries
@@ -234,7 +234,7 @@ class LockSteps:
 class TransactionSteps:
     """The operations of a transaction.  Writes are buffered here until the commit."""
 
-    def __init__(self, client: DepotClient, timeout: float | None) -> None:
+    def __init__(self, client: StoreClient, timeout: float | None) -> None:
         self._client = client
         self._timeout = check_timeout(timeout)
         self._caches: dict[int, PageCache] = {}

@@ -1,4 +1,4 @@
-"""Socket helpers that both the lease service and the depot use."""
+"""Socket helpers that both the lease service and the store use."""
 
 from __future__ import annotations
 

@@ -11,7 +11,8 @@ Managers are started by launchers, by workers without a node (`start_private`) a
   worker's process group.  When the pipe closes for any reason, the manager kills these groups and exits.
   A line ``died RANK NODE`` reports the death of a rank, which may never have attached.
 * With ``--join-later``, the manager waits for the first line of that pipe, which is the value for ``--join``.
-* With replicas, the manager writes a `RosterReport` to ``--report-fd`` in every epoch, as a line of JSON.
+* With replicas, the manager writes a `GroupConfigReport` to ``--report-fd`` in every epoch, as a line of
+  JSON.
 * ``--socket-fd`` is the local socket, if the starting process has already bound it (`listen_at`).
 * If a launcher dies, the kernel kills the managers that are still starting
   (`dsm.system.processes.parent_death`).  A manager that is ready gets SIGCONT instead, so that it notices the
@@ -48,7 +49,7 @@ _QUOTED_BYTES = 4000
 _PLACE = ("DSM_NODE", "DSM_RANK", "DSM_SIZE", "DSM_SECRET", "DSM_SECRET_FILE", "DSM_SECRET_PEM")
 
 
-class RosterReport(NamedTuple):
+class GroupConfigReport(NamedTuple):
     """What a launcher needs to know about the companies."""
 
     epoch: int = 0
@@ -96,7 +97,7 @@ class HostPlan(NamedTuple):
     #: The `time.monotonic` by which all hosts must have joined.
     deadline: float
     #: Files to delete by then.
-    invitation_files: Sequence[str]
+    join_token_files: Sequence[str]
 
 
 def cluster_address(cluster: str) -> str:

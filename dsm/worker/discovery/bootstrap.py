@@ -1,4 +1,4 @@
-"""Passes an invitation through the launcher, for hosts that share no directory.
+"""Passes a join token through the launcher, for hosts that share no directory.
 
 Slurm copies a file to all hosts.  Hydra (PMI-1) and Open MPI (PMIx) have name services, but they treat every
 client as an MPI process, which must finalize exactly once.  ``docs/internals/launchers.md`` explains the
@@ -20,7 +20,7 @@ import sys
 from typing import Any, Protocol
 
 from dsm.errors import UsageError
-from dsm.system.join_token import Invitation
+from dsm.system.join_token import JoinToken
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import peer_of
 from dsm.worker.discovery import launchers, pmix, token_file
@@ -33,22 +33,22 @@ _RECALL_S = 4.0
 _PART_BYTES = 120
 
 
-class Courier(Protocol):
-    """A launcher's channel for one invitation.  Its constructor and methods may raise `OSError`."""
+class BootstrapChannel(Protocol):
+    """A launcher's channel for one join token.  Its constructor and methods may raise `OSError`."""
 
-    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
-        """Offer the invitation to all hosts.  The caller closes `cleanup` if they do not all join."""
+    def send(self, join_token: JoinToken, cleanup: contextlib.ExitStack) -> None:
+        """Offer the join token to all hosts.  The caller closes `cleanup` if they do not all join."""
 
-    def receive(self) -> Invitation | None:
-        """Return the invitation; None if it has not been sent yet."""
+    def receive(self) -> JoinToken | None:
+        """Return the join token; None if it has not been sent yet."""
 
 
 @functools.cache
-def courier_of(job: launchers.LaunchedJob) -> Courier:
+def bootstrap_channel_of(job: launchers.LaunchedJob) -> BootstrapChannel:
     """Connect to the job's launcher."""
     if job.command == "srun":
-        return _SlurmCourier(job)
-    return _HydraCourier(job) if job.command == "mpiexec" else _PmixCourier(job)
+        return _SlurmChannel(job)
+    return _HydraChannel(job) if job.command == "mpiexec" else _PmixChannel(job)
 
 
 def _run(command: list[str], timeout_s: float = _ANSWER_S, **options: Any) -> bytes:
@@ -70,25 +70,25 @@ def _run_on_all_hosts(command: list[str], timeout_s: float, stdin: bytes = b"") 
     _run([*srun.format_map(os.environ).split(), *command], timeout_s, input=stdin, env=environment)
 
 
-class _SlurmCourier:
+class _SlurmChannel:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         self._path = token_file.local_copy(launchers.cluster_wide_name(job))
         assert job.daemon is not None
         #: True in a heterogeneous step, of which sbcast reaches only the first component.
         self._has_components = "+" in "".join(proc.command_line(job.daemon))
 
-    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
+    def send(self, join_token: JoinToken, cleanup: contextlib.ExitStack) -> None:
         cleanup.callback(self._recall)
         if self._has_components:
             write = 'umask 077; exec dd status=none conv=excl of="$0"'
-            _run_on_all_hosts(["sh", "-c", write, self._path], _ANSWER_S, invitation.encode().encode())
+            _run_on_all_hosts(["sh", "-c", write, self._path], _ANSWER_S, join_token.encode().encode())
             return
         step = "--jobid={SLURM_JOB_ID}.{SLURM_STEP_ID}".format_map(os.environ)
         # With SBCAST_FORCE, sbcast would write into a file that another user has created.
         environment = {key: value for key, value in os.environ.items() if not key.startswith("SBCAST_")}
-        with open(os.memfd_create("dsm-invitation"), "wb", buffering=0) as file:
+        with open(os.memfd_create("dsm-join_token"), "wb", buffering=0) as file:
             os.fchmod(file.fileno(), 0o600)  # the copies get this mode
-            file.write(invitation.encode().encode())
+            file.write(join_token.encode().encode())
             _run(["sbcast", step, "/dev/stdin", self._path], stdin=file, env=environment)
 
     def _recall(self) -> None:
@@ -96,14 +96,14 @@ class _SlurmCourier:
         with contextlib.suppress(OSError, KeyError):
             _run_on_all_hosts(["rm", "-f", self._path], _RECALL_S)
 
-    def receive(self) -> Invitation | None:
+    def receive(self) -> JoinToken | None:
         try:
             return token_file.read(self._path)
         except UsageError as error:  # the copy may still be incomplete
             raise OSError(str(error)) from None
 
 
-class _HydraCourier:
+class _HydraChannel:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         self._name = token_file.name_for(launchers.cluster_wide_name(job))
         self._fd = int(os.environ.get("PMI_FD", -1))
@@ -113,19 +113,19 @@ class _HydraCourier:
                 raise OSError("PMI_FD is not connected to the launcher")
         atexit.register(self._finalize, os.getpid())
 
-    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
-        text = invitation.encode().encode() + b"\n"
+    def send(self, join_token: JoinToken, cleanup: contextlib.ExitStack) -> None:
+        text = join_token.encode().encode() + b"\n"
         for start in range(0, len(text), _PART_BYTES):
             self._ask(f"publish_name service={self._name}-{start} port={text[start:][:_PART_BYTES].hex()}")
 
-    def receive(self) -> Invitation | None:
+    def receive(self) -> JoinToken | None:
         text = b""
         while not text.endswith(b"\n"):
             answer = self._ask(f"lookup_name service={self._name}-{len(text)}")
             if not (found := re.search(r" port=((?:[0-9a-f]{2})+)", answer)):
                 return None
             text += bytes.fromhex(found[1])
-        return Invitation.decode(text)
+        return JoinToken.decode(text)
 
     def _ask(self, command: str) -> str:
         os.write(self._fd, f"cmd={command}\n".encode())
@@ -147,19 +147,19 @@ class _HydraCourier:
                 self._ask("finalize")
 
 
-class _PmixCourier:
+class _PmixChannel:
     def __init__(self, job: launchers.LaunchedJob) -> None:
         assert job.daemon is not None
         self._name = token_file.name_for(launchers.cluster_wide_name(job))
         self._path = _library(job.daemon, "libpmix")
         self._unconnected = launchers.running_ranks(job) - {str(job.rank)}
 
-    def send(self, invitation: Invitation, cleanup: contextlib.ExitStack) -> None:
-        self._exchange(invitation.encode().encode())
+    def send(self, join_token: JoinToken, cleanup: contextlib.ExitStack) -> None:
+        self._exchange(join_token.encode().encode())
 
-    def receive(self) -> Invitation | None:
+    def receive(self) -> JoinToken | None:
         text = self._exchange(b"")
-        return Invitation.decode(text) if text else None
+        return JoinToken.decode(text) if text else None
 
     def _exchange(self, value: bytes) -> bytes:
         library = None

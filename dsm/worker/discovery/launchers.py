@@ -98,8 +98,8 @@ class LaunchedJob(NamedTuple):
         return self.local_size == self.size
 
     @property
-    def has_courier(self) -> bool:
-        """True if the launcher can pass an invitation to the other hosts."""
+    def has_bootstrap_channel(self) -> bool:
+        """True if the launcher can pass a join token to the other hosts."""
         return self.rank_variable in (_OPEN_MPI.rank, _HYDRA.rank, _SLURM.rank)
 
 

@@ -1,11 +1,11 @@
 """Attaches a rank of a job that a launcher such as srun runs on several hosts.
 
 On each host, the first rank to bind the node's address starts the node.  The host of rank 0 starts the first
-node.  Its invitation reaches the other hosts by a broadcast if the program has initialized mpi4py, and
-otherwise through a file or, if that fails, through the launcher (`couriers`).  `dsm.manager.workers.job_host`
-takes over from there.
+node.  Its join token reaches the other hosts by a broadcast if the program has initialized mpi4py, and
+otherwise through a file or, if that fails, through the launcher (`bootstrap_channels`).
+`dsm.manager.workers.job_host` takes over from there.
 
-Only the ranks that start a node or broadcast import the modules for invitations, so the others start faster.
+Only the ranks that start a node or broadcast import the modules for join tokens, so the others start faster.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from dsm.worker.runtime.attachment import Attachment
 from dsm.worker.runtime.fault_errors import Raiser
 
 if TYPE_CHECKING:
-    from dsm.system.join_token import Invitation
-    from dsm.worker.discovery.bootstrap import Courier
+    from dsm.system.join_token import JoinToken
+    from dsm.worker.discovery.bootstrap import BootstrapChannel
 
 #: The part of the timeout for reaching the first node.  A host that cannot reach it thus reports the reason
 #: before the other hosts fail and the launcher kills the job.
@@ -43,7 +43,7 @@ _REACH_SHARE = 0.8
 #: Under Slurm, the hosts rely on the home directory alone for this part of the timeout, up to these seconds.
 _FILE_SHARE, _FILE_S = 0.4, 10.0
 _BROADCAST_BYTES = 1 << 14
-#: The prefix of a broadcast that carries rank 0's error instead of an invitation.
+#: The prefix of a broadcast that carries rank 0's error instead of a join token.
 _FAILED = b"!"
 _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.002, 0.25
 #: Seconds for one attempt to reach the addresses in a file, which may be stale.
@@ -66,14 +66,14 @@ class Rendezvous:
         channel = os.environ.get("DSM_RENDEZVOUS")
         self._uses_file = channel != "launcher"
         #: When to start using the launcher's channel.
-        self._courier_time = self._began + self._courier_delay(channel, timeout_s)
-        #: Deletes the copies of the invitation after a failure, when there may be no node to delete them.
+        self._bootstrap_time = self._began + self._bootstrap_delay(channel, timeout_s)
+        #: Deletes the copies of the join token after a failure, when there may be no node to delete them.
         self._cleanup = contextlib.ExitStack()
         #: Why a channel has failed, to explain a timeout.
         self._problems: dict[str, str] = {}
 
-    def _courier_delay(self, channel: str | None, timeout_s: float) -> float:
-        if not self._job.has_courier:
+    def _bootstrap_delay(self, channel: str | None, timeout_s: float) -> float:
+        if not self._job.has_bootstrap_channel:
             return math.inf
         if self._place.guest and self._job.command != "srun":  # only the rank itself may use PMI or PMIx
             return math.inf
@@ -109,11 +109,11 @@ class Rendezvous:
                 raise
         return found
 
-    def _meet(self, raiser: Raiser, invitation: Invitation | None) -> Attachment:
+    def _meet(self, raiser: Raiser, join_token: JoinToken | None) -> Attachment:
         for _ in self._attempts(self._deadline):
             if listener := claim_address(self._place.address):
                 with _sharing_errors(listener):
-                    self._start_node(listener, invitation)
+                    self._start_node(listener, join_token)
             # A connection is refused while the address is bound, but not listening yet.
             with contextlib.suppress(ConnectionRefusedError, TimeoutError):
                 return Attachment(self._place, raiser, _left(self._deadline + _ANSWER_GRACE_S))
@@ -129,14 +129,14 @@ class Rendezvous:
             time.sleep(min(_SHORTEST_PAUSE_S + (now - self._began) / 50, _LONGEST_PAUSE_S))
             yield
 
-    def _start_node(self, listener: socket.socket, received: Invitation | None) -> None:
-        from dsm.system.join_token import start_first, start_invited
+    def _start_node(self, listener: socket.socket, received: JoinToken | None) -> None:
+        from dsm.system.join_token import start_first, start_joining
         from dsm.system.network.interfaces import find_route
         from dsm.worker.discovery import token_file
 
-        if not self._uses_file and not self._job.has_courier:
+        if not self._uses_file and not self._job.has_bootstrap_channel:
             raise UsageError(f"this launcher cannot use DSM_RENDEZVOUS=launcher. {token_file.ADVICE}")
-        if not self._uses_file and self._courier_time == math.inf:
+        if not self._uses_file and self._bootstrap_time == math.inf:
             raise UsageError(
                 "a child process cannot use DSM_RENDEZVOUS=launcher. Call dsm.attach() before you start "
                 "child processes, or set DSM_RENDEZVOUS to a directory that all hosts share"
@@ -148,57 +148,57 @@ class Rendezvous:
         if received is None and launchers.is_first_host(self._job):
             self._cleanup.callback(token_file.remove, [path])
             with self._manager(listener, [path, *copies]) as start:
-                self._invite(start_first(start), path)
+                self._publish_token(start_first(start), path)
             return
         failure: DSMError = NodeLostError(
-            f"no invitation from the host of rank 0 arrived {f'at {path} ' if self._uses_file else ''}in "
+            f"no join token from the host of rank 0 arrived {f'at {path} ' if self._uses_file else ''}in "
             f"time. Check rank 0 for errors. {token_file.ADVICE}. If the hosts attach at very different "
             "times, raise DSM_JOIN_TIMEOUT"
         )
         for _ in self._attempts(self._deadline):
-            if invitation := received or self._look_up(path):
+            if join_token := received or self._look_up(path):
                 seconds = min(_ATTEMPT_S, _left(self._reach_deadline))
                 try:
-                    route = find_route(list(invitation.addresses), os.environ, seconds)
+                    route = find_route(list(join_token.addresses), os.environ, seconds)
                 except NodeLostError as error:
-                    failure = NodeLostError(f"{error} (the first node is on {invitation.host})")
+                    failure = NodeLostError(f"{error} (the first node is on {join_token.host})")
                     if time.monotonic() >= self._reach_deadline:
                         break
                     continue
                 with self._manager(listener, copies) as start:
-                    start_invited(invitation, route, start)
+                    start_joining(join_token, route, start)
                 return
         raise failure
 
-    def _invite(self, invitation: Invitation, path: str) -> None:
+    def _publish_token(self, join_token: JoinToken, path: str) -> None:
         from dsm.worker.discovery import token_file
 
-        self._use_file(lambda: token_file.write(path, invitation))
-        if self._courier_time < math.inf:
-            for _ in self._attempts(self._courier_time):
+        self._use_file(lambda: token_file.write(path, join_token))
+        if self._bootstrap_time < math.inf:
+            for _ in self._attempts(self._bootstrap_time):
                 if self._uses_file and not os.path.exists(path):  # all hosts have joined
                     return
-            self._ask_launcher(lambda courier: courier.send(invitation, self._cleanup))
+            self._ask_launcher(lambda bootstrap_channel: bootstrap_channel.send(join_token, self._cleanup))
 
-    def _look_up(self, path: str) -> Invitation | None:
+    def _look_up(self, path: str) -> JoinToken | None:
         from dsm.worker.discovery import token_file
 
         found = self._use_file(lambda: token_file.read(path))
-        if found is None and time.monotonic() >= self._courier_time:
-            return self._ask_launcher(lambda courier: courier.receive())
+        if found is None and time.monotonic() >= self._bootstrap_time:
+            return self._ask_launcher(lambda bootstrap_channel: bootstrap_channel.receive())
         return found
 
-    def _use_file(self, action: Callable[[], Invitation | None]) -> Invitation | None:
+    def _use_file(self, action: Callable[[], JoinToken | None]) -> JoinToken | None:
         try:
             return action() if self._uses_file else None
         except UsageError as error:
-            if self._courier_time == math.inf:
+            if self._bootstrap_time == math.inf:
                 raise
-            self._uses_file, self._courier_time, self._problems["file"] = False, self._began, str(error)
+            self._uses_file, self._bootstrap_time, self._problems["file"] = False, self._began, str(error)
             return None
 
-    def _ask_launcher(self, action: Callable[[Courier], Invitation | None]) -> Invitation | None:
-        from dsm.worker.discovery.bootstrap import courier_of
+    def _ask_launcher(self, action: Callable[[BootstrapChannel], JoinToken | None]) -> JoinToken | None:
+        from dsm.worker.discovery.bootstrap import bootstrap_channel_of
 
         if self._job.command == "mpirun" and not os.environ.get("DSM_RENDEZVOUS"):
             warnings.warn(
@@ -209,9 +209,9 @@ class Rendezvous:
                 stacklevel=1,
             )
         try:
-            return action(courier_of(self._job))
+            return action(bootstrap_channel_of(self._job))
         except OSError as error:
-            self._problems["launcher"] = f"{self._job.command} cannot pass the invitation on: {error}"
+            self._problems["launcher"] = f"{self._job.command} cannot pass the join token on: {error}"
             return None
 
     @contextlib.contextmanager
@@ -227,7 +227,7 @@ class Rendezvous:
             yield ManagerStart(options, copy, timeout_s=_left(self._deadline))
 
     def _mpi_world(self) -> Any:
-        """Return mpi4py's communicator of all ranks if the invitation travels through it, otherwise None."""
+        """Return mpi4py's communicator of all ranks if the join token travels through it, otherwise None."""
         mpi = sys.modules.get("mpi4py.MPI")
         if mpi is None or self._place.guest or os.environ.get("DSM_RENDEZVOUS"):
             return None
@@ -236,9 +236,9 @@ class Rendezvous:
         may_call = mpi.Is_thread_main() or mpi.Query_thread() == mpi.THREAD_MULTIPLE
         return mpi.COMM_WORLD if may_call and mpi.COMM_WORLD.Get_size() == self._job.size else None
 
-    def _broadcast(self, world: Any) -> Invitation | None:
+    def _broadcast(self, world: Any) -> JoinToken | None:
         """Let rank 0 start the first node and invite the others; return None if the node already runs."""
-        from dsm.system.join_token import Invitation, start_first
+        from dsm.system.join_token import JoinToken, start_first
 
         buffer = bytearray(_BROADCAST_BYTES)
         failure = None
@@ -263,7 +263,7 @@ class Rendezvous:
         text = bytes(buffer).rstrip(b"\0")
         if text.startswith(_FAILED):
             raise failure or NodeLostError(f"rank 0 cannot start the first node: {os.fsdecode(text[1:])}")
-        return Invitation.decode(text) if text else None
+        return JoinToken.decode(text) if text else None
 
 
 #: Unfinished broadcasts.  MPI cannot cancel them, and may still write to their buffers.

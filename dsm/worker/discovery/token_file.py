@@ -1,4 +1,4 @@
-"""Passes an invitation through a private file in a directory that all hosts share.
+"""Passes a join token through a private file in a directory that all hosts share.
 
 The first node deletes the file once all hosts have joined.  If both the node and the rank that started it are
 killed before that, a later job deletes the file.
@@ -15,7 +15,7 @@ import time
 
 from dsm.base.limits import MAX_RENDEZVOUS_S
 from dsm.errors import UsageError
-from dsm.system.join_token import Invitation
+from dsm.system.join_token import JoinToken
 
 _NAME = re.compile(r"\.dsm-job-[0-9a-f]{32}(\.[0-9a-f]{8})?")
 _LOCAL_DIRECTORY = "/dev/shm"
@@ -24,7 +24,7 @@ ADVICE = "Set DSM_RENDEZVOUS on all hosts to a writable directory that they shar
 
 
 def name_for(job: str) -> str:
-    """Return the name of the invitation for the job with this cluster-wide name."""
+    """Return the name of the join token for the job with this cluster-wide name."""
     return f".dsm-job-{hashlib.blake2s(os.fsencode(job), digest_size=16).hexdigest()}"
 
 
@@ -40,13 +40,13 @@ def local_copy(job: str) -> str:
     return os.path.join(_LOCAL_DIRECTORY, name_for(job))
 
 
-def write(path: str, invitation: Invitation) -> None:
+def write(path: str, join_token: JoinToken) -> None:
     """Create or replace the file atomically."""
     temporary = f"{path}.{os.urandom(4).hex()}"
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             _check_private(path, file.fileno())  # some file systems ignore the mode
-            file.write(invitation.encode().encode())
+            file.write(join_token.encode().encode())
         os.replace(temporary, path)
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}. {ADVICE}") from None
@@ -55,8 +55,8 @@ def write(path: str, invitation: Invitation) -> None:
     _remove_stale(os.path.dirname(path))
 
 
-def read(path: str) -> Invitation | None:
-    """Return the invitation in the file; None if the file does not exist yet."""
+def read(path: str) -> JoinToken | None:
+    """Return the join token in the file; None if the file does not exist yet."""
     try:
         # NFS remembers that a name was missing.  Opening the directory makes it ask the server again.
         os.close(os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY))
@@ -65,7 +65,7 @@ def read(path: str) -> Invitation | None:
             open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file,
         ):
             _check_private(path, file.fileno())
-            return Invitation.decode(file.read(_MAX_BYTES))
+            return JoinToken.decode(file.read(_MAX_BYTES))
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}. {ADVICE}") from None
     return None

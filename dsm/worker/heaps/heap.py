@@ -39,7 +39,7 @@ from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES, class_of
 from dsm.protocol.wire import control
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.store.objects import HEAP_PREFIX
-from dsm.worker.heaps import debug as heapdebug
+from dsm.worker.heaps import debug as heap_debug
 from dsm.worker.heaps.block import NO_CLASS, Block, BlockRef, PoolBlock
 from dsm.worker.heaps.direct_blocks import DirectBlock, DirectBlocks
 from dsm.worker.heaps.memory import HeapContext, HeapMemory
@@ -309,7 +309,7 @@ class Heap:
             raise InternalError(f"heap {self.name!r}: {checked.wrong}")
         silent = checked.silent
         if self.options.debug:
-            silent = heapdebug.check(self._memory, silent, checked.inherited)
+            silent = heap_debug.check(self._memory, silent, checked.inherited)
         if silent:
             nodes = ", ".join(map(str, silent))
             raise PageTimeoutError(
@@ -363,7 +363,7 @@ class Heap:
             )
         self._check_size(nbytes)
         if self.options.debug:
-            return self._pool_block(heapdebug.allocate(self._memory, nbytes, max(align, 16), zero), nbytes)
+            return self._pool_block(heap_debug.allocate(self._memory, nbytes, max(align, 16), zero), nbytes)
         if (manager or self.options.manager) == "direct":
             return self._direct.allocate(self, nbytes)
         if nbytes <= MAX_SMALL_BYTES and align <= MAX_SMALL_BYTES:
@@ -442,7 +442,7 @@ class Heap:
             )
         if self.options.debug:
             try:
-                verified = heapdebug.verify(memory, address)
+                verified = heap_debug.verify(memory, address)
             except HeapCorruptionError:  # another process has freed it
                 block._address = 0
                 raise
@@ -450,7 +450,7 @@ class Heap:
                 self._live[address] = block
                 raise
             block._address = 0
-            heapdebug.free(memory, verified)
+            heap_debug.free(memory, verified)
             return
         block._address = 0
         assert isinstance(block, PoolBlock)
@@ -488,7 +488,7 @@ class Heap:
                 )
             self.free(DirectBlock(self, address, array.nbytes, NO_CLASS, self._direct, region))
         elif self.options.debug:
-            heapdebug.free(memory, heapdebug.verify(memory, address))
+            heap_debug.free(memory, heap_debug.verify(memory, address))
         else:
             assert isinstance(region.options.home, int)
             memory.release_before_free(region.options.home)

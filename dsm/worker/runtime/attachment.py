@@ -65,13 +65,13 @@ class Attachment:
             attach = control.Attach(os.getpid(), self.place.rank, forked)
             self.attached, received = self.session.call(attach, control.Attached, timeout_s=timeout_s)
             self._descriptors = received.take(5)
-            node_fd, worker_fd, bell_fd, nudge_fd, pidfd = self._descriptors
+            node_fd, worker_fd, doorbell_fd, nudge_fd, pidfd = self._descriptors
             self._descriptors += (publish(self.place),)
             _native.worker_statuses(Status.NODE_LOST, Status.CLOSED, Status.LIMIT)
             _native.worker_start(
                 node_fd=node_fd,
                 worker_fd=worker_fd,
-                bell_fd=bell_fd,
+                doorbell_fd=doorbell_fd,
                 nudge_fd=nudge_fd,
                 manager_pidfd=pidfd,
                 error_fd=self.raiser.error_fd,

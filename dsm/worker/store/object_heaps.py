@@ -79,7 +79,7 @@ class MappedObject(ObjectMemory):
             socket.create_connection(parse_address(home.address), OBJECT_STREAM_TIMEOUT_S) as sock,
         ):
             tune(sock)
-            authenticate(sock, StreamHandshake(attachment.attached.depot_key, os.urandom(NONCE_BYTES)))
+            authenticate(sock, StreamHandshake(attachment.attached.store_key, os.urandom(NONCE_BYTES)))
             sock.sendall(STREAM_REQUEST.pack(region.number, offset, len(target)))
             limit_waits(sock, OBJECT_STREAM_TIMEOUT_S)
             while done < len(target) and (count := sock.recv_into(target[done:][:OBJECT_STREAM_BYTES])):
@@ -111,7 +111,7 @@ class ObjectHeaps:
 
     def proof(self, session: int) -> bytes:
         """Return the proof that a session belongs to a worker."""
-        return worker_proof(self._attachment.attached.depot_key, session)
+        return worker_proof(self._attachment.attached.store_key, session)
 
     def refusal(self, data: memoryview) -> str:
         """Return why an object that wraps `data` must refuse writes; empty unless its region has a writer."""

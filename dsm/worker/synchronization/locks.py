@@ -43,7 +43,7 @@ T = TypeVar("T")
 #: After these errors, the lock of a condition cannot be acquired again.
 _LOCK_LOST = (ClosedError, NodeLostError, PageLostError, NotOwnerError)
 #: How long a thread competes for a lock's cell before it joins the manager's queue.
-_PATIENCE_NS = 1_000_000
+_NATIVE_WAIT_NS = 1_000_000
 # Looked up once, because these lookups take about as long as the calls.
 _c_acquire, _c_release = _native.lib.dsm_lock_acquire, _native.lib.dsm_lock_release
 _ACQUIRE = Op.LOCK_ACQUIRE
@@ -376,10 +376,10 @@ class Lock(RobustLock):
         number, held = self._number, self._held
         if (held.interrupted and (number, token) in held.interrupted) or not calls.may_acquire():
             return self._ask(op, token, seconds, stop, [])
-        patience = _PATIENCE_NS if seconds is None else int(min(_PATIENCE_NS, seconds * 1e9))
+        wait_ns = _NATIVE_WAIT_NS if seconds is None else int(min(_NATIVE_WAIT_NS, seconds * 1e9))
         outcome: list[int] = []
         try:
-            outcome += starmap(_c_acquire, ((number, token, patience),))  # cannot be interrupted halfway
+            outcome += starmap(_c_acquire, ((number, token, wait_ns),))  # cannot be interrupted halfway
             if outcome[0] == 0:
                 held.holds[number, token] = _NORMAL
                 return True

@@ -50,7 +50,7 @@ def test_the_check_notices_a_missing_step(cluster, name):
         msgspec.structs.replace(run, steps=steps + 1).check()
 
 
-def test_without_mpi_the_rows_have_no_floor_and_name_the_command_that_installs_it(monkeypatch):
+def test_without_mpi_the_rows_have_no_baseline_and_name_the_command_that_installs_it(monkeypatch):
     monkeypatch.setattr(rows.importlib.util, "find_spec", lambda name: None)
     monkeypatch.setattr("dsm.cli.bench.harness.rows.ROUNDS", 1)
     monkeypatch.setitem(KERNELS, "stencil", KERNELS["stencil"]._replace(size=64, steps=3))

@@ -31,15 +31,15 @@ def run_bench(*arguments):
     return bench.run(parser.parse_args(arguments))
 
 
-def test_value_floor_and_ratio_are_medians_of_the_rounds():
+def test_value_baseline_and_ratio_are_medians_of_the_rounds():
     row = combine("x", "us", [10.0, 30.0, 24.0], [10.0, 10.0, 12.0], target=2.0)
-    assert (row.value, row.floor, row.ratio) == (24.0, 10.0, 2.0)
+    assert (row.value, row.baseline, row.ratio) == (24.0, 10.0, 2.0)
     assert row.spread == pytest.approx(0.2)
     assert row.ratio_range == (1.0, 3.0)
     assert row.reached
 
 
-def test_a_target_of_1_allows_for_the_spread_of_the_floor():
+def test_a_target_of_1_allows_for_the_spread_of_the_baseline():
     def row(ratio):
         return BenchRow("hit", ratio, "ms", 1.0, ratio, 1.0, 0.1)
 
@@ -49,7 +49,7 @@ def test_a_target_of_1_allows_for_the_spread_of_the_floor():
     assert not BenchRow("sharing", 0.5, "messages", 1.0, 0.5, 0.05, 0.9).reached
 
 
-def test_without_a_floor_the_target_is_for_the_value():
+def test_without_a_baseline_the_target_is_for_the_value():
     assert BenchRow("metadata", 12.0, "B/page", target=16.0).reached
     assert not BenchRow("metadata", 17.0, "B/page", target=16.0).reached
     assert BenchRow("atomic", 1.0, "us", 1.0, 1.0, None, 0.0).reached is None
@@ -65,11 +65,11 @@ def test_the_table_has_a_line_for_each_row():
 def test_the_table_omits_empty_columns():
     row = BenchRow("x", 1.0, "ms")
     assert "messages" not in format_table([row])
-    counted = BenchRow("y", 1.0, "ms", messages=7, bytes=3 << 20, note="no floor: why")
+    counted = BenchRow("y", 1.0, "ms", messages=7, bytes=3 << 20, note="no baseline: why")
     head, _, first, second = format_table([row, counted]).splitlines()
     assert head.split() == ["row", "placement", "value", "unit", "messages", "MiB"]
     assert first.split() == ["x", "unpinned", "1", "ms"]
-    assert second.split() == ["y", "unpinned", "1", "ms", "7", "3.00", "no", "floor:", "why"]
+    assert second.split() == ["y", "unpinned", "1", "ms", "7", "3.00", "no", "baseline:", "why"]
 
 
 def test_the_notice_names_only_the_rows_with_other_load():
@@ -111,8 +111,8 @@ def test_an_unknown_row_is_refused():
 
 
 def test_a_row_without_its_peer_has_a_note_and_no_target():
-    row = combine("stencil", "ms", [2.0, 1.0, 3.0], [], target=1.15, missing="no floor")
-    assert (row.value, row.ratio, row.reached, row.note) == (2.0, None, None, "no floor")
+    row = combine("stencil", "ms", [2.0, 1.0, 3.0], [], target=1.15, missing="no baseline")
+    assert (row.value, row.ratio, row.reached, row.note) == (2.0, None, None, "no baseline")
 
 
 @pytest.mark.parametrize("name", sorted(programs.PLACED))

@@ -6,7 +6,7 @@ import textwrap
 import pytest
 
 from dsm.cli.launch.losses import NodeLosses
-from dsm.system.processes.manager_process import RosterReport
+from dsm.system.processes.manager_process import GroupConfigReport
 from helpers.commands import CommandProcess
 
 PREAMBLE = """
@@ -151,14 +151,14 @@ def test_a_drained_node_is_not_reported_as_lost(run):
 
 def test_a_node_whose_drain_was_cancelled_can_still_be_lost():
     losses = NodeLosses([range(1), range(1, 2), range(2, 3)])
-    losses.update(RosterReport(5, draining=[1, 2]))
-    losses.update(RosterReport(6, dead=[2]))
-    losses.update(RosterReport(5, draining=[1, 2]))  # from a slower manager
+    losses.update(GroupConfigReport(5, draining=[1, 2]))
+    losses.update(GroupConfigReport(6, dead=[2]))
+    losses.update(GroupConfigReport(5, draining=[1, 2]))  # from a slower manager
     assert losses.drained == {2}
 
 
 def test_the_loss_of_a_whole_company_fails_the_job():
     losses = NodeLosses([range(1), range(1, 2), range(2, 3)])
-    losses.update(RosterReport(6, dead=[1, 2], lost=[1]))
+    losses.update(GroupConfigReport(6, dead=[1, 2], lost=[1]))
     assert losses.exit_status() == 1
     assert "data was lost" in list(losses.summary(True))[-1]

@@ -15,9 +15,9 @@ ROUNDS = 60
 ONE_PAGE, OWN_PAGES = 1, sequential_programs.ITEMS
 
 
-def _cluster(nodes, workers, short_path):
+def _cluster(nodes, workers, fast_path):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DSM_FAST_PATH", str(short_path))
+        patch.setenv("DSM_FAST_PATH", str(fast_path))
         cluster = Cluster(nodes=nodes, workers=workers)
     with cluster:
         cluster.nodes = nodes

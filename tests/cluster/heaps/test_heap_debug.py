@@ -11,7 +11,7 @@ import pytest
 import dsm
 from dsm.testing import Cluster
 from dsm.testing.cluster import ManagerProcess
-from dsm.worker.heaps import debug as heapdebug
+from dsm.worker.heaps import debug as heap_debug
 from helpers import heap_programs as programs
 
 DEBUG = {"debug": True}
@@ -138,18 +138,18 @@ def test_realloc_moves_a_guarded_block(heap):
 
 def test_an_extent_that_is_dropped_during_a_check_is_not_damaged(heap, monkeypatch):
     block = heap.alloc("20M")  # larger than the quarantine
-    address, damage, gone = block.address, heapdebug._damage_of, []
+    address, damage, gone = block.address, heap_debug._damage_of, []
 
     def free_first(memory, listed):
         if listed.address == address and not gone:
             gone.append(address)
-            monkeypatch.setattr(heapdebug, "_damage_of", damage)
+            monkeypatch.setattr(heap_debug, "_damage_of", damage)
             block.free()
             heap.trim()
             assert heap.statistics().managed == 0
         return damage(memory, listed)
 
-    monkeypatch.setattr(heapdebug, "_damage_of", free_first)
+    monkeypatch.setattr(heap_debug, "_damage_of", free_first)
     heap.check()
     assert gone
 

@@ -18,14 +18,14 @@ import pytest
 from dsm.errors import UsageError
 from dsm.testing import Cluster
 from dsm.worker.heaps import block, direct_blocks, heap
-from dsm.worker.heaps import debug as heapdebug
-from dsm.worker.heaps import memory as heapmemory
+from dsm.worker.heaps import debug as heap_debug
+from dsm.worker.heaps import memory as heap_memory
 from helpers import heap_programs as programs
 from helpers.matrix import EVERYTHING
 from helpers.threads import InterruptAtStep
 
 #: Modules in which the handler interrupts every line, not only every call.
-MODULES = (block, direct_blocks, heapdebug, heap, heapmemory)
+MODULES = (block, direct_blocks, heap_debug, heap, heap_memory)
 LINES = {module.__name__ for module in MODULES} | {"dsm._native.caches"}
 #: Blocks that one interrupted call may lose: `realloc` handles two.
 MAY_LOSE = 2

@@ -9,7 +9,7 @@ import pytest
 
 from dsm.system.processes.proc import process_state
 from dsm.testing import Cluster
-from dsm.worker.heaps import debug as heapdebug
+from dsm.worker.heaps import debug as heap_debug
 from helpers import heap_programs as programs
 from helpers.waiting import wait_until, wait_value
 
@@ -58,14 +58,14 @@ def _overrun(node, name):
 def _check_while_it_stops(node, name, pid):
     """Stop a node after it has checked its pool, but before it lists its blocks."""
     with pytest.MonkeyPatch.context() as patched:
-        check = heapdebug.check
+        check = heap_debug.check
 
         def stop_first(*arguments):
             os.kill(pid, signal.SIGSTOP)
             wait_until(lambda: process_state(pid)[0] == "T")
             return check(*arguments)
 
-        patched.setattr(heapdebug, "check", stop_first)
+        patched.setattr(heap_debug, "check", stop_first)
         return programs.check(node, name)
 
 

@@ -72,7 +72,7 @@ def _eliminate(node, row_pages):
     return total, received
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path distinguishes steps")
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path distinguishes steps")
 @pytest.mark.parametrize("row_pages", [1, 2, 8])
 def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
     totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
@@ -111,7 +111,7 @@ def _exchange_columns(node, consistency):
     return history
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the short path runs plans")
+@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path runs plans")
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 def test_thousands_of_planned_single_pages_need_few_signals(consistency):
     with Cluster(nodes=2, direct_copy=False) as cluster:

@@ -16,7 +16,7 @@ from dsm.testing import Cluster
 from dsm.worker.arrays import indices
 from dsm.worker.compat import numpy_subscripts
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
 
 SHAPE = 12_000, 512  # each row is one page
 
@@ -53,7 +53,7 @@ def _rows(count):
     return np.random.default_rng(0).choice(SHAPE[0] // 2, count, replace=False) * 2
 
 
-@pytest.mark.parametrize("count", [200, 5000])  # the board holds 4096 runs
+@pytest.mark.parametrize("count", [200, 5000])  # the control block holds 4096 runs
 def test_a_load_fetches_exactly_its_pages_with_few_faults(pair, count):
     faults, received, announced = pair[0].call(_read, _rows(count))
     assert faults <= count // 2 < announced  # on a busy machine, a thread may stop waiting

@@ -1,4 +1,4 @@
-"""Real managers take the short path for simple faults, and programs behave the same with and without it."""
+"""Real managers take the fast path for simple faults, and programs behave the same with and without it."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def _statistics(node):
     ("consistency", "home", "value"),
     [*(("sequential", home, value) for home in range(3) for value in (None, 7)), ("release", 1, None)],
 )
-def test_cold_faults_take_the_short_path_wherever_the_directory_is(three, consistency, home, value):
+def test_cold_faults_take_the_fast_path_wherever_the_directory_is(three, consistency, home, value):
     array = f"{consistency} {home} {value}", {"consistency": consistency, "home": home}
     three.workers[1].call(_number_pages, *array)
     before = three.all(_statistics)

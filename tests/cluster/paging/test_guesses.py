@@ -9,7 +9,7 @@ import pytest
 from dsm.base.settings import fast_path
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
 
 PAGES = 1024
 SPARSE = np.random.default_rng(0).permutation(range(0, PAGES, 16)).tolist()

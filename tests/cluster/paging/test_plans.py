@@ -30,7 +30,7 @@ from helpers.planned_programs import (
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
 
 
 @pytest.fixture(scope="module", params=[(2, 1), (3, 2), (4, 2)], ids=lambda shape: f"{shape[0]}x{shape[1]}")

@@ -139,7 +139,7 @@ def _sum_filled(node):
 
 
 def test_a_scan_of_untouched_pages_with_a_fill_value_needs_few_faults(two):
-    """The engine fills these pages, so it interrupts the short path in the middle of each window."""
+    """The engine fills these pages, so it interrupts the fast path in the middle of each window."""
     assert two.workers[0].call(_sum_filled) < 16384 / 100
 
 

@@ -18,7 +18,7 @@ from dsm.testing import Cluster
 from dsm.worker.arrays import indices
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
 
 SHAPE = 40_000, 64
 #: One row in each of 300 pages.
@@ -93,7 +93,7 @@ def _compare(node, statement):
         ("a[np.r_[i, i[:50]]] = np.arange(350)[:, None]", 300),
         ("a.view('>m8[s]')[i] += 1", 600),
         ("a.view('u1')[i, 1:23] += 9", 600),
-        ("a[np.arange(0, len(a), 8)] += 1", 10_000),  # more than the board holds
+        ("a[np.arange(0, len(a), 8)] += 1", 10_000),  # more than the control block holds
     ],
 )
 def test_a_sparse_update_moves_rows_and_no_pages(user, statement, rows):

@@ -62,7 +62,7 @@ def total(node, options):
 
 
 def poke(node, value):
-    """Touch single pages of every directory node, so that the short path handles the faults."""
+    """Touch single pages of every directory node, so that the fast path handles the faults."""
     array = table(node)
     before = [int(array[row, 700]) for row in range(3, 64, 8)]
     for row in range(3, 64, 8):

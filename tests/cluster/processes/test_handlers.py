@@ -16,14 +16,14 @@ from dsm.errors import UnknownNameError
 from dsm.system import callbacks
 from dsm.testing import Cluster
 from dsm.worker.arrays import paging, regions
-from dsm.worker.leases import held as heldleases
+from dsm.worker.leases import held as held_leases
 from dsm.worker.leases import lease, servers
 from dsm.worker.runtime import session
 from helpers.threads import InterruptAtStep
 from helpers.waiting import wait_until
 
 #: Modules in which the handler interrupts every line, not only every call.
-LINES = {module.__name__ for module in (callbacks, lease, heldleases, paging, regions, servers, session)}
+LINES = {module.__name__ for module in (callbacks, lease, held_leases, paging, regions, servers, session)}
 NBYTES = 5000
 STRIDE = 9
 EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")

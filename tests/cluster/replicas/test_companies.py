@@ -55,7 +55,7 @@ def _write_mebibyte(node):
     node.release()
 
 
-def test_the_status_counts_the_memory_of_savepoints():
+def test_the_status_counts_the_memory_of_backup_batches():
     with Cluster(2, replicas=1) as cluster:
         cluster.workers[1].call(_write_mebibyte)
         status = ask_status(cluster.managers[0].socket)

@@ -29,7 +29,7 @@ def drain_during(cluster, node, stopped, event):
         for each in stopped:
             os.kill(cluster.managers[each].pid, signal.SIGSTOP)
         drain = thread.submit(connection.call, Administer(DrainNode(node), key))
-        wait_value(lambda: any(each.roster.draining for each in node_statuses(manager)) or None, 60)
+        wait_value(lambda: any(each.group_config.draining for each in node_statuses(manager)) or None, 60)
         event()
         drain.result()
 
@@ -46,8 +46,8 @@ def test_a_drain_is_cancelled_if_a_worker_arrives(monkeypatch):
 
         with pytest.raises(dsm.UsageError, match="workers are running"):
             drain_during(cluster, 1, [2], attach)
-        roster = wait_protected(cluster)
-        assert not roster.draining and any(1 in each.backups for each in roster.companies)
+        group_config = wait_protected(cluster)
+        assert not group_config.draining and any(1 in each.backups for each in group_config.companies)
 
 
 @needs_etcd

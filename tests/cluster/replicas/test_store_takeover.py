@@ -1,4 +1,4 @@
-"""With etcd and replicas, the depot moves to another node, and its clients do not notice."""
+"""With etcd and replicas, the store moves to another node, and its clients do not notice."""
 
 import asyncio
 import signal
@@ -87,7 +87,7 @@ def test_calls_locks_and_objects_continue_on_the_next_leader(failure, monkeypatc
             wait_until(lambda: not pool.info().managed, 60, "the dead node's extent is returned")
 
 
-def test_without_replicas_the_depot_is_lost_with_its_node():
+def test_without_replicas_the_store_is_lost_with_its_node():
     with Cluster(2, metadata="etcd") as cluster:
         needing = cluster.workers[1].start(need, "never")
         kill_node(cluster, 0)

@@ -160,7 +160,7 @@ def test_a_node_returns_free_locks_when_its_workers_close(cluster):
     assert first.call(acquire, name)
 
 
-def test_a_condition_works_with_a_lent_lock(cluster):
+def test_a_condition_works_with_a_cached_lock(cluster):
     name = lend_to_node_1(cluster)
     waits = [worker.start(wait_for_one, name) for worker in cluster.workers[:3]]
     cluster.workers[3].call(set_one, name)
@@ -183,7 +183,7 @@ def set_one(node, name):
         condition.notify_all()
 
 
-def test_status_shows_the_holder_of_a_lent_lock(cluster):
+def test_status_shows_the_holder_of_a_cached_lock(cluster):
     name = lend_to_node_1(cluster)
     cluster.workers[3].call(acquire, name)
     waiting = cluster.workers[2].start(acquire, name)

@@ -1,4 +1,4 @@
-"""Locks in cells and on the short path, with real processes."""
+"""Locks in cells and on the fast path, with real processes."""
 
 import contextlib
 import itertools

@@ -1,4 +1,4 @@
-"""Atomics, semaphores and moving locks on the short path, with real processes."""
+"""Atomics, semaphores and moving locks on the fast path, with real processes."""
 
 import itertools
 import os
@@ -20,7 +20,7 @@ from dsm.protocol.wire.calls import Op
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the short path is switched off")
+pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
 
 STEPS = 200
 #: An item that arrives together with other work for Python, such as a heartbeat, goes to Python too.
@@ -69,7 +69,7 @@ def share_units(node, name, steps):
         semaphore.release()
 
 
-@patch("dsm.worker.synchronization.locks._PATIENCE_NS", 10**10)
+@patch("dsm.worker.synchronization.locks._NATIVE_WAIT_NS", 10**10)
 def take_turns(node, name, steps):
     """After the usual 1 ms, a holder that is descheduled would send the waiters to Python's queue."""
     lock = node.lock(name)

@@ -181,7 +181,7 @@ def replicate(node):
     node.array("replicated", 1, replicas=1)
 
 
-def test_a_lent_barrier_adapts_to_a_release_region_and_to_replicas():
+def test_a_tree_barrier_adapts_to_a_release_region_and_to_replicas():
     with Cluster(nodes=2, workers=2) as cluster:
         group = Group(cluster, range(4), "steps")
         group.all(exchange)
@@ -218,7 +218,7 @@ def test_a_loan_that_a_release_region_has_ended_is_renewed_at_once():
         assert any(it.name == "renewed" for part in parts for it in part.lent)
 
 
-def test_deaths_break_lent_barriers():
+def test_deaths_break_tree_barriers():
     with Cluster(nodes=2, workers=2) as cluster:
         for ranks, victim in ((0, 1), cluster.workers[1]), ((0, 2), cluster.managers[1]):
             (future,) = Group(cluster, ranks, str(ranks)).seat(cluster.workers[:1])

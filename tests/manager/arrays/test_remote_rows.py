@@ -20,7 +20,7 @@ def frames():
     assert frames.close()
 
 
-def test_the_protocol_accepts_a_full_board_of_rows():
+def test_the_protocol_accepts_a_full_control_block_of_rows():
     assert len(ffi.new("struct dsm_remote_area *").rows) == MAX_REMOTE_BYTES
 
 

@@ -11,7 +11,7 @@ from dsm.manager.heaps.backups import HeapBackups
 from dsm.protocol.memory.pool import Pool
 from dsm.protocol.replication.ledger import Ledger
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.wire.companies import Company, Roster, Topic
+from dsm.protocol.wire.companies import Company, GroupConfig, Topic
 from dsm.protocol.wire.memory import heaps
 
 
@@ -42,13 +42,13 @@ def test_a_successor_recognizes_the_requests_that_the_dead_leader_has_executed()
     replicators = [Replicator(node, lambda _, message: messages.append(message), None) for node in (0, 1)]
     leader, backup = (HeapBackups(each, None) for each in replicators)
     for each in replicators:
-        each.update(Roster(1, (Company(0, 0, 1, (1,), (1,)),)))
+        each.update(GroupConfig(1, (Company(0, 0, 1, (1,), (1,)),)))
     request_ids = [heaps.PoolRequestId(2, serial, serial) for serial in (1, 2, 3)]
     for request_id in request_ids[:2]:
         leader.companies[0].remember(request_id, heaps.HeapFreed())
         leader.when_safe(0, 1, lambda: pytest.fail("replied before the backup's acknowledgement"))
         replicators[1].receive(0, messages.pop())
-    replicators[1].update(Roster(1, (Company(0, 1, 2),)))
+    replicators[1].update(GroupConfig(1, (Company(0, 1, 2),)))
     assert list(map(backup.companies[0].earlier_reply, request_ids)) == [
         heaps.HeapDone(),
         heaps.HeapFreed(),

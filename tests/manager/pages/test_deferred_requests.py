@@ -35,7 +35,7 @@ class Node:
         self.notes = self.handover.add_region(info).native.notes
         self.path, self.plans = self.handover.native, self.handover.plans.native
         self.path.hold_ns = self.path.unmapped_ns = 0
-        self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
+        self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
         self.path.perform = self._callback
         self.handover.hand_over(0)
         self.is_waiting = False
@@ -66,7 +66,7 @@ class Node:
 
     def finish_pass(self):
         now = self.pair.now
-        lib.dsm_short_tick(self.path, now)
+        lib.dsm_fast_tick(self.path, now)
         self.plans.report, self.plans.postponed_count = ffi.NULL, 0
         for advance in lib.dsm_plans_advance, lib.dsm_early_advance, lib.dsm_migration_advance:
             advance(self.plans, now)
@@ -79,7 +79,7 @@ class Node:
         if self.states[page] in ([State.EXCLUSIVE] if write else READABLE):
             if page == self._mark:
                 self._mark = None
-                assert lib.dsm_short_touched(self.path, REGION, page, 0, self.pair.now)
+                assert lib.dsm_fast_touched(self.path, REGION, page, 0, self.pair.now)
             return True
         self.demands += self.states[page] in (State.INVALID, State.SHARED)
         self.fault(page, write)
@@ -90,12 +90,12 @@ class Node:
         self.is_waiting = True
         if write:
             lib.dsm_early_will_write(self.plans, REGION, page)
-        assert lib.dsm_short_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
+        assert lib.dsm_fast_fault(self.path, REGION, page, write, 1, 0, 0, self.pair.now)
         lib.dsm_plans_faulted(self.plans, REGION, page, write)
         lib.dsm_early_faulted(self.plans, REGION, page)
 
     def call(self, is_atomic=True):
-        lib.dsm_short_called(self.path, 0, self.pair.now)
+        lib.dsm_fast_called(self.path, 0, self.pair.now)
         lib.dsm_migration_called(self.plans, is_atomic, self.pair.now)
         if is_atomic:
             self.pair.settle()
@@ -119,7 +119,7 @@ class Pair:
             sender, message = self.wire.popleft()
             self.sent.append(message.kind)
             fields = {name: getattr(message, name) for name in message.__struct_fields__}
-            assert lib.dsm_short_receive(self.nodes[1 - sender].path, sender, [fields], self.now)
+            assert lib.dsm_fast_receive(self.nodes[1 - sender].path, sender, [fields], self.now)
 
     def proceed(self):
         """Complete a round at which both nodes have arrived, and compute for a while."""

@@ -1,4 +1,4 @@
-"""The short path at its limits: full lists, invalid messages, and work that the engine adopts halfway."""
+"""The fast path at its limits: full lists, invalid messages, and work that the engine adopts halfway."""
 
 from random import Random
 
@@ -32,7 +32,7 @@ class Node:
         #: The messages that C has sent.
         self.sent = []
         self.wants_advice = False
-        self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
+        self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
         self.native.perform = self._callback
         self.handover.hand_over(0)
 
@@ -43,8 +43,8 @@ class Node:
         return True
 
     def offer(self, sender, message):
-        native = ffi.new("struct dsm_short_message *", msgspec.structs.astuple(message))
-        return lib.dsm_short_receive(self.native, sender, native, 0)
+        native = ffi.new("struct dsm_fast_message *", msgspec.structs.astuple(message))
+        return lib.dsm_fast_receive(self.native, sender, native, 0)
 
     def snapshot(self):
         table = self.region.table
@@ -69,8 +69,8 @@ def busy_directory():
 def busy_requester():
     """This node has the first two pages, and has requested the next six."""
     node = Node(directory=1)
-    lib.dsm_short_ahead(node.native, 1, 0, 4, True, 0, 4, 0)
-    lib.dsm_short_ahead(node.native, 1, 4, 4, False, 5, 4, 0)
+    lib.dsm_fast_ahead(node.native, 1, 0, 4, True, 0, 4, 0)
+    lib.dsm_fast_ahead(node.native, 1, 4, 4, False, 5, 4, 0)
     assert node.offer(1, Message(Kind.DATA, 1, 0, 2, node.sent[0].request, 0, Flag.WRITE))
     return node
 
@@ -101,8 +101,8 @@ def test_c_takes_only_valid_messages_and_changes_nothing_for_others():
 def test_read_ahead_sees_a_fault_at_either_end_of_a_recent_window_immediately(page, is_near):
     node = Node(directory=1)
     for first in (10, 40):
-        lib.dsm_short_ahead(node.native, 1, first, 4, Flag.WRITE, 0, 4, 0)
-    assert lib.dsm_short_fault(node.native, 1, page, True, WAITER, 0, 0, 0)
+        lib.dsm_fast_ahead(node.native, 1, first, 4, Flag.WRITE, 0, 4, 0)
+    assert lib.dsm_fast_fault(node.native, 1, page, True, WAITER, 0, 0, 0)
     assert node.wants_advice == is_near
 
 
@@ -127,7 +127,7 @@ def test_idle_pages_of_a_request_pass_the_busy_ones():
 
 def test_the_engine_adopts_a_request_whose_middle_was_answered():
     node = Node(directory=1)
-    lib.dsm_short_ahead(node.native, 1, 0, 8, False, 6, 8, 0)
+    lib.dsm_fast_ahead(node.native, 1, 0, 8, False, 6, 8, 0)
 
     def data(page, count):
         return Message(Kind.DATA, 1, page, count, node.sent[0].request, 0, Flag.SPECULATIVE)
@@ -143,7 +143,7 @@ def test_the_engine_adopts_a_request_whose_middle_was_answered():
 
 def test_c_leaves_faults_to_the_engine_when_too_many_threads_wait():
     node = Node(directory=1)
-    taken = [lib.dsm_short_fault(node.native, 1, 0, False, waiter, waiter, 0, 0) for waiter in range(40)]
+    taken = [lib.dsm_fast_fault(node.native, 1, 0, False, waiter, waiter, 0, 0) for waiter in range(40)]
     assert taken == [waiter < len(node.native.waits) for waiter in range(40)]
     node.handover.take_back(0)
     node.engine.received(Message(Kind.DATA, 1, 0, 1, node.sent[0].request, 0), 0)
@@ -156,7 +156,7 @@ def test_a_later_fault_in_c_ends_the_hold_time_that_the_engine_began():
     (asked,) = (each.message for each in node.engine.take() if type(each) is Send)
     node.engine.received(Message(Kind.DATA, 1, 0, 1, asked.request, 0), 0)
     node.handover.hand_over(0)
-    assert lib.dsm_short_fault(node.native, 1, 40, False, WAITER, 0, 0, 0)
+    assert lib.dsm_fast_fault(node.native, 1, 40, False, WAITER, 0, 0, 0)
     assert node.offer(1, Message(Kind.DATA, 1, 40, 1, node.sent[0].request, 0))
     node.handover.take_back(0)
     assert node.engine.hold.until(key_of(1, 0), 1, 0) == HOLD_NS
@@ -169,8 +169,8 @@ def test_c_revokes_a_page_after_a_hold_time_that_the_engine_began():
     node.engine.received(Message(Kind.DATA, 1, 0, 1, asked.request, 0), 0)
     node.handover.hand_over(0)
     assert node.offer(1, Message(Kind.INVALIDATE, 1, 0, 1, 9, 2))
-    lib.dsm_short_mapped(node.native, node.native.holds, 0)
-    lib.dsm_short_tick(node.native, HOLD_NS - 1)
+    lib.dsm_fast_mapped(node.native, node.native.holds, 0)
+    lib.dsm_fast_tick(node.native, HOLD_NS - 1)
     assert not node.sent
-    lib.dsm_short_tick(node.native, HOLD_NS)
+    lib.dsm_fast_tick(node.native, HOLD_NS)
     assert [message.kind for message in node.sent] == [Kind.INVALIDATED]

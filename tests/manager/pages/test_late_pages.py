@@ -1,4 +1,4 @@
-"""Pages that wait for a savepoint can outlive their region."""
+"""Pages that wait for a backup batch can outlive their region."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -26,7 +26,7 @@ class Reader:
         self.plans = self.handover.plans.native
         #: The kinds of C's effects since the latest grant, and its latest message.
         self.effects, self.sent = [], None
-        self._callback = ffi.callback("bool(struct dsm_short *, struct dsm_short_effect *)", self._perform)
+        self._callback = ffi.callback("bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform)
         self.handover.native.perform = self._callback
         self.handover.hand_over(0)
         planner = Planner()
@@ -48,7 +48,7 @@ class Reader:
     def _receive(self, kind, node, flags):
         message = Message(kind, 1, 0, PAGES, self.sent.request, node, flags)
         fields = {name: getattr(message, name) for name in message.__struct_fields__}
-        assert lib.dsm_short_receive(self.handover.native, 1, [fields], 0)
+        assert lib.dsm_fast_receive(self.handover.native, 1, [fields], 0)
         lib.dsm_plans_advance(self.plans, 0)
 
     def get_pages(self):
@@ -173,7 +173,7 @@ def lack(node, pages, steps, objects=(OBJECT + 1,)):
             node.handover.plans.read_report()
             lib.dsm_plans_advance(node.plans, 0)
         if step < steps:
-            lib.dsm_short_note(node.handover.regions[1].native, 0, pages, lib.DSM_NOTE_PLANNED, False)
+            lib.dsm_fast_note(node.handover.regions[1].native, 0, pages, lib.DSM_NOTE_PLANNED, False)
             lib.dsm_plans_found(node.plans, lib.DSM_FOUND_USED, 1, 0, pages, False)
     return reported
 

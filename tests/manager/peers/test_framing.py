@@ -132,7 +132,7 @@ def test_redirecting_a_payload_that_has_just_been_completed_loses_nothing():
     with LinkRig() as rig:
         rig.feed(PAGES[:-1])
         rig.peer.sendall(PAGES[-1:] + GET + PAGES[:100])
-        _, [(_, news)] = rig.board.wait(rig.loop.fileno(), 0, 0)
+        _, [(_, news)] = rig.control_block.wait(rig.loop.fileno(), 0, 0)
         assert rig.link.missing == 0
         rig.link.sink(None)
         rig.link._ready(news)

@@ -6,9 +6,9 @@ import pytest
 
 from dsm.manager.peers.heartbeats import TICKS, Heartbeats
 from dsm.manager.peers.link import Traffic
-from dsm.protocol.wire.companies import Company, Roster
+from dsm.protocol.wire.companies import Company, GroupConfig
 
-RING = Roster(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
+RING = GroupConfig(1, tuple(Company(node, node, backups=((node + 1) % 4,)) for node in range(4)))
 
 
 def dropped_by_node_1(silent, ticks, timeout_s=1.0):
@@ -17,7 +17,7 @@ def dropped_by_node_1(silent, ticks, timeout_s=1.0):
         node: SimpleNamespace(sending=True, traffic=Traffic(), lose=lambda _, node=node: dropped.add(node))
         for node in (0, 2, 3)
     }
-    members = SimpleNamespace(node=1, nodes=[0, 1, 2, 3], links=links, roster=RING, on=lambda *_: None)
+    members = SimpleNamespace(node=1, nodes=[0, 1, 2, 3], links=links, group_config=RING, on=lambda *_: None)
     heartbeats = Heartbeats(members, lambda *_: None, timeout_s, is_essential=lambda node: node == 0)
     for _ in range(1 + ticks):
         for node in links.keys() - silent:

@@ -219,7 +219,7 @@ def test_the_departure_of_a_worker_forgets_its_calls(node):
 
 def test_only_calls_that_do_not_wait_for_other_threads_expire():
     node = Node()
-    node.sync.patience = 2
+    node.sync.timeout_ticks = 2
     node.sync.add_object(SyncObject(8, "atomic", "name", 0, 0))
     node.sync.call(Op.ATOMIC_ADD, 8, 1, 0, 0, FIRST, WORKER)
     node.take_lock(SECOND)

@@ -250,7 +250,7 @@ def test_a_region_added_after_a_death_has_the_dead_node_s_pages_lost():
 
 
 def test_a_fault_on_a_stopped_worker_s_page_times_out_and_the_page_still_comes():
-    cluster = ConnectedEngines(patience=3)
+    cluster = ConnectedEngines(timeout_ticks=3)
     cluster.access(1, 0, write=True)
     cluster.stopped[1] = []
     cluster.fault(2, 0, write=True, waiter=5)
@@ -268,7 +268,7 @@ def test_a_fault_on_a_stopped_worker_s_page_times_out_and_the_page_still_comes()
 
 
 def test_a_timeout_at_the_directory_node_blames_the_late_node():
-    cluster = ConnectedEngines(patience=2)
+    cluster = ConnectedEngines(timeout_ticks=2)
     cluster.access(1, 0, write=True)
     cluster.stopped[1] = []
     cluster.fault(0, 0, waiter=5)

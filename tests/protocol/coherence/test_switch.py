@@ -40,7 +40,7 @@ class Nodes:
     """Three engines, and links that deliver immediately unless they are stopped."""
 
     def __init__(self):
-        self.engines = [Engine(node, patience=1) for node in range(3)]
+        self.engines = [Engine(node, timeout_ticks=1) for node in range(3)]
         self.links = defaultdict(deque)
         self.stopped = set()
         self.effects = [[] for _ in self.engines]

@@ -17,7 +17,7 @@ FAULT_NS = 200_000
 
 def make_engine(nodes=2, share_in_faults=0.9, consistency="sequential"):
     """Return node 1, whose arbiter and directory are node 0."""
-    engine = Engine(1, patience=9)
+    engine = Engine(1, timeout_ticks=9)
     engine.nodes = tuple(range(nodes))
     options = RegionOptions(nbytes=4096 * 4096, home=0, consistency=consistency)
     engine.add_region(RegionInfo(1, options, ADDRESS_LOW, engine.nodes))

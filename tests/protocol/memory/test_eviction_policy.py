@@ -121,7 +121,7 @@ def test_an_offer_is_not_declined_while_earlier_ones_are_arriving():
 
 
 def test_a_demand_times_out_if_a_worker_never_unmaps():
-    store = ModelStore(patience=300)
+    store = ModelStore(timeout_ticks=300)
     store.budget.open([(1, index) for index in range(16)])
     store.budget.request(Demand([(1, 16)], pytest.fail, store.refused.append))
     for _ in range(300):

@@ -5,7 +5,7 @@ static void (*on_wake)(uint32_t worker, uint32_t slot, uint32_t status, uint64_t
 static void (*on_send)(uint32_t node, const struct dsm_header *header);
 static uint32_t reachable; /* a bit for each node */
 
-void dsm_complete(struct dsm_board *board, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
+void dsm_complete(struct dsm_control_block *control_block, uint32_t worker, uint32_t slot, uint32_t status, uint64_t result) {
   on_wake(worker, slot, status, result);
 }
 
@@ -33,7 +33,7 @@ int offer_message(struct dsm_path *path, uint32_t sender, const struct dsm_heade
 }
 
 int try_cell(struct dsm_records *records, int acquires, uint32_t number, uint32_t worker, uint32_t token) {
-  struct dsm_cell *cell = &records->board->cells[number % DSM_CELLS];
+  struct dsm_cell *cell = &records->control_block->cells[number % DSM_CELLS];
   uint64_t held = dsm_cell_word(number, DSM_CELL_HELD, (uint8_t)worker, token);
   return acquires ? dsm_cell_acquire(cell, number, held) : dsm_cell_release(cell, number, held) != 0;
 }

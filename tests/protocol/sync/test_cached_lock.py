@@ -1,4 +1,4 @@
-"""Lent locks: several managers' synchronization over links that deliver messages in order."""
+"""Cached locks: several managers' synchronization over links that deliver messages in order."""
 
 from collections import deque
 
@@ -12,7 +12,7 @@ from dsm.errors import InternalError, Status, WireError
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.sync.cached_lock import LentLocks
+from dsm.protocol.sync.cached_lock import CachedLocks
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.wire.calls import (
@@ -136,7 +136,7 @@ def test_a_lock_that_alternates_between_nodes_is_not_lent():
     assert not any(LOCK in sync.lending for sync in nodes.syncs)
 
 
-def test_workers_of_a_node_pass_a_lent_lock_on_without_messages(nodes):
+def test_workers_of_a_node_pass_a_cached_lock_on_without_messages(nodes):
     for turn in range(20):
         other = nodes.acquire(1, worker=(turn + 1) % 2)
         assert nodes.take_replies() == []
@@ -145,7 +145,7 @@ def test_workers_of_a_node_pass_a_lent_lock_on_without_messages(nodes):
     assert nodes.run() == 0
 
 
-def test_a_free_lent_lock_goes_to_the_node_that_requests_it(nodes):
+def test_a_free_cached_lock_goes_to_the_node_that_requests_it(nodes):
     nodes.release(1)
     waits = nodes.acquire(2)
     assert nodes.run() == 4, "acquire, recall, return, reply"
@@ -217,7 +217,7 @@ def test_a_cancel_that_crosses_the_grant_ends_the_call():
     assert nodes.take_replies() == []
 
 
-def test_a_call_that_waits_for_a_lent_lock_is_cancelled_immediately(nodes):
+def test_a_call_that_waits_for_a_cached_lock_is_cancelled_immediately(nodes):
     waits = nodes.acquire(1, worker=1)
     assert nodes.syncs[1].cancel(waits)
     assert nodes.take_replies() == [(waits, Status.CANCELLED)]
@@ -254,7 +254,7 @@ def test_a_worker_that_dies_before_its_withdrawn_call_is_undone_counts_as_an_own
     assert nodes.take_replies() == [(waits, Status.OWNER_DIED)]
 
 
-def test_a_lent_lock_refuses_recursion_and_release_by_another_thread(nodes):
+def test_a_cached_lock_refuses_recursion_and_release_by_another_thread(nodes):
     again = nodes.acquire(1)
     released = nodes.call(1, Op.LOCK_RELEASE, worker=1)
     assert nodes.take_replies() == [(again, Status.USAGE), (released, Status.NOT_OWNER)]
@@ -313,7 +313,7 @@ def test_the_death_of_the_borrower_counts_as_the_death_of_an_owner(nodes):
     assert nodes.replies == [(waits, Status.OWNER_DIED, cause_word(Cause.NODE_DIED, 1))]
 
 
-def test_waits_for_a_lent_lock_end_when_its_home_dies(nodes):
+def test_waits_for_a_cached_lock_end_when_its_home_dies(nodes):
     waits = nodes.acquire(1, worker=1)
     nodes.syncs[1].remove_node(0)
     assert nodes.take_replies() == [(waits, Status.PAGE_LOST)]
@@ -333,13 +333,13 @@ def test_an_operation_on_a_condition_returns_its_lock(nodes):
     assert LOCK not in nodes.syncs[1].lending
 
 
-def test_only_the_holder_of_a_lent_lock_can_wait_for_its_condition(nodes):
+def test_only_the_holder_of_a_cached_lock_can_wait_for_its_condition(nodes):
     nodes.open(SyncObject(CONDITION, "condition", "c", 0, LOCK))
     waits = nodes.call(1, Op.CONDITION_WAIT, worker=1, b=CONDITION)
     assert nodes.take_replies() == [(waits, Status.NOT_OWNER)]
 
 
-def test_the_borrower_describes_the_holder_of_a_lent_lock(nodes):
+def test_the_borrower_describes_the_holder_of_a_cached_lock(nodes):
     nodes.acquire(1, worker=1)
     [home] = nodes.syncs[0].home.describe()
     assert (home.lent, home.holder, home.waiting) == (1, None, ())
@@ -365,7 +365,7 @@ def test_the_return_of_a_lock_that_was_not_lent_is_ignored():
 
 
 def test_a_lock_cannot_be_lent_twice():
-    lent = LentLocks(1)
+    lent = CachedLocks(1)
     lent.add(LOCK, (0, 1), (), 0)
     with pytest.raises(InternalError):
         lent.add(LOCK, (0, 1), (), 0)
@@ -435,7 +435,7 @@ class LendingMachine(RuleBasedStateMachine):
 
     @initialize(place=places)
     def lend_first(self, place):
-        """Start with a lent lock in most runs."""
+        """Start with a cached lock in most runs."""
         if place[0]:
             self.nodes.lend(*place, self.thread(place))
             self.holder = place

@@ -47,7 +47,7 @@ OBJECTS = [
 ]
 ATOMIC_OPS = [op for op in Op if op.name.startswith("ATOMIC")]
 #: Calls expire after this many ticks.
-PATIENCE = 2
+TIMEOUT_TICKS = 2
 
 
 def compile_hooks(folder, right="", wrong=""):
@@ -85,12 +85,12 @@ class Node:
         ordering = Ordering(self.fence, driver=None)
         ordering.release_now = self.releases.append
         self.sync = Sync(
-            number, self.links, self.wake, lambda _, do: self.timers.append(do), ordering, PATIENCE
+            number, self.links, self.wake, lambda _, do: self.timers.append(do), ordering, TIMEOUT_TICKS
         )
         if hooks:
-            with open(os.memfd_create("board"), "wb") as board:
-                board.truncate(_native.node_board_bytes())
-                path = self.sync.delegation.start(board.fileno())
+            with open(os.memfd_create("control_block"), "wb") as control_block:
+                control_block.truncate(_native.node_control_block_bytes())
+                path = self.sync.delegation.start(control_block.fileno())
             self.path = ctypes.c_void_p(int(ffi.cast("uintptr_t", path)))
             self.callbacks = (
                 ctypes.CFUNCTYPE(None, *[ctypes.c_uint32] * 3, ctypes.c_uint64)(

@@ -1,4 +1,4 @@
-"""Lent barriers keep their rules in the simulator, which detects a bug in each rule."""
+"""Tree barriers keep their rules in the simulator, which detects a bug in each rule."""
 
 from collections import Counter
 
@@ -17,7 +17,7 @@ from simulator.world import Violation
 SEEDS = range(40)
 
 
-def test_lent_barriers_keep_their_rules():
+def test_tree_barriers_keep_their_rules():
     sent = sum((run_barriers(seed).sent for seed in SEEDS), Counter())
     assert sent[SyncKind.PROCEED] > sent[SyncKind.PLAN_ENDED] > len(SEEDS)
 
@@ -68,7 +68,7 @@ def test_invalid_messages_are_rejected(to_home, kind, count, round, payload):
 
 @pytest.fixture
 def timed_out():
-    """A lent barrier of two.  One party waits on another node; a newcomer at the home arrives and cancels."""
+    """A tree barrier of two.  One party waits on another node; a newcomer at the home arrives and cancels."""
     cluster = next(
         it
         for it in map(BarrierCluster, range(1000))

@@ -172,7 +172,7 @@ class JoiningNode:
         members = self.members
         if link := members.reach(node):
             self.sent[node] += 1
-            is_binding = members.node == 0 or members.roster.replicas
+            is_binding = members.node == 0 or members.group_config.replicas
             members.send(link, MetaKind.HEARTBEAT, None, self.sent[node], members.epoch if is_binding else 0)
 
     def _hear(self, link, count, epoch):
@@ -225,7 +225,7 @@ class JoiningCluster:
             assert node.members.nodes == numbers, "the nodes disagree on the members"
             assert not node.members.unconnected, "a link never got its connection"
             assert node.members.links.keys() <= live.keys(), "a link leads to a dead node"
-            if not node.members.roster.replicas:
+            if not node.members.group_config.replicas:
                 assert {it for it in self.first.dead if it > number} <= node.dead, "a death was missed"
             for other in node.sent.keys() & live.keys():
                 assert live[other].heard[number] == node.sent[other], "a message never arrived"

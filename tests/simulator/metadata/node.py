@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from dsm.base.types import RegionOptions
 from dsm.manager.coordinator.coordinator import Coordinator
-from dsm.manager.coordinator.failover import Succession
+from dsm.manager.coordinator.failover import Failover
 from dsm.manager.peers.link import Inbox, Traffic
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import CoordinatorClient
@@ -85,7 +85,7 @@ class MetadataNode:
         if coordinator is None:
             store = self._connect_etcd().create_store(0, 1 << 40, 1 << 41)
             store.add_member("")
-            self._take_office(store)
+            self._take_role(store)
         else:
             self.early, members.coordinator = [], coordinator.members.node
             members.send(self._connect(coordinator), MetaKind.JOIN, meta.Join(""))
@@ -109,13 +109,13 @@ class MetadataNode:
         return link
 
     def _connect_etcd(self):
-        return Succession(self.call_later, self.keys, self.members, self._succeed)
+        return Failover(self.call_later, self.keys, self.members, self._succeed)
 
     def _succeed(self, store):
         self.cluster.note(self.members.node, "takeover")
-        self._take_office(store).take_over()
+        self._take_role(store).take_over()
 
-    def _take_office(self, store):
+    def _take_role(self, store):
         self.store = store
         acceptor = SimpleNamespace(set_deadline=_ignore, cancel_deadline=_ignore)
         coordinator = Coordinator(store, self.members, acceptor, self.call_later, 0, None, 1 << 30)

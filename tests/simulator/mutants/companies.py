@@ -36,15 +36,17 @@ def filled_after_one_step(fill, replicator, company, parts):
 @mutant(28, breaks=CompaniesCluster.report_filled)
 def report_of_old_term(report_filled, cluster, company, term):
     """The coordinator applies a report to the backups of a later term."""
-    report_filled(cluster, company, cluster.roster.companies[company].term)
+    report_filled(cluster, company, cluster.group_config.companies[company].term)
 
 
 @mutant(29, breaks=CompaniesCluster.plan)
 def retired_early(plan, cluster, filled):
     """A backup leaves as soon as its replacement is chosen."""
-    roster = plan(cluster, filled)
-    companies = (replace(c, backups=tuple(n for n in c.backups if n in c.wanted)) for c in roster.companies)
-    return replace(roster, companies=tuple(companies))
+    group_config = plan(cluster, filled)
+    companies = (
+        replace(c, backups=tuple(n for n in c.backups if n in c.wanted)) for c in group_config.companies
+    )
+    return replace(group_config, companies=tuple(companies))
 
 
 @mutant(30, breaks=Chain.begin_term)
@@ -57,7 +59,7 @@ def entries_not_repeated(begin_term, chain, company):
 @mutant(30, breaks=Replicator.receive)
 def old_term_accepted(receive, replicator, sender, message):
     """Messages of earlier terms count."""
-    term = replicator.roster.companies[message.company].term
+    term = replicator.group_config.companies[message.company].term
     receive(replicator, sender, message._replace(term=term))
 
 

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from dsm.protocol.coherence.bounded import BoundedEvictor
 from dsm.protocol.coherence.messages import Discard, Kind
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor, CopyRemovals
-from dsm.protocol.replication.pages.roles import SavepointedEvictor
+from dsm.protocol.replication.pages.roles import BackedUpEvictor
 from simulator.eviction import AlwaysEvictions, CrashesOfKeepers
-from simulator.mutants import bounded, savepoints
+from simulator.mutants import backup_batches, bounded
 from simulator.mutants.sequential import mutant
 
 
@@ -26,7 +26,7 @@ def dead_keeper_trusted(is_irreplaceable, evictor, keeper):
     return False
 
 
-@savepoints.mutant(62, breaks=SavepointedEvictor._has_directory, evictions=CrashesOfKeepers)
+@backup_batches.mutant(62, breaks=BackedUpEvictor._has_directory, evictions=CrashesOfKeepers)
 def evicted_during_recovery(has_directory, evictor, page):
     """An eviction continues while the directory is being rebuilt."""
     return CopyEvictor._has_directory(evictor, page)

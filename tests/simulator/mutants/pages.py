@@ -10,9 +10,9 @@ from dsm.base.limits import COPY_EXPIRY_S
 from dsm.protocol.store import cache
 from dsm.protocol.store.cache import PageCache
 from dsm.protocol.store.copies import PageCopies
-from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher
 from dsm.protocol.store.locks import LockedPage, PageLocks
-from dsm.protocol.store.replicated import DepotHost
+from dsm.protocol.store.replicated import StoreHost
 from dsm.protocol.store.tables import TableService
 from simulator.failures import AlwaysFaults
 from simulator.mutants import Mutants
@@ -61,13 +61,13 @@ def cached_during_resize(invalidate, copies, keys, frozen, then):
 
 @mutant(21, breaks=PageCopies.session_ended, faults=AlwaysFaults)
 def broken_session_trusted(session_ended, copies, session, cleanly):
-    """The depot forgets the copies of a client whose connection broke."""
+    """The store forgets the copies of a client whose connection broke."""
     session_ended(copies, session, True)
 
 
 @mutant(21, breaks=PageCopies.grant, faults=AlwaysFaults)
 def copy_outlives_record(grant, copies, *arguments):
-    """A client uses a copy for longer than the depot remembers it."""
+    """A client uses a copy for longer than the store remembers it."""
     return grant(copies, *arguments) and 1.3 * COPY_EXPIRY_S
 
 
@@ -82,29 +82,31 @@ def entry_inserted_by_answer(read, pages, index, now):
 
 
 @mutant(23, breaks=PageCache.read, style=OneBusyCache)
-def read_stamped_early(read, pages, index, now):
-    """A read takes its stamp before it inserts its entry."""
-    stamp = next(cache._stamps)
-    return _altered(read(pages, index, now), lambda request: structs.replace(request, stamp=stamp))
+def read_timestamped_early(read, pages, index, now):
+    """A read takes its timestamp before it inserts its entry."""
+    timestamp = next(cache._timestamps)
+    return _altered(read(pages, index, now), lambda request: structs.replace(request, timestamp=timestamp))
 
 
 @mutant(23, breaks=(cache, "commit"), style=OneBusyCache)
-def commit_stamped_late(commit, *arguments):
-    """A commit takes its stamp after it removes its entries."""
-    return _altered(commit(*arguments), lambda request: structs.replace(request, stamp=next(cache._stamps)))
+def commit_timestamped_late(commit, *arguments):
+    """A commit takes its timestamp after it removes its entries."""
+    return _altered(
+        commit(*arguments), lambda request: structs.replace(request, timestamp=next(cache._timestamps))
+    )
 
 
 @mutant(23, breaks=PageCopies.dropped)
-def stamp_ignored(dropped, copies, key, session, stamp):
-    """The depot never invalidates the writer's own copy."""
+def timestamp_ignored(dropped, copies, key, session, timestamp):
+    """The store never invalidates the writer's own copy."""
     dropped(copies, key, session, math.inf)
 
 
 @mutant(23, breaks=PageCopies.grant, style=OneBusyCache)
-def stamp_of_last_arrival(grant, copies, key, session, stamp):
-    """A copy has the stamp of the read that arrived last, instead of the highest one."""
-    if seconds := grant(copies, key, session, stamp):
-        copies.pages[key][session].stamp = stamp
+def timestamp_of_last_arrival(grant, copies, key, session, timestamp):
+    """A copy has the timestamp of the read that arrived last, instead of the highest one."""
+    if seconds := grant(copies, key, session, timestamp):
+        copies.pages[key][session].timestamp = timestamp
     return seconds
 
 
@@ -160,7 +162,7 @@ def reader_joins_writer(admits, page, claim):
 
 @mutant(breaks=PageLocks._wait)
 def newest_waiter_first(wait, locks, claim, key):
-    """A claim joins the front of the queue."""
+    """A claim joins the proxy of the queue."""
     wait(locks, claim, key)
     if claim.call in locks.claims:
         locks.pages[key].queue.rotate()
@@ -194,22 +196,22 @@ def copies_need_no_tick(busy, copies):
 _TAKEOVERS = {"style": TakeoverStyle, "faults": AlwaysFaults}
 
 
-@mutant(46, breaks=DepotHost._reveal, **_TAKEOVERS)
-def deposed_depot_answers(reveal, host, output, effects):
+@mutant(46, breaks=StoreHost._reveal, **_TAKEOVERS)
+def deposed_store_answers(reveal, host, output, effects):
     """The leader answers its own node's clients without waiting for its backups."""
     host._emit([each for each in output if each[0] == host._replicator.node], [])
     reveal(host, output, effects)
 
 
-@mutant(47, breaks=DepotHost._is_repeated, **_TAKEOVERS)
+@mutant(47, breaks=StoreHost._is_repeated, **_TAKEOVERS)
 def request_executed_again(is_repeated, host, node, message):
     """A new leader executes the commits that the old one has already executed."""
-    is_last = message.serial == host._fronts[node].received and not host._switchboard.postponed
+    is_last = message.serial == host._proxies[node].received and not host._dispatcher.postponed
     return is_repeated(host, node, message) and not (is_last and b"CommitPages" in message.body)
 
 
-@mutant(47, breaks=Switchboard.postpone, **_TAKEOVERS)
-def waiting_request_forgotten(postpone, switchboard, call, request):
+@mutant(47, breaks=Dispatcher.postpone, **_TAKEOVERS)
+def waiting_request_forgotten(postpone, dispatcher, call, request):
     """A new leader does not know the requests that were waiting."""
 
 

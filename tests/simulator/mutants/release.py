@@ -14,7 +14,7 @@ from dsm.protocol.coherence.release.home import Home
 from dsm.protocol.coherence.release.intervals import Log
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.replicas.holdings import GONE
-from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.replicas.replica import RegionReplica
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.release.runs import count_of, pages_of, runs_of
@@ -101,7 +101,7 @@ class LaggingBackups(AlwaysFaults):
     """A leader's messages stop reaching its backup, and later the leader crashes."""
 
     def plan(self, cluster):
-        chains = [each.chain for each in cluster.membership.roster.companies if each.leader > 0]
+        chains = [each.chain for each in cluster.membership.group_config.companies if each.leader > 0]
         if chains:
             cluster.world.after(
                 self.random.randrange(self.span), self._lag, (cluster, self.random.choice(chains))
@@ -266,12 +266,12 @@ def released_unflushed(begin, node, queue):
     begin(node, queue)
 
 
-# -- rule 7: return a lent lock after the deferred release -------------------------------------------------
+# -- rule 7: return a cached lock after the deferred release -------------------------------------------------
 
 
 @mutant(7, breaks=LendingNode.release_deferred, style=Locking)
 def owed_release_forgotten(release_deferred, node, number):
-    """A lent lock is returned without the deferred release."""
+    """A cached lock is returned without the deferred release."""
     node.return_lock(number)
 
 
@@ -281,10 +281,10 @@ def recall_forgotten(recalled, node, number):
 
 
 @mutant(7, breaks=LendingNode.accept_lock, style=Locking)
-def crossed_call_forgotten(accept_lock, node, reply, call, stamp):
+def crossed_call_forgotten(accept_lock, node, reply, call, timestamp):
     """A node forgets its calls that were on their way to the home when the lock was lent to it."""
     node._unanswered.clear()
-    accept_lock(node, reply, call, stamp)
+    accept_lock(node, reply, call, timestamp)
 
 
 @mutant(7, breaks=LockState._recall_for, style=Locking)
@@ -413,15 +413,15 @@ def trimmed_log_believed(is_complete, log, have, upto):
 
 
 @mutant(15, breaks=TimedNode.join_time)
-def stale_time(join_time, node, number, stamp):
+def stale_time(join_time, node, number, timestamp):
     """A release does not join its time into that of the object."""
 
 
 @mutant(15, breaks=TimedNode.join_time)
-def time_replaced(join_time, node, number, stamp):
+def time_replaced(join_time, node, number, timestamp):
     """A release replaces the time of the object."""
     node.times._times.pop(number, None)
-    join_time(node, number, stamp)
+    join_time(node, number, timestamp)
 
 
 @mutant(15, breaks=Fence.acquire)
@@ -461,24 +461,24 @@ def deleted_when_given(give, replica, request, page, count, fresh):
         replica.mark(holding, pages, GONE)
 
 
-# -- rule 34: find the homes together, from safe titles ----------------------------------------------------
+# -- rule 34: find the homes together, from safe home claims -----------------------------------------------
 
 
 @mutant(34, breaks=ReleaseRequester.abandon_all, style=Rehoming, **_CRASHES)
-def requests_outlive_census(abandon_all, requester):
-    """A node keeps waiting for answers to its requests from before the census."""
+def requests_outlive_home_recovery(abandon_all, requester):
+    """A node keeps waiting for answers to its requests from before the home recovery."""
 
 
-@mutant(34, breaks=Census._decide, **_CRASHES)
-def resumed_alone(decide, census, steps):
+@mutant(34, breaks=HomeRecovery._decide, **_CRASHES)
+def resumed_alone(decide, home_recovery, steps):
     """A node repeats its requests before the others are ready."""
-    census._unready = {census._engine.node}
-    decide(census, steps)
+    home_recovery._unready = {home_recovery._engine.node}
+    decide(home_recovery, steps)
 
 
-@resumed_alone.also(Census._when_safe)
-def _(when_safe, census, step):
-    census._later(step)
+@resumed_alone.also(HomeRecovery._when_safe)
+def _(when_safe, home_recovery, step):
+    home_recovery._later(step)
 
 
 # -- rule 35: merge or drop the copies from before a death -------------------------------------------------

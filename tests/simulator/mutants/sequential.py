@@ -37,7 +37,7 @@ class Crashes(AlwaysFaults):
 
     def __init__(self, seed):
         super().__init__(seed)
-        self.patience = 0
+        self.timeout_ticks = 0
         self.most = 4
 
 
@@ -54,7 +54,7 @@ class Stops(AlwaysFaults):
 
     def __init__(self, seed):
         super().__init__(seed)
-        self.patience = 1
+        self.timeout_ticks = 1
         self.age_interval = 1_000_000
         self.most = 4
 

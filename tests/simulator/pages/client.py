@@ -1,4 +1,4 @@
-"""A simulated process that uses the depot.  It models `dsm.store.session` around a real `PageCache`."""
+"""A simulated process that uses the store.  It models `dsm.store.session` around a real `PageCache`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dsm.errors import Status
 from dsm.protocol.store.cache import PageCache
 from dsm.protocol.wire.store.framing import BeginSession, EndSession, JoinSession, Withdraw
 from dsm.protocol.wire.store.pages import Invalidated
-from simulator.pages.depot import PAGE_LENGTH, TABLE, SimulatedDepot, SimulatedSocket
+from simulator.pages.store import PAGE_LENGTH, TABLE, SimulatedSocket, SimulatedStore
 from simulator.trace import What
 from simulator.world import Violation
 
@@ -37,8 +37,8 @@ class PreemptedEntries(OrderedDict):
 class SimulatedClient:
     """A process with one session at a time."""
 
-    def __init__(self, depot: SimulatedDepot, number: int) -> None:
-        self.depot, self.world, self.number = depot, depot.world, number
+    def __init__(self, store: SimulatedStore, number: int) -> None:
+        self.store, self.world, self.number = store, store.world, number
         random = self.world.random
         #: Whether all threads share one connection, as asyncio tasks do.
         self.multiplexed = random.random() < 0.3
@@ -56,7 +56,7 @@ class SimulatedClient:
 
     @property
     def now(self) -> float:
-        return self._clock_offset + self._clock_rate * self.depot.now
+        return self._clock_offset + self._clock_rate * self.store.now
 
     def perform(self, action: Callable[[], None]) -> None:
         """Run an event of this process.  `World.stop` postpones it."""
@@ -66,7 +66,7 @@ class SimulatedClient:
 
     def check_cache(self) -> None:
         """Every copy that a read would return now is current."""
-        table = self.depot.service.tables[TABLE]
+        table = self.store.service.tables[TABLE]
         for index, entry in self.cache.entries.items():
             data, version = table.pages.get(index, (b"", 0))
             current = (self.cache.padded(data), version) if index < table.count else None
@@ -78,7 +78,7 @@ class SimulatedClient:
     def schedule(self, resume: Callable[[], None]) -> None:
         """Continue a thread soon, possibly in the middle of another thread's step."""
         self._runnable.append(resume)
-        self.world.after(self.depot.delay(), self.perform, self._switch)
+        self.world.after(self.store.delay(), self.perform, self._switch)
 
     def _switch(self) -> None:
         if self._runnable:
@@ -92,7 +92,7 @@ class SimulatedClient:
 
     def borrow(self) -> SimulatedSocket:
         if not self.sockets:
-            self._session = next(self.depot.numbers)
+            self._session = next(self.store.numbers)
             self._connect(BeginSession(self._session, self.number))
         self._idle = [each for each in self._idle if each in self.sockets]
         if not self._idle:
@@ -105,26 +105,26 @@ class SimulatedClient:
 
     def _connect(self, greeting: Any) -> SimulatedSocket:
         """Connect and greet in one step, because a real client sends nothing else until the answer."""
-        sock = SimulatedSocket(self.depot, self)
+        sock = SimulatedSocket(self.store, self)
         self.sockets.append(sock)
-        self.depot.greet(self, sock.number, greeting)
+        self.store.greet(self, sock.number, greeting)
         return sock
 
     def ask(self, sock: SimulatedSocket, request: Any, callback: Callable[[Any], None]) -> None:
         if sock in self.sockets:
-            number = next(self.depot.numbers)
+            number = next(self.store.numbers)
             sock.callbacks[number] = callback
             sock.up.send((number, request))
         else:
             self._fail(callback)
 
     def _fail(self, callback: Callable[[Any], None]) -> None:
-        self.world.after(self.depot.delay(), self.perform, lambda: callback(_LOST))
+        self.world.after(self.store.delay(), self.perform, lambda: callback(_LOST))
 
     def receive(self, sock: SimulatedSocket, message: Any) -> None:
         if sock not in self.sockets:
             return
-        self.world.note(What.DEPOT_IN, self.number, sock.number, more=message or "the end")
+        self.world.note(What.STORE_IN, self.number, sock.number, more=message or "the end")
         if message is None:
             self.hang_up(sock)
         elif sock is self.sockets[0]:
@@ -140,7 +140,7 @@ class SimulatedClient:
             self.cache.entries.clear()
             closed = list(self.sockets)
         else:
-            self.depot.knows_threads = False
+            self.store.knows_threads = False
             closed = [sock]
         for each in closed:
             self.sockets.remove(each)

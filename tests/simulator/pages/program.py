@@ -17,7 +17,7 @@ from dsm.protocol.wire.store.framing import Withdraw, value_of
 from dsm.protocol.wire.store.pages import GetVersion, RenewLock, ResizeTable
 from histories.checker import PageOperation
 from simulator.pages.client import SimulatedClient
-from simulator.pages.depot import PAGE_LENGTH, SECOND, TABLE, SimulatedSocket
+from simulator.pages.store import PAGE_LENGTH, SECOND, TABLE, SimulatedSocket
 from simulator.world import Violation
 
 Running = Generator[Any, Any, Any]
@@ -33,12 +33,12 @@ class PageStyle:
     threads: tuple[int, ...] = (1, 2, 3)
     #: Weights of read, version, update, transact, lock and resize.
     weights: tuple[float, ...] = (8, 1, 4, 4, 6, 0.6)
-    #: Whether the depot is replicated and moves in every seed, instead of every fourth.
+    #: Whether the store is replicated and moves in every seed, instead of every fourth.
     moves = False
 
 
 class TakeoverStyle(PageStyle):
-    """The same programs, with a depot that moves."""
+    """The same programs, with a store that moves."""
 
     moves = True
 
@@ -58,8 +58,8 @@ class PageThread:
         tally: Counter[str],
     ) -> None:
         self.client, self._history, self._tally = client, history, tally
-        self._depot, self._world, self._random = client.depot, client.world, client.world.random
-        self.number = next(client.depot.numbers)
+        self._store, self._world, self._random = client.store, client.world, client.world.random
+        self.number = next(client.store.numbers)
         self.finished = False
         self._weights = style.weights
         self._locks = 0
@@ -87,7 +87,7 @@ class PageThread:
         [kind] = self._random.choices(kinds, self._weights)
         outcome = "done"
         try:
-            yield from kind(self._random.randrange(self._depot.pages))
+            yield from kind(self._random.randrange(self._store.pages))
         except (ConflictError, LeaseExpiredError, NodeLostError, UsageError, WaitTimeoutError) as error:
             outcome = type(error).__name__
         self._tally[f"{kind.__name__[1:]}: {outcome}"] += 1
@@ -136,7 +136,7 @@ class PageThread:
         yield from self._commit(expected, [page])
 
     def _transact(self, page: int) -> Running:
-        random, pages, expected = self._random, range(self._depot.pages), {}
+        random, pages, expected = self._random, range(self._store.pages), {}
         for each in [page, random.choice(pages)][: random.randrange(3)]:
             expected.setdefault(each, (yield from self._read(each)))
         yield from self._commit(expected, random.sample(pages, random.randint(0, min(3, len(pages)))))
@@ -172,7 +172,7 @@ class PageThread:
                 lock, (data, step.versions[page]) = yield from self._run(steps, sock)
                 step.values[page] = int.from_bytes(data)
         except DSMError as error:
-            if isinstance(error, ConflictError) and not self._locks and self._depot.knows_threads:
+            if isinstance(error, ConflictError) and not self._locks and self._store.knows_threads:
                 raise Violation(f"thread {self.number} holds no lock, but got: {error}") from None
             self.client.give_back(sock)
             raise
@@ -195,6 +195,6 @@ class PageThread:
         self._locks -= 1
 
     def _resize(self, page: int) -> Running:
-        for count in (page, self._depot.pages):
+        for count in (page, self._store.pages):
             with contextlib.suppress(NodeLostError), self._recorded(None, resize=count):
                 yield from self._run(_single(ResizeTable(TABLE, count)))

@@ -1,4 +1,4 @@
-"""Judges the locks of versioned pages by the requests that reach the depot and the answers that leave it."""
+"""Judges the locks of versioned pages by the requests that reach the store and the answers that leave it."""
 
 from __future__ import annotations
 

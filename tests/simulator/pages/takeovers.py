@@ -1,4 +1,4 @@
-"""A depot that moves: several nodes, each with a real front, host and replicator.
+"""A store that moves: several nodes, each with a real proxy, host and replicator.
 
 A node that is declared dead does not notice, and keeps serving its clients for a while.
 """
@@ -14,14 +14,14 @@ import msgspec
 from dsm.errors import Status
 from dsm.protocol.replication.planning import plan
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.store.dispatcher import Switchboard
-from dsm.protocol.store.proxy import DepotFront
-from dsm.protocol.store.replicated import DepotHost
+from dsm.protocol.store.dispatcher import Dispatcher
+from dsm.protocol.store.proxy import StoreProxy
+from dsm.protocol.store.replicated import StoreHost
 from dsm.protocol.store.tables import TableService
-from dsm.protocol.wire.companies import Roster
+from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.store.framing import Forwarded
 from dsm.protocol.wire.store.pages import LockPage, RenewLock
-from simulator.pages.depot import SECOND, TABLE, TICK, DelayedStream, SimulatedDepot, check_empty
+from simulator.pages.store import SECOND, TABLE, TICK, DelayedStream, SimulatedStore, check_empty
 from simulator.trace import What
 from simulator.world import Violation, World
 
@@ -29,39 +29,39 @@ _NODES = 5
 _GREETING = 1 << 30
 
 
-class DepotNode:
-    """The depot's parts in one manager."""
+class StoreNode:
+    """The store's parts in one manager."""
 
     def __init__(
-        self, depot: MovingDepot, number: int, switchboard: Switchboard, service: TableService
+        self, store: MovingStore, number: int, dispatcher: Dispatcher, service: TableService
     ) -> None:
-        self.depot, self.number, self.switchboard, self.service = depot, number, switchboard, service
+        self.store, self.number, self.dispatcher, self.service = store, number, dispatcher, service
         self.epoch, self.members = 0, set(range(_NODES))
         self._links: dict[int, DelayedStream] = {}
         self._ticking = False
         self.replicator = Replicator(
             number,
             partial(self._send, "_chain"),
-            lambda *report: depot.world.after(depot.delay(), depot.filled, report),
+            lambda *report: store.world.after(store.delay(), store.filled, report),
         )
-        self.front = DepotFront(lambda message: self._send("_request", self.replicator.leader(0), message))
-        offset = depot.world.random.uniform(0, 1000)
-        self.host = DepotHost(
-            switchboard,
+        self.proxy = StoreProxy(lambda message: self._send("_request", self.replicator.leader(0), message))
+        offset = store.world.random.uniform(0, 1000)
+        self.host = StoreHost(
+            dispatcher,
             self.replicator,
             partial(self._send, "_answer"),
-            lambda: depot.now + offset,
+            lambda: store.now + offset,
             lambda node: node in self.members,
         )
-        self.replicator.on_new_leader.append(lambda company: self.front.leader_changed())
+        self.replicator.on_new_leader.append(lambda company: self.proxy.leader_changed())
 
     def _send(self, handler: str, node: int, message: Any) -> None:
         if node == self.number:
             getattr(self, handler)(node, message)
             return
         if node not in self._links:
-            other = self.depot.nodes[node]
-            self._links[node] = DelayedStream(self.depot, self.depot, partial(other._arrive, self.number))
+            other = self.store.nodes[node]
+            self._links[node] = DelayedStream(self.store, self.store, partial(other._arrive, self.number))
         self._links[node].send((handler, message))
 
     def _arrive(self, sender: int, sent: tuple[str, Any]) -> None:
@@ -76,20 +76,20 @@ class DepotNode:
         self._start_ticking()
 
     def _answer(self, sender: int, message: Forwarded) -> None:
-        self.front.deliver(message)
+        self.proxy.deliver(message)
 
-    def adopt(self, sender: int, announcement: tuple[int, set[int], Roster]) -> None:
+    def adopt(self, sender: int, announcement: tuple[int, set[int], GroupConfig]) -> None:
         if announcement[0] <= self.epoch:
             return
-        self.epoch, self.members, roster = announcement
+        self.epoch, self.members, group_config = announcement
         for node in sorted(self.members):
             self._send("adopt", node, announcement)
-        self.replicator.update(roster)
+        self.replicator.update(group_config)
         self.host.remove_dead()
-        if self.host.is_leader and self.epoch > self.depot.leader.epoch:
-            self.depot.leader, self.depot.switchboard, self.depot.service = (
+        if self.host.is_leader and self.epoch > self.store.leader.epoch:
+            self.store.leader, self.store.dispatcher, self.store.service = (
                 self,
-                self.switchboard,
+                self.dispatcher,
                 self.service,
             )
         self._start_ticking()
@@ -97,7 +97,7 @@ class DepotNode:
     def _start_ticking(self) -> None:
         if not self._ticking and self.host.is_leader:
             self._ticking = True
-            self.depot.world.after(TICK, self.depot.perform, self._tick)
+            self.store.world.after(TICK, self.store.perform, self._tick)
 
     def _tick(self) -> None:
         self._ticking = False
@@ -105,20 +105,20 @@ class DepotNode:
             self._start_ticking()
 
 
-class MovingDepot(SimulatedDepot):
-    """The nodes and their coordinator.  `switchboard` and `service` are those of the latest leader."""
+class MovingStore(SimulatedStore):
+    """The nodes and their coordinator.  `dispatcher` and `service` are those of the latest leader."""
 
     def __init__(self, world: World, pages: int, check: Callable[[], None]) -> None:
         super().__init__(world, pages, check)
-        self.leader = DepotNode(self, 0, self.switchboard, self.service)
+        self.leader = StoreNode(self, 0, self.dispatcher, self.service)
         self.nodes = [self.leader]
         for number in range(1, _NODES):
-            switchboard = Switchboard()
-            self.nodes.append(DepotNode(self, number, switchboard, TableService(switchboard, 1 << 20, 0)))
+            dispatcher = Dispatcher()
+            self.nodes.append(StoreNode(self, number, dispatcher, TableService(dispatcher, 1 << 20, 0)))
         self._live, self._epoch = set(range(_NODES)), 0
-        self._roster = Roster(world.random.choice((1, 1, 2)))
+        self._group_config = GroupConfig(world.random.choice((1, 1, 2)))
         #: The node of each client and of each connection.
-        self._homes: dict[Any, DepotNode] = {}
+        self._homes: dict[Any, StoreNode] = {}
         #: By the number of a request: the lock that it uses, and the earliest expiry of the lock it takes.
         self._lock_of: dict[int, int] = {}
         self._expiry: dict[int, float] = {}
@@ -127,19 +127,19 @@ class MovingDepot(SimulatedDepot):
     # -- the coordinator ---------------------------------------------------------------------------------
 
     def _announce(self, filled: int | None = None) -> None:
-        planned = plan(self._roster, dict.fromkeys(self._live, "host"), filled)
-        self._roster = Roster(planned.replicas, planned.companies[:1])
+        planned = plan(self._group_config, dict.fromkeys(self._live, "host"), filled)
+        self._group_config = GroupConfig(planned.replicas, planned.companies[:1])
         self._epoch += 1
         first = self.nodes[self.world.random.choice(sorted(self._live))]
-        self.perform(partial(first.adopt, -1, (self._epoch, set(self._live), self._roster)))
+        self.perform(partial(first.adopt, -1, (self._epoch, set(self._live), self._group_config)))
 
     def filled(self, report: tuple[int, int]) -> None:
-        if report == (0, self._roster.companies[0].term):
+        if report == (0, self._group_config.companies[0].term):
             self._announce(0)
 
     def lose_node(self, node: int) -> None:
-        """Declare a node dead, usually the leader, if the depot can survive that."""
-        random, company = self.world.random, self._roster.companies[0]
+        """Declare a node dead, usually the leader, if the store can survive that."""
+        random, company = self.world.random, self._group_config.companies[0]
         node = company.leader if random.random() < 0.7 else random.choice(sorted(self._live))
         if node != company.leader or company.backups:
             self._live.remove(node)
@@ -154,7 +154,9 @@ class MovingDepot(SimulatedDepot):
     # -- the drivers -------------------------------------------------------------------------------------
 
     def greet(self, client: Any, connection: int, greeting: Any) -> None:
-        home = self.nodes[self.world.random.choice([self._roster.companies[0].leader, *sorted(self._live)])]
+        home = self.nodes[
+            self.world.random.choice([self._group_config.companies[0].leader, *sorted(self._live)])
+        ]
         self._homes[connection] = self._homes.setdefault(client, home)
         self.receive(connection, (_GREETING, greeting))
         self.world.after(0, self.perform, lambda: None)
@@ -163,10 +165,10 @@ class MovingDepot(SimulatedDepot):
         if connection not in self.sockets:
             return
         node = self._homes[connection]
-        self.world.note(What.DEPOT_IN, node.number, connection, more=message or "the end")
+        self.world.note(What.STORE_IN, node.number, connection, more=message or "the end")
         if message is None:
             self.sockets.pop(connection).down.send(None)
-            node.front.disconnected(connection, self.now)
+            node.proxy.disconnected(connection, self.now)
             return
         number, request = message
         if isinstance(request, LockPage):
@@ -175,19 +177,19 @@ class MovingDepot(SimulatedDepot):
             self._lock_of[number] = lock
             if isinstance(request, RenewLock):
                 self._expiry[lock] = min(self._expiry[lock], self.now + request.duration)
-        node.front.receive(connection, number, request, self.now)
+        node.proxy.receive(connection, number, request, self.now)
 
     def perform(self, action: Callable[[], None]) -> None:
         action()
         for node in self.nodes:
-            for connection, number, body in node.front.outbox:
+            for connection, number, body in node.proxy.outbox:
                 if connection in self.sockets:
                     self._send(connection, number, body and msgspec.msgpack.decode(body))
-            node.front.outbox.clear()
+            node.proxy.outbox.clear()
         self._check()
 
     def _send(self, connection: int, number: int, body: Any) -> None:
-        self.world.note(What.DEPOT_OUT, 0, connection, more=(number, body) if body else "the end")
+        self.world.note(What.STORE_OUT, 0, connection, more=(number, body) if body else "the end")
         if body is None or (number == _GREETING and body[0]):
             self.receive(connection, None)
         elif number != _GREETING:
@@ -198,10 +200,10 @@ class MovingDepot(SimulatedDepot):
     def check_idle(self) -> None:
         """Also check that the backups have exactly the leader's state."""
         super().check_idle()
-        check_empty(*(self.nodes[node].front for node in self._live))
-        state = dict(self.switchboard.journal.records())
+        check_empty(*(self.nodes[node].proxy for node in self._live))
+        state = dict(self.dispatcher.journal.records())
         assert ("table", TABLE) in state
-        for node in self._roster.companies[0].backups:
+        for node in self._group_config.companies[0].backups:
             copy = self.nodes[node].host._ledger._copies[0]
             if wrong := {key for key, _ in state.items() ^ copy.items()} - {("clock",)}:
                 raise Violation(f"node {node} has wrong records: {wrong}")

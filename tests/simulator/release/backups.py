@@ -11,8 +11,8 @@ from functools import cache, partial
 import numpy as np
 
 from dsm.base.limits import FILL_STEP_BYTES
-from dsm.protocol.coherence.messages import Message, Replicate, Runs, TitleReport, WhenSafe
-from dsm.protocol.coherence.release.replicas.home_recovery import Census
+from dsm.protocol.coherence.messages import HomeClaimReport, Message, Replicate, Runs, WhenSafe
+from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import pages_of, union
 from dsm.protocol.vector_time import at
 from dsm.protocol.wire.companies import Topic
@@ -120,7 +120,7 @@ class SimulatedPageMemory:
         return runs_of(touched_pages(_unpack(diff, 3)))
 
 
-class SlowFillCensus(Census):
+class SlowFillHomeRecovery(HomeRecovery):
     """Sends one part of a snapshot per step, so that changes and deaths happen in between."""
 
     def snapshot(self, company: int) -> Iterator[bytes]:
@@ -135,10 +135,10 @@ class BackingNode(TwinningNode):
     def __init__(self, *arguments) -> None:
         super().__init__(*arguments)
         self.page_memory = cache(partial(SimulatedPageMemory, self))
-        self.census = SlowFillCensus(self.engine, self.page_memory, self.tell, self._soon)
-        self.replicator.register(Topic.RELEASE_PAGES, self.census)
+        self.home_recovery = SlowFillHomeRecovery(self.engine, self.page_memory, self.tell, self._soon)
+        self.replicator.register(Topic.RELEASE_PAGES, self.home_recovery)
         self.actions[Replicate] = lambda effect: effect.action(self.page_memory(effect.region))
-        self.receivers[TitleReport] = lambda *what: self.run(partial(self.census.receive, *what))
+        self.receivers[HomeClaimReport] = lambda *what: self.run(partial(self.home_recovery.receive, *what))
 
     def _soon(self, step) -> None:
         self.post((self.run, step))
@@ -148,7 +148,7 @@ class BackingNode(TwinningNode):
         self.replicator.when_safe(effect.company, partial(self._soon, effect.then))
 
     def take_epoch(self, began) -> None:
-        self.run(partial(self.census.take_epoch, began.epoch, began.nodes, True))
+        self.run(partial(self.home_recovery.take_epoch, began.epoch, began.nodes, True))
         super().take_epoch(began)
 
     def lost(self, number: int) -> None:
@@ -158,8 +158,8 @@ class BackingNode(TwinningNode):
 
 
 def check_backups(cluster, number: int) -> None:
-    """Check that every backup has exactly the titles and the settled pages of its leader."""
-    for company in cluster.membership.roster.companies:
+    """Check that every backup has exactly the home claims and the settled pages of its leader."""
+    for company in cluster.membership.group_config.companies:
         views = [_holding(cluster.nodes[node], number, company.number) for node in company.chain]
         if any(view != views[0] for view in views):
             raise Violation(f"r{number}: the members of {company} differ: {views}")
@@ -194,6 +194,6 @@ def _holding(node: BackingNode, number: int, company: int) -> list[tuple[int, li
     holding, shelf = region.replica.holding(company), memory.shelf(company)
     served = region.replica.serves(holding, np.arange(region.table.pages)) & (region.table.states != 0)
     return [
-        (title, _unpack(memory.settled(page, 1))[0] if served[page] else shelf.get(page, shelf.fresh))
-        for page, title in enumerate(holding.titles.tolist())
+        (home_claim, _unpack(memory.settled(page, 1))[0] if served[page] else shelf.get(page, shelf.fresh))
+        for page, home_claim in enumerate(holding.home_claims.tolist())
     ]

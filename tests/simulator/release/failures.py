@@ -76,7 +76,7 @@ class ReleaseLosses(Losses):
         super().node_gone(node)
         for watcher in self.watchers:
             watcher(node)
-        if self.membership.roster.replicas:
+        if self.membership.group_config.replicas:
             return
         for engine in self.engines.values():
             for number, region in engine.fence.regions.items():
@@ -93,7 +93,7 @@ class ReleaseLosses(Losses):
     def sends(self, sender: int, effect: Send | SendPages) -> None:
         """Note a message that is sent while some node is dead."""
         super().sends(sender, effect)
-        if self.membership.roster.replicas:
+        if self.membership.group_config.replicas:
             return
         message = effect.message
         truth = self.truths[message.region]
@@ -117,6 +117,6 @@ class ReleaseLosses(Losses):
         truth = self.truths[number]
         if not isinstance(truth, ReleaseTruth):
             return super().may_be_lost(node, number, page)
-        if self.membership.roster.replicas:
+        if self.membership.group_config.replicas:
             return bool(self.membership.lost_companies)
         return page in truth.tainted or bool(self._homes.get((number, page), 0) & self.gone)

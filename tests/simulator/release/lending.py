@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 
 from dsm.errors import Status
 from dsm.protocol.coherence.messages import Released
-from dsm.protocol.sync.cached_lock import LentLocks, ReturnedLock
+from dsm.protocol.sync.cached_lock import CachedLocks, ReturnedLock
 from dsm.protocol.sync.home import SyncHome
 from dsm.protocol.sync.queue import Waiter
 from dsm.protocol.sync.state import Reply
 from dsm.protocol.vector_time import Time
 from dsm.protocol.wire.calls import Cause, Op, Returned, SyncKind, cause_word, returned_of
-from simulator.release.node import Pending, Stamp, StampedCall, StampedReply, TimedNode
+from simulator.release.node import Pending, TimedNode, Timestamp, TimestampedCall, TimestampedReply
 from simulator.release.program import releases
 from simulator.release.truth import Clock, joined
 from simulator.sync import RemoteCall
@@ -42,8 +42,8 @@ class LendingNode(TimedNode):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.home = SyncHome(lambda node: True)
-        self.lent = LentLocks(self.number)
-        #: Lent lock -> what has happened before its next holder.
+        self.lent = CachedLocks(self.number)
+        #: Cached lock -> what has happened before its next holder.
         self._clocks: dict[int, Clock] = {}
         #: Ticket -> an acquire that the home has not answered yet, in order.
         self._unanswered: dict[int, RemoteCall] = {}
@@ -60,7 +60,7 @@ class LendingNode(TimedNode):
     # -- calls of this node's workers --------------------------------------------------------------------
 
     def _begin(self, queue: deque[Pending]) -> None:
-        """Send the calls of a worker, up to the first one that releases; that of a lent lock is deferred."""
+        """Send a worker's calls, up to the first that releases; that of a cached lock is deferred."""
         while queue:
             call = queue[0].call
             if call.kind == _RELEASE and call.object in self.lent:
@@ -94,7 +94,7 @@ class LendingNode(TimedNode):
             self._complete_lent(reply.object, reply.ticket, reply.status)
 
     def _complete_lent(self, number: int, ticket: int, status: int) -> None:
-        """Wake a thread that waits for a lent lock."""
+        """Wake a thread that waits for a cached lock."""
         thread = self.slots.get(ticket)
         if thread is None or thread.finished or not thread.waiting:
             return
@@ -122,7 +122,7 @@ class LendingNode(TimedNode):
             super().deliver(what)
 
     def send_replies(self, replies: list[Reply]) -> None:
-        """Send replies, and recall lent locks."""
+        """Send replies, and recall cached locks."""
         for reply in replies:
             if not reply.recall:
                 super().send_replies([reply])
@@ -131,17 +131,17 @@ class LendingNode(TimedNode):
             elif reply.node not in self.closed:
                 self.network.send(self.number, reply.node, Recall(reply.object))
 
-    def handle_reply(self, sender: int, answer: StampedReply) -> None:
-        """Handle a reply, which may bring a lent lock."""
+    def handle_reply(self, sender: int, answer: TimestampedReply) -> None:
+        """Handle a reply, which may bring a cached lock."""
         reply = answer.reply
         call = self._unanswered.pop(reply.ticket, None)
         self._cancelled.discard(reply.ticket)
         if reply.lent:
-            self.accept_lock(reply, call, answer.stamp)
+            self.accept_lock(reply, call, answer.timestamp)
         super().handle_reply(sender, answer)
 
-    def accept_lock(self, reply: Reply, call: RemoteCall | None, stamp: Stamp) -> None:
-        """Accept a lent lock.  The home has dropped this node's other calls for it, so serve them here."""
+    def accept_lock(self, reply: Reply, call: RemoteCall | None, timestamp: Timestamp) -> None:
+        """Accept a cached lock.  The home has dropped this node's other calls for it, so serve them here."""
         number = reply.object
         self.world.note(What.SYNC, self.number, number, 0, 0, f"lock {number} is lent to node {self.number}")
         dropped = [each for each in self._unanswered.values() if each.object == number]
@@ -154,7 +154,7 @@ class LendingNode(TimedNode):
         ]
         thread = self.slots.get(reply.ticket)
         alive = call is not None and thread is not None and thread.waiting
-        self._clocks[number] = stamp.clock
+        self._clocks[number] = timestamp.clock
         self.lent.add(number, call.owner if alive else None, waiting, self.world.now)
         if not alive:
             self.return_lock(number)
@@ -208,14 +208,14 @@ class LendingNode(TimedNode):
                 continue
             call = RemoteCall(_ACQUIRE, number, self.number, waiter.ticket, waiter.owner, waiter.owner[1])
             self._unanswered[waiter.ticket] = call
-            self.send_stamped(self.objects[number].home, StampedCall(call, None, False))
+            self.send_timestamped(self.objects[number].home, TimestampedCall(call, None, False))
 
     def _send_return(self, returned: ReturnedLock, time: Time, clock: Clock) -> None:
         number, owner = returned.object, returned.owner
         home = self.objects[number].home
         if home not in self.closed:
             call = RemoteCall(_RETURN, number, self.number, 0, owner, owner[1], returned.word)
-            self.send_stamped(home, StampedCall(call, self.stamp(home, time, clock), False))
+            self.send_timestamped(home, TimestampedCall(call, self.timestamp(home, time, clock), False))
 
     # -- deaths ------------------------------------------------------------------------------------------
 

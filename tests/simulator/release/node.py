@@ -1,13 +1,13 @@
 """A node whose synchronization carries consistency, driven as by the real manager.
 
-* A call that releases first waits for the engine's `Released`.  Then it is sent with a *stamp*: the node's
-  vector time, and the write notices that the home may lack.  Later calls of the same worker wait behind it,
-  but the thread that releases a lock continues immediately.
+* A call that releases first waits for the engine's `Released`.  Then it is sent with a *timestamp*: the
+  node's vector time, and the write notices that the home may lack.  Later calls of the same worker wait
+  behind it, but the thread that releases a lock continues immediately.
 * The home joins the time of the call into the time of the object, and then handles the call.  Its reply has a
-  stamp too.
+  timestamp too.
 * A reply that acquires first goes to the engine.  Its thread wakes up after `Acquired`.
 
-Stamps also carry the real happens-before (`release.truth.Clocks`), which the protocol does not see.
+Timestamps also carry the real happens-before (`release.truth.Clocks`), which the protocol does not see.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class ReleaseThread(SyncThread):
         return number
 
 
-class Stamp(NamedTuple):
+class Timestamp(NamedTuple):
     """What a message carries for consistency."""
 
     time: Time
@@ -112,26 +112,26 @@ class Stamp(NamedTuple):
     clock: Clock
 
 
-class StampedCall(NamedTuple):
-    """A call on its way to the home of its object; the stamp is None if it does not release."""
+class TimestampedCall(NamedTuple):
+    """A call on its way to the home of its object; the timestamp is None if it does not release."""
 
     call: RemoteCall
-    stamp: Stamp | None
+    timestamp: Timestamp | None
     relaxed: bool
 
 
-class StampedReply(NamedTuple):
-    """A reply on its way; the stamp is None if nothing is acquired from it."""
+class TimestampedReply(NamedTuple):
+    """A reply on its way; the timestamp is None if nothing is acquired from it."""
 
     reply: Reply
-    stamp: Stamp | None
+    timestamp: Timestamp | None
 
 
-class StampedDeath(NamedTuple):
+class TimestampedDeath(NamedTuple):
     """A message to every home: a worker is dead, and its writes have reached their homes."""
 
     worker: int
-    stamp: Stamp
+    timestamp: Timestamp
 
 
 class Pending(NamedTuple):
@@ -233,13 +233,13 @@ class TimedNode(BackingNode):
         of_ranks = int(call.kind == Op.BARRIER_WAIT)
         remote = RemoteCall(call.kind, call.object, self.number, pending.waiter, owner, call.a, of_ranks)
         home = self.objects[call.object].home
-        stamp = None if time is None else self.stamp(home, time, pending.clock)
-        self.send_stamped(home, StampedCall(remote, stamp, call.relaxed))
+        timestamp = None if time is None else self.timestamp(home, time, pending.clock)
+        self.send_timestamped(home, TimestampedCall(remote, timestamp, call.relaxed))
 
-    def send_stamped(self, home: int, call: StampedCall) -> None:
+    def send_timestamped(self, home: int, call: TimestampedCall) -> None:
         """Send a call to the home of its object."""
         if home == self.number:
-            self.handle_stamped(call)
+            self.handle_timestamped(call)
         else:
             self.network.send(self.number, home, call)
 
@@ -260,67 +260,69 @@ class TimedNode(BackingNode):
         if any(pending.waiter == waiter for pending in queue) or waiter in answered:
             return  # too late: it is releasing or acquiring
         home = self.objects[call.object].home
-        self.send_stamped(home, StampedCall(self.cancelling(call, waiter), None, True))
+        self.send_timestamped(home, TimestampedCall(self.cancelling(call, waiter), None, True))
 
-    # -- stamps ------------------------------------------------------------------------------------------
+    # -- timestamps ------------------------------------------------------------------------------------------
 
-    def stamp(self, node: int, time: Time, clock: Clock) -> Stamp:
-        """Return the stamp of a message to `node`, from which it can acquire everything up to `time`."""
+    def timestamp(self, node: int, time: Time, clock: Clock) -> Timestamp:
+        """Return the timestamp of a message to `node`, from which it can acquire everything up to `time`."""
         if node == self.number:
-            return Stamp(time, b"", clock)
+            return Timestamp(time, b"", clock)
         known = self.informed.get(node, ())
         notices = encode(self.engine.fence.log.since(known, time))
         self.informed[node] = join(known, time)
-        return Stamp(time, notices, clock)
+        return Timestamp(time, notices, clock)
 
-    def learn(self, node: int, stamp: Stamp) -> None:
+    def learn(self, node: int, timestamp: Timestamp) -> None:
         """Add the write notices of a message from `node` to the log."""
         if node != self.number:
-            self.informed[node] = join(self.informed.get(node, ()), stamp.time)
-            self.engine.fence.log.learn(decode(memoryview(stamp.notices)))
+            self.informed[node] = join(self.informed.get(node, ()), timestamp.time)
+            self.engine.fence.log.learn(decode(memoryview(timestamp.notices)))
 
     # -- at the home of an object ------------------------------------------------------------------------
 
     def deliver(self, what: tuple[int, Any]) -> None:
         """Receive a message."""
         for kind, handler in (
-            (StampedDeath, self.handle_worker_death),
-            (StampedCall, self._call_arrived),
-            (StampedReply, self._reply_arrived),
+            (TimestampedDeath, self.handle_worker_death),
+            (TimestampedCall, self._call_arrived),
+            (TimestampedReply, self._reply_arrived),
         ):
             if isinstance(what[1], kind):
                 self.post((handler, what))
                 return
         super().deliver(what)
 
-    def _call_arrived(self, what: tuple[int, StampedCall]) -> None:
+    def _call_arrived(self, what: tuple[int, TimestampedCall]) -> None:
         if what[0] not in self.closed:
-            self.handle_stamped(what[1])
+            self.handle_timestamped(what[1])
 
-    def handle_stamped(self, what: StampedCall) -> None:
+    def handle_timestamped(self, what: TimestampedCall) -> None:
         """Handle a call at the home of its object."""
-        call, stamp, relaxed = what
-        if stamp is not None:
-            self.learn(call.node, stamp)
-            self.join_time(call.object, stamp)
-            self.clocks.arrives(call.object, stamp.clock)
+        call, timestamp, relaxed = what
+        if timestamp is not None:
+            self.learn(call.node, timestamp)
+            self.join_time(call.object, timestamp)
+            self.clocks.arrives(call.object, timestamp.clock)
         if relaxed:
             self._relaxed.add((call.node, call.ticket))
         self.handle_call(call)
 
-    def join_time(self, number: int, stamp: Stamp) -> None:
+    def join_time(self, number: int, timestamp: Timestamp) -> None:
         """Join the time of a call into that of the object."""
-        self.times.join(number, stamp.time)
+        self.times.join(number, timestamp.time)
 
     def send_replies(self, replies: list[Reply]) -> None:
         """Send replies with the times of their objects."""
         for reply in replies:
-            stamp = None
+            timestamp = None
             if (reply.node, reply.ticket) in self._relaxed:
                 self._relaxed.discard((reply.node, reply.ticket))
             else:
-                stamp = self.stamp(reply.node, self.times.of(reply.object), self.clocks.of(reply.object))
-            answer = StampedReply(reply, stamp)
+                timestamp = self.timestamp(
+                    reply.node, self.times.of(reply.object), self.clocks.of(reply.object)
+                )
+            answer = TimestampedReply(reply, timestamp)
             if reply.node == self.number:
                 self.handle_reply(self.number, answer)
             elif reply.node not in self.closed:
@@ -328,30 +330,30 @@ class TimedNode(BackingNode):
 
     # -- replies to this node's workers ------------------------------------------------------------------
 
-    def _reply_arrived(self, what: tuple[int, StampedReply]) -> None:
+    def _reply_arrived(self, what: tuple[int, TimestampedReply]) -> None:
         if what[0] not in self.closed:
             self.handle_reply(*what)
 
-    def handle_reply(self, sender: int, answer: StampedReply) -> None:
+    def handle_reply(self, sender: int, answer: TimestampedReply) -> None:
         """Wake the thread that waits for a reply; if it acquires, let the engine invalidate copies first."""
-        reply, stamp = answer
-        if stamp is not None:
-            self.learn(sender, stamp)
+        reply, timestamp = answer
+        if timestamp is not None:
+            self.learn(sender, timestamp)
         thread = self.slots.get(reply.ticket)
         call: Operation | None = None
         if thread is not None and not thread.finished:
             call = thread.program[thread.position]
         if not isinstance(call, TimedCall) or thread is None or not thread.waiting:
             return  # the reply to the release of a lock, to a cancelled call or to a dead worker
-        if stamp is None or not acquires(call, reply.status):
+        if timestamp is None or not acquires(call, reply.status):
             self.complete(reply)
             return
-        thread.acquired = stamp.clock
+        thread.acquired = timestamp.clock
         self._tickets += 1
         self.acquiring[self._tickets] = reply
-        text = f"acquires {time_text(stamp.time)} as {self._tickets}"
+        text = f"acquires {time_text(timestamp.time)} as {self._tickets}"
         self.world.note(What.FENCE, self.number, self._tickets, 0, 0, text)
-        self.engine.fence.acquire(self._tickets, stamp.time, self.world.now)
+        self.engine.fence.acquire(self._tickets, timestamp.time, self.world.now)
 
     def do_acquired(self, effect: Acquired) -> None:
         """Wake the thread whose acquire is complete."""
@@ -379,22 +381,22 @@ class TimedNode(BackingNode):
         for thread in worker.threads:
             clock = joined(clock, self.clocks.release(thread.number))
         for node in sorted({each.home for each in self.objects.values()}):
-            death = StampedDeath(worker.number, self.stamp(node, time, clock))
+            death = TimestampedDeath(worker.number, self.timestamp(node, time, clock))
             if node == self.number:
                 self.handle_worker_death((self.number, death))
             elif node not in self.closed:
                 self.network.send(self.number, node, death)
 
-    def handle_worker_death(self, what: tuple[int, StampedDeath]) -> None:
+    def handle_worker_death(self, what: tuple[int, TimestampedDeath]) -> None:
         """Remove a dead worker from the objects of this home."""
         node, death = what
         if node in self.closed:
             return
-        self.learn(node, death.stamp)
+        self.learn(node, death.timestamp)
         for described in self.objects.values():
             if described.home == self.number:
-                self.join_time(described.object, death.stamp)
-                self.clocks.arrives(described.object, death.stamp.clock)
+                self.join_time(described.object, death.timestamp)
+                self.clocks.arrives(described.object, death.timestamp.clock)
         self.send_replies(self.home.remove_worker(node, death.worker, self.world.now))
         self._add_missing_rank(node)
 

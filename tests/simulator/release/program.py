@@ -51,11 +51,11 @@ class TimedCall(SyncCall):
         a: int = 0,
         *,
         relaxed: bool = False,
-        patience: int = 0,
+        timeout_ns: int = 0,
         skip: int = 0,
         least: int = 0,
     ) -> None:
-        super().__init__(op, number, a, patience=patience, skip=skip)
+        super().__init__(op, number, a, timeout_ns=timeout_ns, skip=skip)
         #: Whether an atomic operation neither releases nor acquires.
         self.relaxed = relaxed
         #: If the result is smaller, the thread skips the next `skip` operations.
@@ -295,7 +295,7 @@ class Author:
         elif dice < prefetch + pin + merge + rehome:
             region, page, count = self._range(5)
             self.program.append(
-                ProgramCall(REHOME, region, page, count, patience=random.choice((0, 0, 2_000, 400_000)))
+                ProgramCall(REHOME, region, page, count, timeout_ns=random.choice((0, 0, 2_000, 400_000)))
             )
         else:
             rule = random.choices(("lock", "free", "flag"), self._weights())[0]
@@ -372,8 +372,8 @@ class Author:
         self.program += self._locked(first, body)
 
     def _locked(self, lock: int, body: list[Operation]) -> list[Operation]:
-        patience = self.random.choice((0, 0, 0, 0, 20_000, 500_000))
-        acquire = TimedCall(Op.LOCK_ACQUIRE, lock, self.thread, patience=patience, skip=len(body) + 1)
+        timeout_ns = self.random.choice((0, 0, 0, 0, 20_000, 500_000))
+        acquire = TimedCall(Op.LOCK_ACQUIRE, lock, self.thread, timeout_ns=timeout_ns, skip=len(body) + 1)
         return [acquire, *body, TimedCall(Op.LOCK_RELEASE, lock, self.thread)]
 
     def _body(self, lock: int) -> list[Operation]:
@@ -421,8 +421,8 @@ class Author:
     def _prefetch(self) -> None:
         region, page, count = self._range(12)
         write = self.random.random() < 0.4
-        patience = self.random.choice((0, 0, 2_000, 400_000))
-        self.program.append(ProgramCall(PREFETCH, region, page, count, write, patience))
+        timeout_ns = self.random.choice((0, 0, 2_000, 400_000))
+        self.program.append(ProgramCall(PREFETCH, region, page, count, write, timeout_ns))
 
     def _pin(self, phase: int) -> None:
         """Pin pages, access only these, and unpin them.  Other accesses could lead to a deadlock."""
@@ -442,8 +442,8 @@ class Author:
             word = self._word([(cell, may_write and write)])
             word.think = random.choice((0, 2_000, 50_000))
             body.append(word)
-        patience = random.choice((0, 0, 0, 2_000, 400_000))
-        pin = ProgramCall(PIN, region, page, count, write, patience, len(body) + 1)
+        timeout_ns = random.choice((0, 0, 0, 2_000, 400_000))
+        pin = ProgramCall(PIN, region, page, count, write, timeout_ns, len(body) + 1)
         self.program += [pin, *body, ProgramCall(UNPIN, region, page, count, write)]
 
 

@@ -21,7 +21,7 @@ from dsm.protocol.wire.store.objects import ClosePool
 from dsm.store.objects import data_object
 from dsm.store.objects.scheduler import scheduler
 from dsm.store.objects.session import session_of
-from dsm.store.session import DepotLink
+from dsm.store.session import StoreLink
 from dsm.system.loop import Loop
 from helpers.waiting import wait_until
 
@@ -167,11 +167,11 @@ def test_operations_run_inline_if_no_thread_can_start(client):
 
 
 def test_an_old_session_does_not_take_the_notices_of_a_new_one(client, address):
-    (old := DepotLink(client._depot)).close()
+    (old := StoreLink(client._store)).close()
     found = queue.Queue()
     client.want("noticed", found.put)
-    with mock.patch.object(client._depot, "link", return_value=old):
-        session_of(client._depot, None)
+    with mock.patch.object(client._store, "link", return_value=old):
+        session_of(client._store, None)
     with dsm.connect(address) as other:
         other.publish("noticed", other.new_object(1, meta=7))
     assert found.get(timeout=10).meta == 7
@@ -216,7 +216,7 @@ def test_the_heap_of_a_pool_cannot_be_destroyed(cluster):
 
 
 def test_a_stream_disconnects_a_silent_reader(monkeypatch):
-    monkeypatch.setattr(object_streams, "DEPOT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(object_streams, "STORE_TIMEOUT_S", 0.01)
     ours, theirs = socket.socketpair()
     with ours, theirs, contextlib.closing(Loop()) as loop:
         object_streams.ObjectStream(loop, None, ours)

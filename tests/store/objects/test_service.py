@@ -8,7 +8,7 @@ import pytest
 
 from dsm.base.limits import MAX_RELAYED_BYTES, OBJECT_BATCH, OBJECT_PIECE_BYTES
 from dsm.errors import Status
-from dsm.protocol.store.dispatcher import Switchboard
+from dsm.protocol.store.dispatcher import Dispatcher
 from dsm.protocol.store.objects import ObjectService
 from dsm.protocol.wire.store import objects as wire
 from dsm.protocol.wire.store.framing import BeginSession, Withdraw
@@ -20,27 +20,27 @@ class ObjectWorld:
     """The service with its heaps and clients.  A session has one connection with the same number."""
 
     def __init__(self):
-        self.switchboard = Switchboard()
-        self.service = ObjectService(self.switchboard, self, KEY)
+        self.dispatcher = Dispatcher()
+        self.service = ObjectService(self.dispatcher, self, KEY)
         self.fresh = itertools.count(1).__next__
         self.now = 0
         self.heaps, self.requests, self.answers = {}, {}, {}
         self.records, self.owners, self.holds, self.names, self.jobs = {}, {}, {}, {}, {}
         self.cleaned = []
-        self.switchboard.journal.active = True
+        self.dispatcher.journal.active = True
         self.backup = {}
 
     def take_over(self):
         """Replace the service with one that knows only the replicated records."""
-        journal = self.switchboard.journal
+        journal = self.dispatcher.journal
         journal.changed = {key: value for key, value in journal.changed.items() if key[0] != "postponed"}
         self.backup = {key: value for key, value in (self.backup | dict(journal.changes())).items() if value}
         assert self.backup == dict(journal.records())
-        self.switchboard = Switchboard()
-        self.service = ObjectService(self.switchboard, self, KEY)
-        self.switchboard.journal.active = True
-        self.switchboard.journal.restore(self.backup)
-        self.switchboard.resume(self.fresh())
+        self.dispatcher = Dispatcher()
+        self.service = ObjectService(self.dispatcher, self, KEY)
+        self.dispatcher.journal.active = True
+        self.dispatcher.journal.restore(self.backup)
+        self.dispatcher.resume(self.fresh())
 
     def create_heap(self, options, then):
         self.heaps[heap := self.fresh()] = set()
@@ -70,12 +70,12 @@ class ObjectWorld:
 
     def ask(self, session, request):
         self.requests[number := self.fresh()] = request
-        self.switchboard.receive(session, number, request, self.now)
+        self.dispatcher.receive(session, number, request, self.now)
         self.deliver()
         return self.answers.get(number)
 
     def deliver(self):
-        for session, number, body in self.switchboard.outbox:
+        for session, number, body in self.dispatcher.outbox:
             if number:
                 assert number not in self.answers
                 self.answers[number] = body
@@ -100,10 +100,10 @@ class ObjectWorld:
                     self.jobs[session, serial] = job
                 case None, (wire.FREED, (freed,)):
                     self.cleaned.append(freed)
-        self.switchboard.outbox.clear()
+        self.dispatcher.outbox.clear()
 
     def kill(self, session):
-        self.switchboard.disconnected(session, self.now)
+        self.dispatcher.disconnected(session, self.now)
         self.deliver()
         lost = {number for number, owner in self.owners.items() if owner == session}
         self.holds = {key: n for key, n in self.holds.items() if key[0] != session and n not in lost}
@@ -119,7 +119,7 @@ class ObjectWorld:
         def recent(items):
             return rng.choice(list(items)[-6:] or [0])
 
-        session, name = rng.choice(list(self.switchboard.sessions)), rng.choice("abc")
+        session, name = rng.choice(list(self.dispatcher.sessions)), rng.choice("abc")
         heap, number = recent(self.heaps), recent(self.records)
         requests = [
             wire.OpenPool(name, {}, []),
@@ -140,7 +140,7 @@ class ObjectWorld:
             self.begin()
         elif chance < 0.1:
             self.now += 2
-            self.switchboard.tick(self.now)
+            self.dispatcher.tick(self.now)
             self.deliver()
         elif chance < 0.25:
             self.create(session, rng.choice([heap, None]), self.allocate(heap) if chance < 0.15 else None)
@@ -164,7 +164,7 @@ class ObjectWorld:
         assert sum(tag.objects for tag in status.types) == len(alive)
         assert len(self.heaps) == sum(bool(pool.objects or not pool.closed) for pool in status.pools)
         for number, owner in self.owners.items():
-            assert owner not in self.switchboard.sessions or self.cleaned.count(number) == (
+            assert owner not in self.dispatcher.sessions or self.cleaned.count(number) == (
                 number not in alive
             )
 
@@ -179,13 +179,13 @@ def test_memory_lives_exactly_as_long_as_its_references(seed):
         if seed % 2 and rng.random() < 0.1:
             world.take_over()
         world.check()
-    for session in list(world.switchboard.sessions):
+    for session in list(world.dispatcher.sessions):
         world.kill(session)
     for name in "abc":
         world.ask(world.begin(), wire.DropName(name))
     world.check()
     assert len(world.records) > 20
-    assert not (world.service.objects or world.service._waiters or world.switchboard.tick(world.now))
+    assert not (world.service.objects or world.service._waiters or world.dispatcher.tick(world.now))
 
 
 def test_only_workers_provide_memory():
@@ -230,7 +230,7 @@ def test_another_agent_overtakes_a_late_read_but_not_a_late_write(action, data, 
     _, record = world.create(client, heap, world.allocate(heap))
     world.ask(client, wire.AccessObject(record.number, action, 16, 1, data, 1))
     world.now = 2
-    world.switchboard.tick(world.now)
+    world.dispatcher.tick(world.now)
     world.ask(client, wire.AccessObject(record.number, "put", 16, 1, b"2", 1))
     assert (len(world.jobs), len({agent for agent, _ in world.jobs})) == (2, agents)
 

@@ -1,4 +1,4 @@
-"""One cluster of two nodes, and every way to reach its depot."""
+"""One cluster of two nodes, and every way to reach its store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The depot when processes die, stop, fork or misbehave."""
+"""The store when processes die, stop, fork or misbehave."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import dsm
 from dsm.protocol.wire.address import parse_address
-from dsm.protocol.wire.handshake import DepotHandshake
+from dsm.protocol.wire.handshake import StoreHandshake
 from dsm.protocol.wire.store.framing import frame
 from dsm.system.network.sockets import authenticate
 from dsm.testing import Cluster
@@ -65,12 +65,12 @@ def test_two_servers_in_one_process_have_separate_caches(mortal, client):
     assert (ours.read(0), theirs.read(0)) == ((b"ours", 1), (b"them", 1))
 
 
-def test_a_stopped_depot_is_a_timeout_and_a_dead_one_is_lost(mortal):
+def test_a_stopped_store_is_a_timeout_and_a_dead_one_is_lost(mortal):
     cluster, table = mortal
     first = cluster.managers[0]
     table._client.link().timeout = 0.1
     os.kill(first.pid, signal.SIGSTOP)
-    with pytest.raises(dsm.PageTimeoutError, match="depot did not answer"):
+    with pytest.raises(dsm.PageTimeoutError, match="store did not answer"):
         while True:  # until the signal has arrived
             table.version(0)
     first.process.kill()
@@ -139,7 +139,7 @@ def test_a_forgotten_client_leaves_no_thread(cluster, table):
 
 @pytest.mark.parametrize("data", [b"\xff" * 8, frame(1, ["Unknown"]), frame(1, ["GetVersion", [-1, 0]])])
 def test_a_malformed_frame_closes_only_its_connection(client, table, data):
-    with client._connection.dial_depot() as sock:
+    with client._connection.dial_store() as sock:
         sock.sendall(data)
         assert sock.recv(1) == b""
     assert table.version(0) == 0
@@ -148,4 +148,4 @@ def test_a_malformed_frame_closes_only_its_connection(client, table, data):
 def test_the_coordinator_refuses_a_wrong_key(cluster):
     address = parse_address(cluster.managers[0].listen)
     with socket.create_connection(address) as sock, pytest.raises(dsm.AuthenticationError):
-        authenticate(sock, DepotHandshake(b"wrong", bytes(32)))
+        authenticate(sock, StoreHandshake(b"wrong", bytes(32)))

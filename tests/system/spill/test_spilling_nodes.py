@@ -118,7 +118,7 @@ def peak_bytes(pid):
     return 1024 * int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[1])
 
 
-def test_a_savepoint_does_not_gather_the_whole_array_in_memory(directory):
+def test_a_backup_batch_does_not_gather_the_whole_array_in_memory(directory):
     with Cluster(2, replicas=1, memory="16M", spill=directory) as cluster:
         wait_protected(cluster)
         cluster.workers[0].call(create, "a", 96)

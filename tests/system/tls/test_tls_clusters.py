@@ -31,14 +31,14 @@ def write_everything(node):
     node.publish("o", obj)
 
 
-def reads_the_depot(node):
+def reads_the_store(node):
     copy = np.empty(len(DATA), "u1")
     node.get(node.need("o", timeout=30).handle(), into=copy).result()
     return (copy.tobytes(), node.pages("p", count=1, page_length=len(PATTERN)).read(0)[0]) == (DATA, PATTERN)
 
 
 def reads_everything(node):
-    return node.array("a", len(DATA), "u1").tobytes() == DATA and reads_the_depot(node)
+    return node.array("a", len(DATA), "u1").tobytes() == DATA and reads_the_store(node)
 
 
 @pytest.mark.parametrize("tls", [False, True])
@@ -55,7 +55,7 @@ def test_the_network_shows_pages_only_without_tls(tls):
         assert cluster.workers[1].call(reads_everything)
         assert ("TLS" in render(find_clusters(manager.socket).clusters[0])) == tls
     assert sum(map(len, streams)) > 2 * len(DATA)
-    # The link, the depot and the object's stream have a connection each.
+    # The link, the store and the object's stream have a connection each.
     assert sum(PATTERN in stream for stream in streams) == (0 if tls else 3)
 
 
@@ -131,7 +131,7 @@ def servers(site):
 def use_blocking(address):
     with dsm.connect(address, secret=SECRET) as client, client.lease(len(DATA), "60s") as lease:
         lease.set(DATA)
-        return lease.get() == DATA and reads_the_depot(client)
+        return lease.get() == DATA and reads_the_store(client)
 
 
 def use_asyncio(address):

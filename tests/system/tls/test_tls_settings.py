@@ -8,7 +8,7 @@ from cryptography import x509
 
 import dsm
 from dsm.cli.doctor import command as doctor
-from dsm.system.join_token import Invitation
+from dsm.system.join_token import JoinToken
 from dsm.system.tls.settings import check_etcd, file_variables, job_variables, lease_identity, node_identity
 from helpers.tls import Authority
 
@@ -42,11 +42,11 @@ def test_a_jobs_certificate_is_valid_by_any_clock():
     assert (certificate.not_valid_before_utc.year, certificate.not_valid_after_utc.year) == (1970, 9999)
 
 
-def test_an_invitation_turns_tls_on_and_hides_the_key(monkeypatch):
+def test_a_join_token_turns_tls_on_and_hides_the_key(monkeypatch):
     monkeypatch.setenv("DSM_TLS", "on")
-    sent = Invitation.create()
+    sent = JoinToken.create()
     monkeypatch.setenv("DSM_TLS", "off")
-    received = Invitation.decode(sent.encode())
+    received = JoinToken.decode(sent.encode())
     assert node_identity(received.environment()).certificate == node_identity(dict(sent.tls)).certificate
     assert "KEY" not in f"{received} {received.__rich_repr__()}"
 

@@ -9,7 +9,7 @@ import pytest
 
 import dsm
 from dsm.testing import Cluster
-from dsm.worker.features import DepotCalls
+from dsm.worker.features import StoreCalls
 
 
 @pytest.fixture(scope="module")
@@ -70,9 +70,9 @@ def test_a_launcher_starts_without_the_slow_modules_of_workers(run):
 
 
 def test_a_node_has_all_methods_for_pages_and_objects():
-    for name in dir(DepotCalls):
-        if callable(getattr(DepotCalls, name)) and not name.startswith("__"):
-            assert getattr(dsm.Node, name) is getattr(DepotCalls, name)
+    for name in dir(StoreCalls):
+        if callable(getattr(StoreCalls, name)) and not name.startswith("__"):
+            assert getattr(dsm.Node, name) is getattr(StoreCalls, name)
 
 
 #: Calls `interrupt` in the middle of the import.

@@ -375,7 +375,7 @@ SIGNAL_SAFE static void poison_locked(struct error *error, struct dsm_region *re
   if (result == -ENOMEM && dsm_maps_use_reserve()) result = poison_run(&run, state, need);
   if (result == 0) return;
   if (result < 0) dsm_die(NO_MAPS);
-  add_relaxed(&dsm_worker.board->poisoned, 1);
+  add_relaxed(&dsm_worker.control_block->poisoned, 1);
   error->run[error->runs++] = run;
 }
 

@@ -1,4 +1,4 @@
-/* The short path for pages: events, and the inbox that connects its roles (docs/internals/short-path.md).
+/* The fast path for pages: events, and the inbox that connects its roles (docs/internals/fast-path.md).
  *
  * C carries out the ordinary transactions of the single-writer protocol, on the engine's page table and with the
  * engine's table of transitions.  It does no I/O: the driver performs its effects.  The driver is fast_io.c, or the
@@ -19,20 +19,20 @@
 
 /* ---- the hand-over ---- */
 
-static region_t **place_of(struct dsm_short *path, uint64_t number) {
+static region_t **place_of(struct dsm_fast *path, uint64_t number) {
   region_t **place = &path->regions[number % LENGTH(path->regions)];
   while (*place && (*place)->number != number) place = &(*place)->next;
   return place;
 }
 
-void dsm_short_add(struct dsm_short *path, region_t *region) { *place_of(path, region->number) = region; }
+void dsm_fast_add(struct dsm_fast *path, region_t *region) { *place_of(path, region->number) = region; }
 
-void dsm_short_remove(struct dsm_short *path, region_t *region) {
+void dsm_fast_remove(struct dsm_fast *path, region_t *region) {
   *place_of(path, region->number) = region->next;
   path->relayed_count = 0;
 }
 
-void dsm_short_reset(struct dsm_short *path) {
+void dsm_fast_reset(struct dsm_fast *path) {
   path->request_count = path->wait_count = path->transaction_count = path->revocation_count = 0;
   path->hold_count = path->inbox_count = 0;
   path->deadline = path->defer_until = path->stand_until = 0;
@@ -40,7 +40,7 @@ void dsm_short_reset(struct dsm_short *path) {
 }
 
 /* Return the region if C may work on these pages. */
-static region_t *available(const struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count) {
+static region_t *available(const struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t count) {
   region_t *region = find_region(path, number);
   if (!region || region->closed || path->is_stuck || !has_room(path)) return NULL;
   if (!count || page >= region->pages || count > request_end(region, page) - page) return NULL;
@@ -49,7 +49,7 @@ static region_t *available(const struct dsm_short *path, uint64_t number, uint64
 
 /* ---- the inbox ---- */
 
-static bool take_answer(struct dsm_short *path, region_t *region, uint32_t sender, const message_t *answer) {
+static bool take_answer(struct dsm_fast *path, region_t *region, uint32_t sender, const message_t *answer) {
   if (answer->kind == INVALIDATED || answer->kind == CONFIRM) {
     return answer->node == sender && !answer->flags && dsm_continue_transaction(path, region, answer);
   }
@@ -58,7 +58,7 @@ static bool take_answer(struct dsm_short *path, region_t *region, uint32_t sende
   return request != NULL;
 }
 
-static enum outcome handle(struct dsm_short *path, message_t *message) {
+static enum outcome handle(struct dsm_fast *path, message_t *message) {
   region_t *region = find_region(path, message->region);
   if (!has_room(path)) return REFUSED;
   if (message->kind == GET || message->kind == AHEAD) return dsm_serve_request(path, region, message);
@@ -67,7 +67,7 @@ static enum outcome handle(struct dsm_short *path, message_t *message) {
 }
 
 /* After any progress, start again with the oldest message, so that the requests for a page keep their order. */
-void dsm_drain(struct dsm_short *path) {
+void dsm_drain(struct dsm_fast *path) {
   path->deadline = 0;
   for (message_t *message = path->inbox; message < path->inbox + path->inbox_count && !path->is_stuck;) {
     enum outcome outcome = handle(path, message);
@@ -80,46 +80,46 @@ void dsm_drain(struct dsm_short *path) {
 
 /* ---- hold times ---- */
 
-static void set_time(struct dsm_short *path, uint64_t now) {
+static void set_time(struct dsm_fast *path, uint64_t now) {
   path->now = now;
   for (struct dsm_hold *hold = path->holds + path->hold_count; hold-- > path->holds;) {
     if (hold->until <= now) REMOVE(path->holds, path->hold_count, hold);
   }
 }
 
-void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t time) {
+void dsm_fast_mapped(struct dsm_fast *path, struct dsm_hold *hold, uint64_t time) {
   hold->is_mapped = true;
   hold->until = time + path->hold_ns;
 }
 
-void dsm_short_tick(struct dsm_short *path, uint64_t now) {
+void dsm_fast_tick(struct dsm_fast *path, uint64_t now) {
   set_time(path, now);
   dsm_drain(path);
 }
 
-void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now) {
+void dsm_fast_called(struct dsm_fast *path, uint64_t worker, uint64_t now) {
   path->trails[worker].calls++;
-  path->relayed_count = path->stamp = 0;
+  path->relayed_count = path->timestamp = 0;
   for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
     if (request->value == STANDING) request->value = 0;
   }
   for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->worker == worker && hold->is_mapped) hold->until = 0;
   }
-  dsm_short_tick(path, now);
+  dsm_fast_tick(path, now);
 }
 
 /* ---- this node's workers ---- */
 
-static bool is_near_window(const struct dsm_short *path, uint64_t key) {
+static bool is_near_window(const struct dsm_fast *path, uint64_t key) {
   for (const struct dsm_window *window = path->windows; window < path->windows + LENGTH(path->windows); window++) {
     if (key - (window->key + window->count) < SHORT_STEP || window->key - 1 - key < SHORT_STEP) return true;
   }
   return false;
 }
 
-/* Count a random read.  Calls of Python are batched, because each evicts the short path from the caches. */
-static bool completes_batch(struct dsm_short *path, const region_t *region) {
+/* Count a random read.  Calls of Python are batched, because each evicts the fast path from the caches. */
+static bool completes_batch(struct dsm_fast *path, const region_t *region) {
   uint32_t batch = FAULT_BATCH << (allows_bulk(path, region) ? path->doublings : 0);
   if (++path->unseen_faults < batch) return false;
   path->doublings += path->doublings < MOST_DOUBLINGS;
@@ -135,15 +135,15 @@ static bool note_vacated_fault(struct dsm_trail *trail, const region_t *region, 
 }
 
 /* Neighbouring vacated pages with the same home usually belong to one row, so the reader will need the next one. */
-static void ask_for_neighbour(struct dsm_short *path, region_t *region, uint64_t page) {
+static void ask_for_neighbour(struct dsm_fast *path, region_t *region, uint64_t page) {
   uint64_t next = page + 1;
   if (path->is_gated || !available(path, region->number, next, 1) || region->notes[next] & DSM_NOTE_BUSY) return;
   if (!region->vacated[next] || region->states[next] != INVALID) return;
   if (directory_of(region, next) == directory_of(region, page)) dsm_ask_home(path, region, next);
 }
 
-bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, bool write, uint64_t waiter,
-                     uint64_t worker, uint64_t ip, uint64_t now) {
+bool dsm_fast_fault(struct dsm_fast *path, uint64_t number, uint64_t page, bool write, uint64_t waiter, uint64_t worker,
+                    uint64_t ip, uint64_t now) {
   set_time(path, now);
   uint64_t key = number << REGION_SHIFT | page;
   region_t *region = available(path, number, page, 1);
@@ -162,14 +162,14 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   bool is_hidden = note_vacated_fault(trail, region, page);
   is_foreseen |= is_hidden;
   enum lead lead = is_foreseen || permits(state, write) ? NO_LEAD : dsm_follow_trail(trail, key, write);
-  if (write && !is_requested) dsm_short_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
+  if (write && !is_requested) dsm_fast_note(region, page, 1, DSM_NOTE_MIGRATORY, lead == NO_LEAD);
   if (is_requested && !is_foreseen) lead = STRONG_LEAD; /* the worker has caught up with its read-ahead */
   if (!is_foreseen && !permits(state, write) && region->notes[page] & DSM_NOTE_REMEMBERED) lead = STRONG_LEAD;
   if (lead == WEAK_LEAD && is_near_window(path, key)) lead = STRONG_LEAD;
   if (lead == STRONG_LEAD && !allows_bulk(path, region)) return false;
   if (lead != NO_LEAD || (region->homes && !is_hidden)) {
     uint32_t detail = trail->calls * 2u + is_requested;
-    dsm_log(path, (struct dsm_short_record){DSM_DID_FAULT, number, page, worker, write, detail});
+    dsm_log(path, (struct dsm_fast_record){DSM_DID_FAULT, number, page, worker, write, detail});
     if (lead == STRONG_LEAD || (!write && completes_batch(path, region))) {
       perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
     }
@@ -180,22 +180,22 @@ bool dsm_short_fault(struct dsm_short *path, uint64_t number, uint64_t page, boo
   return true;
 }
 
-bool dsm_short_touched(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t worker, uint64_t now) {
+bool dsm_fast_touched(struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t worker, uint64_t now) {
   region_t *region = available(path, number, page, 1);
   if (!region || !allows_bulk(path, region)) return false;
   message_t *upgrade = dsm_deferred_upgrade(path, region, page);
   if (upgrade) { /* early.c has marked the page */
     upgrade->value = 0;
-    dsm_short_tick(path, now);
+    dsm_fast_tick(path, now);
     return true;
   }
-  dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
+  dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_TOUCH, .region = number, .page = page, .a = worker});
   perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;
 }
 
-uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page, uint64_t count, uint32_t flags,
-                         uint64_t mark, uint64_t window, uint64_t now) {
+uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t number, uint64_t page, uint64_t count, uint32_t flags,
+                        uint64_t mark, uint64_t window, uint64_t now) {
   set_time(path, now);
   path->doublings = 0;
   memmove(path->windows + 1, path->windows, sizeof path->windows - sizeof *path->windows);
@@ -205,7 +205,7 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
   while (page < end && (region = available(path, number, page, 1))) {
     if (!allows_bulk(path, region)) break;
     if (is_window_full(path, region)) return flags ? 0 : end - page; /* a late write could do harm */
-    bool is_guess = region->stamps && flags & WRITE && count <= SHORT_GUESS;
+    bool is_guess = region->timestamps && flags & WRITE && count <= SHORT_GUESS;
     const message_t pages = {.page = page, .flags = flags, .value = is_guess ? GUESSED : 0};
     struct dsm_request *request = dsm_ask_ahead(path, region, &pages, MIN(end, region->pages));
     if (!request) break;
@@ -218,7 +218,7 @@ uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t number, uint64_t page,
   return path->is_stuck ? end - page : 0;
 }
 
-bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now) {
+bool dsm_fast_lowered(struct dsm_fast *path, uint64_t token, uint64_t now) {
   set_time(path, now);
   for (uint32_t i = 0; i < path->revocation_count && has_room(path); i++) {
     if (path->revocations[i].token != token) continue;
@@ -233,7 +233,7 @@ bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now) {
 
 /* The checks of dsm/manager/peers/validation.py, because the engine does not repeat them for the messages that it
  * adopts. */
-static bool is_valid_request(const struct dsm_short *path, const region_t *region, uint32_t sender,
+static bool is_valid_request(const struct dsm_fast *path, const region_t *region, uint32_t sender,
                              const message_t *request) {
   uint32_t directory = directory_of(region, request->page), flags = request->flags & ~(uint32_t)PLANNED;
   if (!is_peer(path, request->node)) return false;
@@ -245,12 +245,12 @@ static bool is_valid_request(const struct dsm_short *path, const region_t *regio
   return !flags || (request->kind == GET ? flags == WRITE || flags == (WRITE | HAVE) : flags == FRESH);
 }
 
-region_t *dsm_short_accepts(struct dsm_short *path, uint32_t sender, const message_t *message) {
+region_t *dsm_fast_accepts(struct dsm_fast *path, uint32_t sender, const message_t *message) {
   region_t *region = available(path, message->region, message->page, message->count);
   return region && is_peer(path, sender) && dsm_answered_request(path, region, sender, message) ? region : NULL;
 }
 
-bool dsm_short_receive(struct dsm_short *path, uint32_t sender, const message_t *message, uint64_t now) {
+bool dsm_fast_receive(struct dsm_fast *path, uint32_t sender, const message_t *message, uint64_t now) {
   set_time(path, now);
   region_t *region = available(path, message->region, message->page, message->count);
   if (!region || !is_peer(path, sender) || message->kind < GET || message->kind > DECLINE) return false;

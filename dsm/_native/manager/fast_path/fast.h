@@ -1,8 +1,8 @@
-/* The short path for pages: the data that C shares with dsm/manager/pages/handover.py, and the functions that Python
+/* The fast path for pages: the data that C shares with dsm/manager/pages/handover.py, and the functions that Python
  * calls. build_shim.py passes these declarations to cffi.  fast.c explains how the parts work together.
  */
-#ifndef DSM_SHORT_H
-#define DSM_SHORT_H
+#ifndef DSM_FAST_H
+#define DSM_FAST_H
 
 #include <stdbool.h>
 #include <stdint.h>
@@ -23,21 +23,21 @@ enum {
 
 enum { DSM_COUNT_READS, DSM_COUNT_WRITES, DSM_COUNT_VERSIONS, DSM_COUNTERS };
 
-struct dsm_short_region {
-  struct dsm_short_region *next; /* in the same bucket */
+struct dsm_fast_region {
+  struct dsm_fast_region *next; /* in the same bucket */
   uint32_t number, page_size;
   uint64_t pages;
   bool has_fill;  /* untouched pages are not zeros */
   bool closed;    /* the engine has reserved all pages */
   bool is_paused; /* faults must wait in the engine for this node's turn */
   uint8_t *notes;
-  uint8_t *taken; /* the `stamp` at which C last dropped each page for another node's write */
+  uint8_t *taken; /* the `timestamp` at which C last dropped each page for another node's write */
   /* The engine's own arrays.  `homes`, `twinned`, `grouped` and `vacated` are NULL with a single writer. */
   uint8_t *states, *counters[3], *twinned, *grouped, *vacated;
   uint16_t *owners, *homes;
   uint64_t *copysets;
-  /* AdaptiveRegion, or `stamps` is NULL: */
-  uint8_t *stamps;
+  /* AdaptiveRegion, or `timestamps` is NULL: */
+  uint8_t *timestamps;
   uint32_t *interval;
   uint32_t *fresh_interval;
   int64_t *contention, contention_limit, conflict_weight, announced_weight;
@@ -54,7 +54,7 @@ struct dsm_short_region {
 };
 
 /* dsm.protocol.coherence.messages.Message */
-struct dsm_short_message {
+struct dsm_fast_message {
   uint32_t kind, region;
   uint64_t page;
   uint32_t count, request, node, flags;
@@ -81,18 +81,18 @@ enum {
   DSM_DO_CALL_ENGINE /* Python must take the pages back */
 };
 
-struct dsm_short_effect {
+struct dsm_fast_effect {
   uint32_t kind;
   uint64_t argument;
-  struct dsm_short_region *region;
-  struct dsm_short_message message; /* names the pages */
+  struct dsm_fast_region *region;
+  struct dsm_fast_message message; /* names the pages */
 };
 
 /* ---- unfinished work, which the engine can adopt ---- */
 
 /* Unanswered pages of a request.  A partial answer may split it into two records with the same number. */
 struct dsm_request {
-  struct dsm_short_message asked;
+  struct dsm_fast_message asked;
   uint64_t mark;       /* UINT64_MAX: none */
   uint64_t window;     /* how many pages read-ahead proposed together with these; 0 for a fault or a plan */
   uint64_t announcer;  /* 1 + the waiter that announced the pages; otherwise 0 */
@@ -104,15 +104,15 @@ struct dsm_fault_wait {
 };
 
 struct dsm_transaction {
-  struct dsm_short_message asked; /* the part of a GET that it serves */
-  uint64_t awaiting;              /* the nodes that have yet to answer with INVALIDATED */
-  int32_t source;                 /* the node that was asked to send the pages, or -1 */
+  struct dsm_fast_message asked; /* the part of a GET that it serves */
+  uint64_t awaiting;             /* the nodes that have yet to answer with INVALIDATED */
+  int32_t source;                /* the node that was asked to send the pages, or -1 */
   bool upgrade;
 };
 
 /* A request for this node's copy, while the workers are losing access. */
 struct dsm_revocation {
-  struct dsm_short_message asked;
+  struct dsm_fast_message asked;
   uint64_t token;
 };
 
@@ -134,7 +134,7 @@ enum {
   DSM_DID_OVERFLOW  /* a: counter, b: number of pages */
 };
 
-struct dsm_short_record {
+struct dsm_fast_record {
   uint64_t kind, region, page, a, b, c;
 };
 
@@ -170,9 +170,9 @@ enum {
 };
 
 /* Starts as zeros. */
-struct dsm_short {
+struct dsm_fast {
   /* Set by the driver: */
-  bool (*perform)(struct dsm_short *path, const struct dsm_short_effect *effect);
+  bool (*perform)(struct dsm_fast *path, const struct dsm_fast_effect *effect);
   void *driver;
   uint32_t node;
   uint8_t transitions[10][16]; /* by event and state */
@@ -187,18 +187,18 @@ struct dsm_short {
   uint64_t last_token;
   uint64_t next_round;  /* the round of a barrier at which this node's threads will probably arrive next */
   bool was_asked_early; /* another node has sent an early request for that round */
-  uint8_t stamp;        /* for `taken`, while other nodes' writes are concurrent with the current step; otherwise 0 */
+  uint8_t timestamp;    /* for `taken`, while other nodes' writes are concurrent with the current step; otherwise 0 */
   /* While this node owns the page `lead`, requests for the pages in `relayed` wait until `relay_until` (plans.c).  That
    * is `relay_ns` after the grant, or after the plan has last received some of these pages. */
   uint32_t relayed_count;
-  struct dsm_short_message relayed[8], lead;
+  struct dsm_fast_message relayed[8], lead;
   uint64_t relay_ns, relay_until;
   /* Statistics: */
   uint64_t faults, requests_served, invalidations, pages_in, pages_out, pages_planned, pages_announced, bytes_in,
       bytes_out;
-  /* Since dsm_short_reset: */
+  /* Since dsm_fast_reset: */
   uint64_t now;
-  uint64_t deadline;    /* when to call dsm_short_tick; 0: never */
+  uint64_t deadline;    /* when to call dsm_fast_tick; 0: never */
   uint64_t defer_until; /* until then, early requests for `next_round` and the round after it wait (early.c) */
   uint64_t stand_until; /* the same for standing requests (migration.c) */
   bool is_stuck;        /* the first message that is not waiting for anything needs the engine */
@@ -208,46 +208,46 @@ struct dsm_short {
   struct dsm_transaction transactions[256];
   struct dsm_revocation revocations[256];
   struct dsm_hold holds[128];
-  struct dsm_short_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
+  struct dsm_fast_message inbox[512]; /* requests that must wait, and messages between roles; oldest first */
   uint32_t record_count, unseen_faults;
   uint32_t doublings; /* of the batch of faults, since read-ahead last proposed a window */
   struct dsm_window {
     uint64_t key, count;
   } windows[4]; /* the latest runs that read-ahead proposed, newest first */
-  struct dsm_short_record records[256];
+  struct dsm_fast_record records[256];
   struct dsm_trail trails[256];            /* by worker */
   struct dsm_instruction instructions[64]; /* most recently used first */
-  struct dsm_short_region *regions[256];   /* a hash table */
+  struct dsm_fast_region *regions[256];    /* a hash table */
 };
 
 /* Set or clear one bit in the notes of a range of pages (requester.c). */
-void dsm_short_note(struct dsm_short_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
+void dsm_fast_note(struct dsm_fast_region *region, uint64_t page, uint64_t count, uint8_t bit, bool on);
 
 /* ---- the hand-over (fast.c) ---- */
 
-void dsm_short_add(struct dsm_short *path, struct dsm_short_region *region);
-void dsm_short_remove(struct dsm_short *path, struct dsm_short_region *region);
+void dsm_fast_add(struct dsm_fast *path, struct dsm_fast_region *region);
+void dsm_fast_remove(struct dsm_fast *path, struct dsm_fast_region *region);
 /* Forget all unfinished work, because the engine has adopted it. */
-void dsm_short_reset(struct dsm_short *path);
+void dsm_fast_reset(struct dsm_fast *path);
 
 /* ---- events (fast.c): false leaves the event to the engine ---- */
 
-bool dsm_short_fault(struct dsm_short *path, uint64_t region, uint64_t page, bool write, uint64_t waiter,
-                     uint64_t worker, uint64_t ip, uint64_t now);
-bool dsm_short_touched(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t worker, uint64_t now);
-/* The region into which the payload of a DATA message must be stored before dsm_short_receive; NULL to leave it. */
-struct dsm_short_region *dsm_short_accepts(struct dsm_short *path, uint32_t sender,
-                                           const struct dsm_short_message *message);
-bool dsm_short_receive(struct dsm_short *path, uint32_t sender, const struct dsm_short_message *message, uint64_t now);
-bool dsm_short_lowered(struct dsm_short *path, uint64_t token, uint64_t now);
+bool dsm_fast_fault(struct dsm_fast *path, uint64_t region, uint64_t page, bool write, uint64_t waiter, uint64_t worker,
+                    uint64_t ip, uint64_t now);
+bool dsm_fast_touched(struct dsm_fast *path, uint64_t region, uint64_t page, uint64_t worker, uint64_t now);
+/* The region into which the payload of a DATA message must be stored before dsm_fast_receive; NULL to leave it. */
+struct dsm_fast_region *dsm_fast_accepts(struct dsm_fast *path, uint32_t sender,
+                                         const struct dsm_fast_message *message);
+bool dsm_fast_receive(struct dsm_fast *path, uint32_t sender, const struct dsm_fast_message *message, uint64_t now);
+bool dsm_fast_lowered(struct dsm_fast *path, uint64_t token, uint64_t now);
 /* The thread of a hold mapped its page at this time. */
-void dsm_short_mapped(struct dsm_short *path, struct dsm_hold *hold, uint64_t time);
+void dsm_fast_mapped(struct dsm_fast *path, struct dsm_hold *hold, uint64_t time);
 /* A worker has made a synchronization call, so the instruction that it faulted on is complete. */
-void dsm_short_called(struct dsm_short *path, uint64_t worker, uint64_t now);
-void dsm_short_tick(struct dsm_short *path, uint64_t now);
+void dsm_fast_called(struct dsm_fast *path, uint64_t worker, uint64_t now);
+void dsm_fast_tick(struct dsm_fast *path, uint64_t now);
 /* Request the missing pages of a part of a window, as far as there is room.  The first read of `mark` is logged.
  * `flags` is 0, WRITE or FRESH.  Returns how many pages at the end must be requested again later. */
-uint64_t dsm_short_ahead(struct dsm_short *path, uint64_t region, uint64_t page, uint64_t count, uint32_t flags,
-                         uint64_t mark, uint64_t window, uint64_t now);
+uint64_t dsm_fast_ahead(struct dsm_fast *path, uint64_t region, uint64_t page, uint64_t count, uint32_t flags,
+                        uint64_t mark, uint64_t window, uint64_t now);
 
 #endif

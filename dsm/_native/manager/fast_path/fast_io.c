@@ -1,4 +1,4 @@
-/* Connects the short path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
+/* Connects the fast path for pages to the manager's wait: passes faults, acknowledgements, grants and messages to
  * fast.c, plans.c, early.c, migration.c and gather.c, and performs their effects.  dsm/manager/pages/driver.py does the
  * same for the engine.
  */
@@ -25,17 +25,17 @@ struct command {
   uint64_t token, worker, sequence;
 };
 
-struct dsm_short_io {
+struct dsm_fast_io {
   struct dsm_path hooks;
-  struct dsm_short *path;
+  struct dsm_fast *path;
   struct dsm_plans *plans;
   struct dsm_discards *discards;
   uint32_t payloads;      /* long ones that are arriving */
   uint32_t quiet_steps;   /* in a row without a plan, a fault or a message */
-  uint32_t granted_in;    /* the board's interval at the latest grant */
+  uint32_t granted_in;    /* the control block's interval at the latest grant */
   uint32_t filled_region; /* the region that last received a long payload into new frames, or 0 */
   uint32_t command_count;
-  struct command commands[LENGTH(((struct dsm_short *)0)->revocations) * DSM_WORKERS];
+  struct command commands[LENGTH(((struct dsm_fast *)0)->revocations) * DSM_WORKERS];
   uint8_t copy[DSM_FEW_BYTES];
 };
 
@@ -55,13 +55,13 @@ static bool try_huge(const region_t *region, uint64_t page, uint64_t count) {
   return bytes >= SCAN_BYTES && dsm_fill_slabs(region->tables, region->frames, region->page_size, low, low + bytes);
 }
 
-static bool has_work(const struct dsm_short *path) {
+static bool has_work(const struct dsm_fast *path) {
   return path->request_count || path->transaction_count || path->revocation_count || path->inbox_count;
 }
 
 /* While workers only synchronize, the hooks skip everything that predicts accesses.  After a context switch, even code
  * that finds nothing to do would add 5 % to a barrier. */
-static bool is_dormant(const struct dsm_short_io *io) {
+static bool is_dormant(const struct dsm_fast_io *io) {
   return io->quiet_steps >= QUIET_STEPS && !io->hooks.is_busy && !has_work(io->path);
 }
 
@@ -74,7 +74,7 @@ static uint32_t trimmed_length(const uint8_t *page, uint32_t length) {
   return length;
 }
 
-static void send_message(struct dsm_short_io *io, uint32_t node, const region_t *region, const message_t *message) {
+static void send_message(struct dsm_fast_io *io, uint32_t node, const region_t *region, const message_t *message) {
   struct dsm_header header = {.family = DSM_FAMILY_COHERENCE,
                               .kind = (uint8_t)message->kind,
                               .flags = (uint8_t)message->flags,
@@ -111,11 +111,12 @@ static void raise_level(const region_t *region, const message_t *pages, uint64_t
   dsm_raise(region->tables, pages->page, pages->count, level, mark);
 }
 
-static bool lower_level(struct dsm_short_io *io, const region_t *region, const message_t *pages, uint32_t level) {
+static bool lower_level(struct dsm_fast_io *io, const region_t *region, const message_t *pages, uint32_t level) {
   uint64_t awaited[2 * DSM_WORKERS];
   int workers = dsm_lower(region->tables, pages->page, pages->count, level, awaited);
   if (io->plans->current && io->plans->current->run_count) {
-    dsm_record_loss(dsm_board_forecasts(io->hooks.board), region->number, pages->page, pages->count, level);
+    dsm_record_loss(dsm_control_block_forecasts(io->hooks.control_block), region->number, pages->page, pages->count,
+                    level);
   }
   if (level && pages->count == 1 && region->notes[pages->page] & DSM_NOTE_MIGRATORY) {
     dsm_raise(region->tables, pages->page, 1, DSM_LEAVES, NO_MARK);
@@ -127,7 +128,7 @@ static bool lower_level(struct dsm_short_io *io, const region_t *region, const m
 }
 
 /* A plan will fetch its pages again soon, so their frames are worth keeping. */
-static void discard(struct dsm_short_io *io, const region_t *region, const message_t *pages) {
+static void discard(struct dsm_fast_io *io, const region_t *region, const message_t *pages) {
   struct dsm_discards *all = io->discards;
   if (region->notes[pages->page] & DSM_NOTE_PLANNED && !io->path->is_gated) return;
   uint32_t at = io->path->is_gated ? all->count : 0;
@@ -144,13 +145,13 @@ static void discard(struct dsm_short_io *io, const region_t *region, const messa
 }
 
 /* Reads the file, because the map would allocate a frame for a hole.  Of a large page, only the start is checked. */
-static bool has_data(struct dsm_short_io *io, const region_t *region, uint64_t page) {
+static bool has_data(struct dsm_fast_io *io, const region_t *region, uint64_t page) {
   off_t offset = (off_t)(page * region->page_size);
   ssize_t bytes = pread(region->frames_fd, io->copy, MIN(region->page_size, sizeof io->copy), offset);
   return bytes > 0 && (io->copy[0] || memcmp(io->copy, io->copy + 1, (size_t)bytes - 1));
 }
 
-static void end_probe(struct dsm_short_io *io, const region_t *region, const message_t *pages) {
+static void end_probe(struct dsm_fast_io *io, const region_t *region, const message_t *pages) {
   for (uint64_t page = pages->page; page < pages->page + pages->count; page++) {
     if (!dsm_end_probe(region->tables, page)) continue;
     dsm_plans_found(io->plans, DSM_FOUND_UNUSED, region->number, page, 1, pages->flags & WRITE);
@@ -162,8 +163,8 @@ static void found_use(void *plans, uint32_t region, uint64_t page, uint32_t coun
   if (write && count == 1) dsm_migration_wrote(plans, region, page);
 }
 
-static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect *effect) {
-  struct dsm_short_io *io = path->driver;
+static bool perform_effect(struct dsm_fast *path, const struct dsm_fast_effect *effect) {
+  struct dsm_fast_io *io = path->driver;
   region_t *region = effect->region;
   const message_t *message = &effect->message;
   uint64_t argument = effect->argument;
@@ -172,7 +173,7 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
     case DSM_DO_SEND: send_message(io, (uint32_t)argument, region, message); break;
     case DSM_DO_RAISE: raise_level(region, message, argument); break;
     case DSM_DO_LOWER: return lower_level(io, region, message, (uint32_t)argument);
-    case DSM_DO_WAKE: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
+    case DSM_DO_WAKE: dsm_complete(io->hooks.control_block, WORKER_OF(argument), SLOT_OF(argument), 0, 0); break;
     case DSM_DO_DISCARD: discard(io, region, message); break;
     case DSM_DO_POPULATE:
       dsm_populate(frame_of(region, message->page), message->count * region->page_size, true);
@@ -180,10 +181,12 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
     case DSM_DO_INSPECT: return has_data(io, region, message->page);
     case DSM_DO_WATCH: dsm_plans_watch(io->plans, region, message, argument); break;
     case DSM_DO_PROBE: dsm_probe(region->tables, message->page, message->count, (uint32_t)argument); break;
-    case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.board, found_use, io->plans); break;
+    case DSM_DO_TAKE_USES: dsm_take_uses(io->hooks.control_block, found_use, io->plans); break;
     case DSM_DO_END_PROBE: end_probe(io, region, message); break;
-    case DSM_DO_RESUME: dsm_resume(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument)); break;
-    case DSM_DO_ANSWER: dsm_complete(io->hooks.board, WORKER_OF(argument), SLOT_OF(argument), 0, message->count); break;
+    case DSM_DO_RESUME: dsm_resume(io->hooks.control_block, WORKER_OF(argument), SLOT_OF(argument)); break;
+    case DSM_DO_ANSWER:
+      dsm_complete(io->hooks.control_block, WORKER_OF(argument), SLOT_OF(argument), 0, message->count);
+      break;
     case DSM_DO_ASK_ADVICE: dsm_path_ask_advice(&io->hooks); break;
     default: dsm_path_alert(&io->hooks);
   }
@@ -193,17 +196,17 @@ static bool perform_effect(struct dsm_short *path, const struct dsm_short_effect
 /* ---- workers ---- */
 
 /* Start the hold times of the pages that woken threads have mapped, and return the time. */
-static uint64_t poll_holds(struct dsm_short_io *io) {
-  struct dsm_short *path = io->path;
+static uint64_t poll_holds(struct dsm_fast_io *io) {
+  struct dsm_fast *path = io->path;
   for (struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->is_mapped) continue;
-    uint64_t time = dsm_mapped_at(io->hooks.board, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
-    if (time) dsm_short_mapped(path, hold, time);
+    uint64_t time = dsm_mapped_at(io->hooks.control_block, WORKER_OF(hold->waiter), SLOT_OF(hold->waiter));
+    if (time) dsm_fast_mapped(path, hold, time);
   }
   return dsm_now();
 }
 
-static bool is_commanded(const struct dsm_short_io *io, uint64_t token) {
+static bool is_commanded(const struct dsm_fast_io *io, uint64_t token) {
   for (uint32_t i = 0; i < io->command_count; i++) {
     if (io->commands[i].token == token) return true;
   }
@@ -211,7 +214,7 @@ static bool is_commanded(const struct dsm_short_io *io, uint64_t token) {
 }
 
 /* One acknowledgement covers all earlier commands, so the engine must get it if it is waiting for any. */
-static bool acknowledged(struct dsm_short_io *io, uint64_t worker, uint64_t sequence) {
+static bool acknowledged(struct dsm_fast_io *io, uint64_t worker, uint64_t sequence) {
   if (io->path->engine_lowers) return false;
   for (struct command *command = io->commands; command < io->commands + io->command_count;) {
     if (command->worker != worker || command->sequence > sequence) {
@@ -220,21 +223,22 @@ static bool acknowledged(struct dsm_short_io *io, uint64_t worker, uint64_t sequ
     }
     uint64_t token = command->token;
     REMOVE(io->commands, io->command_count, command);
-    if (!is_commanded(io, token) && !dsm_short_lowered(io->path, token, poll_holds(io))) return false;
+    if (!is_commanded(io, token) && !dsm_fast_lowered(io->path, token, poll_holds(io))) return false;
   }
   return true;
 }
 
 /* Only the manager's budget opens sections.  Requests from other nodes need no check, because they fill no frames. */
-static bool is_closed(struct dsm_short_io *io, uint64_t number, uint64_t page) {
+static bool is_closed(struct dsm_fast_io *io, uint64_t number, uint64_t page) {
   const region_t *region = find_region(io->path, number);
   return region && page < region->pages && !dsm_is_open(region->tables, page);
 }
 
-/* The runs stay on the worker's board.  Only Python can unmap it, and takes the pages back first. */
-static bool gather(struct dsm_short_io *io, const struct dsm_event *event) {
+/* The runs stay on the worker's control block.  Only Python can unmap it, and takes the pages back first. */
+static bool gather(struct dsm_fast_io *io, const struct dsm_event *event) {
   if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
-  const struct dsm_page_run *runs = dsm_board_member(io->hooks.board, (uint32_t)event->worker)->board->announced;
+  const struct dsm_page_run *runs =
+      dsm_control_block_member(io->hooks.control_block, (uint32_t)event->worker)->control_block->announced;
   const struct dsm_announcement announcement = {.waiter = event->worker << SLOT_BITS | event->slot,
                                                 .region = event->object,
                                                 .write = event->c,
@@ -242,17 +246,17 @@ static bool gather(struct dsm_short_io *io, const struct dsm_event *event) {
                                                 .run_count = (uint32_t)(event->b - event->a)};
   dsm_path_recorded(&io->hooks);
   if (dsm_gather_add(io->plans, announcement, event->worker, poll_holds(io))) return true;
-  dsm_complete(io->hooks.board, (uint32_t)event->worker, (uint32_t)event->slot, DSM_STATUS_CANCELLED, 0);
+  dsm_complete(io->hooks.control_block, (uint32_t)event->worker, (uint32_t)event->slot, DSM_STATUS_CANCELLED, 0);
   return true;
 }
 
 static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (dsm_is_call(event)) return false;
   io->quiet_steps = 0;
   if (event->op == DSM_OP_DONE) return acknowledged(io, event->worker, event->a);
   if (event->op == DSM_OP_TOUCHED) {
-    return dsm_short_touched(io->path, event->object, event->a, event->worker, poll_holds(io));
+    return dsm_fast_touched(io->path, event->object, event->a, event->worker, poll_holds(io));
   }
   if (event->op == DSM_OP_ANNOUNCE) return gather(io, event);
   bool write = event->op == DSM_OP_FAULT_WRITE;
@@ -260,7 +264,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
   uint64_t waiter = event->worker << SLOT_BITS | event->slot;
   dsm_path_recorded(hooks);
   if (write) dsm_early_will_write(io->plans, event->object, event->a);
-  if (!dsm_short_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io))) {
+  if (!dsm_fast_fault(io->path, event->object, event->a, write, waiter, event->worker, event->ip, poll_holds(io))) {
     return false;
   }
   /* By now, the page has lost DSM_NOTE_PLANNED if the fault had to request it. */
@@ -270,7 +274,7 @@ static bool on_event(struct dsm_path *hooks, const struct dsm_event *event) {
 }
 
 static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (is_dormant(io)) {
     io->path->trails[call->worker].calls++;
     return;
@@ -278,17 +282,17 @@ static void on_call(struct dsm_path *hooks, const struct dsm_event *call) {
   uint64_t now = poll_holds(io);
   /* A thread that waits for another object will not arrive soon, and may even be waiting for the requester. */
   if (dsm_is_among((uint32_t)call->op, DSM_WAITING_CALLS)) io->path->defer_until = 0;
-  dsm_short_called(io->path, call->worker, now);
+  dsm_fast_called(io->path, call->worker, now);
   dsm_migration_called(io->plans, dsm_is_among((uint32_t)call->op, DSM_ATOMIC_UPDATES), now);
 }
 
 static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, uint32_t slot) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (is_dormant(io)) {
     if (dsm_plans_skip(io->plans, object)) return false;
     io->quiet_steps = 0;
   }
-  io->granted_in = *dsm_board_interval(hooks->board);
+  io->granted_in = *dsm_control_block_interval(hooks->control_block);
   bool is_withheld = dsm_plans_grant(io->plans, object, worker << SLOT_BITS | slot);
   if (is_withheld) {
     io->quiet_steps = 0;
@@ -300,15 +304,15 @@ static bool on_grant(struct dsm_path *hooks, uint32_t object, uint32_t worker, u
 }
 
 static void on_arrival(struct dsm_path *hooks, uint32_t barrier, uint64_t round, uint32_t children) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (!is_dormant(io)) dsm_early_arrive(io->plans, barrier, round, children, poll_holds(io));
 }
 
 static uint64_t on_pass(struct dsm_path *hooks) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
-  struct dsm_short *path = io->path;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
+  struct dsm_fast *path = io->path;
   if (is_dormant(io) && !io->plans->grant_count) return 0;
-  if (path->deadline) dsm_short_tick(path, poll_holds(io));
+  if (path->deadline) dsm_fast_tick(path, poll_holds(io));
   uint64_t now = dsm_now(), deadline = dsm_plans_advance(io->plans, now);
   uint64_t corked_until = dsm_early_advance(io->plans, now);
   dsm_migration_advance(io->plans, now);
@@ -319,7 +323,7 @@ static uint64_t on_pass(struct dsm_path *hooks) {
 }
 
 /* A request for a long run of this region, if some of its frames are probably still holes; otherwise NULL. */
-static struct dsm_request *unallocated_request(struct dsm_short *path, const region_t *region) {
+static struct dsm_request *unallocated_request(struct dsm_fast *path, const region_t *region) {
   for (struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     const message_t *asked = &request->asked;
     if (asked->region != region->number || asked->flags & FRESH) continue;
@@ -333,7 +337,7 @@ static struct dsm_request *unallocated_request(struct dsm_short *path, const reg
 /* Allocating a frame can take longer than receiving its page.  So while a thread waits, allocate the frames of the long
  * runs that have yet to arrive.  Do not use fallocate: its unused frames look like holes to Frames.reclaim. */
 static bool on_idle(struct dsm_path *hooks, bool was_idle) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   const region_t *region = io->filled_region && io->path->wait_count ? find_region(io->path, io->filled_region) : NULL;
   struct dsm_request *request = region && allows_bulk(io->path, region) ? unallocated_request(io->path, region) : NULL;
   if (!request || !was_idle) return request != NULL;
@@ -357,17 +361,17 @@ static message_t message_of(const struct dsm_header *header) {
 }
 
 /* The region of a DATA message that C is waiting for. */
-static const region_t *awaits(struct dsm_short_io *io, uint32_t sender, const struct dsm_header *header) {
+static const region_t *awaits(struct dsm_fast_io *io, uint32_t sender, const struct dsm_header *header) {
   const message_t message = message_of(header);
   if (header->family != DSM_FAMILY_COHERENCE || header->kind != DATA) return NULL;
-  const region_t *region = dsm_short_accepts(io->path, sender, &message);
+  const region_t *region = dsm_fast_accepts(io->path, sender, &message);
   if (!region) return NULL;
   bool is_trimmed = message.count == 1 && header->length < region->page_size && region->page_size <= sizeof io->copy;
   return is_trimmed || header->length == message.count * region->page_size ? region : NULL;
 }
 
 static struct dsm_extent on_header(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   const region_t *region = awaits(io, sender, header);
   if (!region) return (struct dsm_extent){.memory = NULL};
   io->payloads++;
@@ -389,7 +393,7 @@ static uint8_t *pad(uint8_t *pages, size_t bytes, const uint8_t *payload, size_t
 }
 
 /* Like on_header, for a payload that has arrived whole. */
-static bool store_pages(struct dsm_short_io *io, uint32_t sender, const struct dsm_header *header,
+static bool store_pages(struct dsm_fast_io *io, uint32_t sender, const struct dsm_header *header,
                         const uint8_t *payload) {
   const region_t *region = awaits(io, sender, header);
   if (!region) return false;
@@ -403,7 +407,7 @@ static bool store_pages(struct dsm_short_io *io, uint32_t sender, const struct d
 }
 
 /* Let the workers drop the access that an early request is waiting for when they arrive at its barrier. */
-static void hint_release(struct dsm_short_io *io, const message_t *request) {
+static void hint_release(struct dsm_fast_io *io, const message_t *request) {
   uint32_t hint = request->kind == INVALIDATE || request->flags & WRITE ? DSM_LEAVES : DSM_PUBLISHED;
   const region_t *region = find_region(io->path, request->region);
   if (permits(region->states[request->page], false))
@@ -412,14 +416,14 @@ static void hint_release(struct dsm_short_io *io, const message_t *request) {
 
 static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm_header *header,
                        const uint8_t *payload) {
-  struct dsm_short_io *io = (struct dsm_short_io *)hooks;
+  struct dsm_fast_io *io = (struct dsm_fast_io *)hooks;
   if (header->family != DSM_FAMILY_COHERENCE) return false;
   io->quiet_steps = 0;
   /* The plan of a new grant goes first, or its requests would be queued behind the pages for other nodes. */
   if (io->plans->begun_count < io->plans->grant_count) dsm_plans_advance(io->plans, dsm_now());
   if (header->kind == DATA && payload && !store_pages(io, sender, header, payload)) return false;
   const message_t message = message_of(header);
-  if (!dsm_short_receive(io->path, sender, &message, poll_holds(io))) return false;
+  if (!dsm_fast_receive(io->path, sender, &message, poll_holds(io))) return false;
   dsm_path_recorded(hooks);
   if (is_for_next_round(io->path, &message)) hint_release(io, &message);
   if (header->kind == DATA) {
@@ -432,8 +436,8 @@ static bool on_message(struct dsm_path *hooks, uint32_t sender, const struct dsm
 
 /* ---- for Python ---- */
 
-struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discards *discards) {
-  struct dsm_short_io *io = calloc(1, sizeof *io);
+struct dsm_fast_io *dsm_fast_io_new(struct dsm_plans *plans, struct dsm_discards *discards) {
+  struct dsm_fast_io *io = calloc(1, sizeof *io);
   if (!io) return NULL;
   io->hooks = (struct dsm_path){.event = on_event,
                                 .message = on_message,
@@ -452,14 +456,14 @@ struct dsm_short_io *dsm_short_io_new(struct dsm_plans *plans, struct dsm_discar
   return io;
 }
 
-void dsm_short_io_free(struct dsm_short_io *io) { free(io); }
+void dsm_fast_io_free(struct dsm_fast_io *io) { free(io); }
 
-uint32_t dsm_short_io_stop(struct dsm_short_io *io) {
+uint32_t dsm_fast_io_stop(struct dsm_fast_io *io) {
   uint32_t payloads = io->payloads;
   /* No work may start here.  Its frames would be queued after the wait's last flush, where Link.sending misses them. */
   poll_holds(io);
   io->payloads = io->command_count = 0; /* the engine repeats the commands */
   /* on_call misses the calls that follow an event for Python. */
-  if (*dsm_board_interval(io->hooks.board) != io->granted_in) io->path->relayed_count = 0;
+  if (*dsm_control_block_interval(io->hooks.control_block) != io->granted_in) io->path->relayed_count = 0;
   return payloads;
 }

@@ -1,28 +1,28 @@
-/* The requester of the short path, like dsm/protocol/coherence/sequential/requester.py: from a fault to a request, and
+/* The requester of the fast path, like dsm/protocol/coherence/sequential/requester.py: from a fault to a request, and
  * from the answer to the waiting thread.
  */
 #include "manager/fast_path/roles.h"
 
 /* ---- the log, and the notes and counters of pages ---- */
 
-bool dsm_log(struct dsm_short *path, struct dsm_short_record record) {
+bool dsm_log(struct dsm_fast *path, struct dsm_fast_record record) {
   if (path->record_count == LENGTH(path->records)) return false;
   path->records[path->record_count++] = record;
   if (path->record_count == LENGTH(path->records) / 2) perform(path, DSM_DO_ASK_ADVICE, 0, NULL, NULL);
   return true;
 }
 
-void dsm_short_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
+void dsm_fast_note(region_t *region, uint64_t page, uint64_t count, uint8_t bit, bool on) {
   uint8_t *notes = region->notes + page;
   for (uint64_t i = 0; i < count; i++) notes[i] = (uint8_t)(on ? notes[i] | bit : notes[i] & ~bit);
 }
 
 /* PageCounts.run.  Python carries the overflows; if the log is full, a counter stops at 255. */
-void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count) {
+void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count) {
   uint8_t *counts = region->counters[counter];
   for (uint64_t end = page + count, first; page < end;) {
     for (first = page; page < end && counts[page] == UINT8_MAX;) page++;
-    struct dsm_short_record overflow = {DSM_DID_OVERFLOW, region->number, first, counter, page - first, 0};
+    struct dsm_fast_record overflow = {DSM_DID_OVERFLOW, region->number, first, counter, page - first, 0};
     if (page == first) {
       counts[page++]++;
     } else if (dsm_log(path, overflow)) {
@@ -34,7 +34,7 @@ void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint6
 /* ---- requests ---- */
 
 /* Request pages that have the same state and directory node. */
-static struct dsm_request *ask(struct dsm_short *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
+static struct dsm_request *ask(struct dsm_fast *path, region_t *region, uint32_t kind, uint64_t page, uint64_t count,
                                uint32_t flags, uint64_t round) {
   if (region->states[page] == SHARED) flags |= HAVE;
   message_t asked = {kind, region->number, page, (uint32_t)count, ++path->last_request, path->node, flags, round};
@@ -48,7 +48,7 @@ static struct dsm_request *ask(struct dsm_short *path, region_t *region, uint32_
   return request;
 }
 
-struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, const message_t *like, uint64_t end) {
+struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const message_t *like, uint64_t end) {
   const uint8_t *states = region->states, *notes = region->notes;
   uint32_t flags = like->flags;
   for (uint64_t page = like->page; page < end; page++) {
@@ -62,11 +62,11 @@ struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, cons
   return NULL;
 }
 
-void dsm_ask_home(struct dsm_short *path, region_t *region, uint64_t page) { ask(path, region, GET, page, 1, 0, 0); }
+void dsm_ask_home(struct dsm_fast *path, region_t *region, uint64_t page) { ask(path, region, GET, page, 1, 0, 0); }
 
 /* ---- waiting threads ---- */
 
-void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_fault_wait *wait) {
+void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait) {
   uint8_t state = region->states[wait->page];
   dsm_count(path, region, wait->write ? DSM_COUNT_WRITES : DSM_COUNT_READS, wait->page, 1);
   if (permits(state, wait->write)) {
@@ -77,14 +77,14 @@ void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_f
   if (is_missing(state, wait->write)) ask(path, region, GET, wait->page, 1, wait->write ? WRITE : 0, 0);
 }
 
-static bool has_writer(const struct dsm_short *path, const struct dsm_fault_wait *wait) {
+static bool has_writer(const struct dsm_fast *path, const struct dsm_fault_wait *wait) {
   for (const struct dsm_fault_wait *other = path->waits; other < path->waits + path->wait_count; other++) {
     if (other->write && other->region == wait->region && other->page == wait->page) return true;
   }
   return false;
 }
 
-void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t *pages) {
+void dsm_serve_waiters(struct dsm_fast *path, region_t *region, const message_t *pages) {
   for (struct dsm_fault_wait *wait = path->waits; wait < path->waits + path->wait_count;) {
     uint64_t page = wait->page;
     if (wait->region != region->number || page < pages->page || page >= pages->page + pages->count) {
@@ -121,7 +121,7 @@ static bool is_expected(const region_t *region, const message_t *asked, uint32_t
   return from_directory && flags == WRITE && asked->flags & HAVE;
 }
 
-struct dsm_request *dsm_answered_request(struct dsm_short *path, const region_t *region, uint32_t sender,
+struct dsm_request *dsm_answered_request(struct dsm_fast *path, const region_t *region, uint32_t sender,
                                          const message_t *answer) {
   for (struct dsm_request *request = path->requests; request < path->requests + path->request_count; request++) {
     const message_t *asked = &request->asked;
@@ -132,7 +132,7 @@ struct dsm_request *dsm_answered_request(struct dsm_short *path, const region_t 
   return NULL;
 }
 
-static void close_pages(struct dsm_short *path, struct dsm_request *request, const message_t *answer) {
+static void close_pages(struct dsm_fast *path, struct dsm_request *request, const message_t *answer) {
   struct dsm_request rest = *request;
   rest.asked.page = answer->page + answer->count;
   rest.asked.count = (uint32_t)(request->asked.page + request->asked.count - rest.asked.page);
@@ -142,22 +142,22 @@ static void close_pages(struct dsm_short *path, struct dsm_request *request, con
 }
 
 /* AdaptiveRequester.install, for untouched pages. */
-static void stamp_fresh(region_t *region, const message_t *pages) {
-  memset(region->stamps + pages->page, current_stamp(region) | FRESH_BIT, pages->count);
+static void timestamp_fresh(region_t *region, const message_t *pages) {
+  memset(region->timestamps + pages->page, current_timestamp(region) | FRESH_BIT, pages->count);
   *region->fresh_interval = *region->interval;
 }
 
 /* AdaptiveRequester.install, for pages that arrive for writing. */
-static void measure_contention(struct dsm_short *path, region_t *region, const message_t *pages) {
+static void measure_contention(struct dsm_fast *path, region_t *region, const message_t *pages) {
   if (pages->count == 1 || pages->flags & PLANNED) {
-    memset(region->stamps + pages->page, current_stamp(region), pages->count);
+    memset(region->timestamps + pages->page, current_timestamp(region), pages->count);
   }
   if (pages->count > 1 || !add_contention(region, !(pages->flags & (FRESH | PLANNED)))) return;
-  dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_CONTEST, .region = region->number});
+  dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_CONTEST, .region = region->number});
   perform(path, DSM_DO_CALL_ENGINE, 0, NULL, NULL);
 }
 
-void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_request *request, const message_t *answer) {
+void dsm_take_answer(struct dsm_fast *path, region_t *region, struct dsm_request *request, const message_t *answer) {
   message_t pages = *answer;
   pages.flags = (answer->flags & ~(uint32_t)PLANNED) | (request->asked.flags & PLANNED);
   uint64_t mark = request->mark - pages.page < pages.count ? request->mark : NO_MARK, window = request->window;
@@ -166,13 +166,13 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   if (pages.kind == DECLINE) {
     transition(path, region, DSM_DECLINED, &pages);
     if (!(pages.flags & PLANNED)) {
-      dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_MISS, .region = region->number, .page = pages.page});
+      dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_MISS, .region = region->number, .page = pages.page});
     }
   } else {
     transition(path, region, pages.flags & WRITE ? DSM_INSTALL_EXCLUSIVE : DSM_INSTALL_SHARED, &pages);
     dsm_count(path, region, DSM_COUNT_VERSIONS, pages.page, pages.count);
-    if (region->stamps && pages.flags & FRESH) stamp_fresh(region, &pages);
-    if (region->stamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
+    if (region->timestamps && pages.flags & FRESH) timestamp_fresh(region, &pages);
+    if (region->timestamps && pages.flags & WRITE && !is_guessed) measure_contention(path, region, &pages);
     if (pages.flags & PLANNED) {
       path->pages_planned += pages.count;
       if (is_relayed(path, &pages)) path->relay_until = path->now + path->relay_ns;
@@ -185,7 +185,7 @@ void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_reques
   }
   if (region->homes) {
     region->homes[pages.page] = (uint16_t)pages.value;
-    dsm_log(path, (struct dsm_short_record){.kind = DSM_DID_COPY, .region = region->number, .page = pages.page});
+    dsm_log(path, (struct dsm_fast_record){.kind = DSM_DID_COPY, .region = region->number, .page = pages.page});
   }
   dsm_serve_waiters(path, region, &pages);
   if (pages.flags & MUST_CONFIRM) tell(path, region, directory_of(region, pages.page), CONFIRM, 0, &pages);

@@ -1,4 +1,4 @@
-/* Shared by the roles of the short path for pages: the protocol's constants, the page table, and lists of work.
+/* Shared by the roles of the fast path for pages: the protocol's constants, the page table, and lists of work.
  *
  * Each file calls only those before it: requester.c, serving.c, trails.c, fast.c, plans.c, early.c, migration.c,
  * gather.c, fast_io.c.
@@ -29,8 +29,8 @@ enum { ILLEGAL = 255, NODES = 63, REGION_SHIFT = 44 };
 #define REMOVE(list, count, element) \
   memmove((element), (element) + 1, (size_t)((list) + --(count) - (element)) * sizeof *(list))
 
-typedef struct dsm_short_message message_t;
-typedef struct dsm_short_region region_t;
+typedef struct dsm_fast_message message_t;
+typedef struct dsm_fast_region region_t;
 
 /* The result of handling a message.  The message is unchanged unless the outcome is DONE or ADVANCED. */
 enum outcome {
@@ -42,7 +42,7 @@ enum outcome {
 
 /* ---- regions and nodes ---- */
 
-static inline region_t *find_region(const struct dsm_short *path, uint64_t number) {
+static inline region_t *find_region(const struct dsm_fast *path, uint64_t number) {
   region_t *region = path->regions[number % LENGTH(path->regions)];
   while (region && region->number != number) region = region->next;
   return region;
@@ -64,16 +64,16 @@ static inline uint64_t request_end(const region_t *region, uint64_t page) {
 }
 
 /* Ordering rule 53. */
-static inline bool is_usable(const struct dsm_short *path, uint64_t node) {
+static inline bool is_usable(const struct dsm_fast *path, uint64_t node) {
   return node < NODES && !(path->dead & BIT(node));
 }
 
-static inline bool is_peer(const struct dsm_short *path, uint64_t node) {
+static inline bool is_peer(const struct dsm_fast *path, uint64_t node) {
   return node != path->node && is_usable(path, node);
 }
 
 /* True if C may move runs of pages of this region, and request pages that no thread needs yet. */
-static inline bool allows_bulk(const struct dsm_short *path, const region_t *region) {
+static inline bool allows_bulk(const struct dsm_fast *path, const region_t *region) {
   return !region->homes && !path->is_gated;
 }
 
@@ -91,8 +91,8 @@ static inline bool is_contested(const region_t *region, uint64_t page, bool writ
 
 #define FRESH_BIT 128 /* _FRESH_BIT in adaptive.py */
 
-/* AdaptiveRegion.current_stamp. */
-static inline uint8_t current_stamp(const region_t *region) {
+/* AdaptiveRegion.current_timestamp. */
+static inline uint8_t current_timestamp(const region_t *region) {
   return (uint8_t)(*region->interval % (FRESH_BIT - 1) + 1);
 }
 
@@ -118,12 +118,12 @@ static inline bool overlap(const message_t *a, const message_t *b) {
 static inline uint64_t round_of(const message_t *request) { return request->value == GUESSED ? 0 : request->value; }
 
 /* True if this is an early request, and this node's threads have yet to arrive at its round. */
-static inline bool is_for_next_round(const struct dsm_short *path, const message_t *request) {
+static inline bool is_for_next_round(const struct dsm_fast *path, const message_t *request) {
   return request->value && request->value == path->next_round;
 }
 
 /* PageTable.transition: change the states of all these pages, or of none. */
-static inline bool transition(const struct dsm_short *path, region_t *region, uint32_t event, const message_t *pages) {
+static inline bool transition(const struct dsm_fast *path, region_t *region, uint32_t event, const message_t *pages) {
   uint8_t *states = region->states + pages->page;
   for (uint32_t i = 0; i < pages->count; i++) {
     if (path->transitions[event][states[i]] == ILLEGAL) return false;
@@ -132,7 +132,7 @@ static inline bool transition(const struct dsm_short *path, region_t *region, ui
   return true;
 }
 
-static inline bool is_relayed(const struct dsm_short *path, const message_t *pages) {
+static inline bool is_relayed(const struct dsm_fast *path, const message_t *pages) {
   for (const message_t *span = path->relayed; span < path->relayed + path->relayed_count; span++) {
     if (overlap(span, pages)) return true;
   }
@@ -140,14 +140,14 @@ static inline bool is_relayed(const struct dsm_short *path, const message_t *pag
 }
 
 /* Valid only while there are relayed runs. */
-static inline bool has_lead(const struct dsm_short *path) {
+static inline bool has_lead(const struct dsm_fast *path) {
   return find_region(path, path->lead.region)->states[path->lead.page] == EXCLUSIVE;
 }
 
 /* ---- output ---- */
 
 /* True if the lists have room for everything that one event or message can add. */
-static inline bool has_room(const struct dsm_short *path) {
+static inline bool has_room(const struct dsm_fast *path) {
   const uint32_t most = LENGTH(path->waits) + 2; /* each waiting thread may request its page again */
   return path->request_count + most <= LENGTH(path->requests) && path->inbox_count + most <= LENGTH(path->inbox) &&
          path->hold_count + most <= LENGTH(path->holds) && path->record_count + 2 <= LENGTH(path->records) &&
@@ -155,20 +155,20 @@ static inline bool has_room(const struct dsm_short *path) {
 }
 
 /* True if further requests in advance could fill the lists of this node or another, whose engine would then run. */
-static inline bool is_window_full(const struct dsm_short *path, const region_t *region) {
+static inline bool is_window_full(const struct dsm_fast *path, const region_t *region) {
   uint32_t peers = MAX(region->member_count, 2u) - 1;
   return path->request_count >= MAX(LENGTH(path->requests) * 3 / 4 / peers, LENGTH(path->requests) / 4);
 }
 
-static inline bool perform(struct dsm_short *path, uint32_t kind, uint64_t argument, region_t *region,
+static inline bool perform(struct dsm_fast *path, uint32_t kind, uint64_t argument, region_t *region,
                            const message_t *pages) {
-  struct dsm_short_effect effect = {.kind = kind, .argument = argument, .region = region};
+  struct dsm_fast_effect effect = {.kind = kind, .argument = argument, .region = region};
   if (pages) effect.message = *pages;
   return path->perform(path, &effect);
 }
 
 /* Send a message about the pages and the request of `about` to a role on another node, or on this one. */
-static inline void tell(struct dsm_short *path, region_t *region, uint32_t node, uint32_t kind, uint32_t flags,
+static inline void tell(struct dsm_fast *path, region_t *region, uint32_t node, uint32_t kind, uint32_t flags,
                         const message_t *about) {
   message_t message = *about;
   message.kind = kind;
@@ -184,37 +184,37 @@ static inline void tell(struct dsm_short *path, region_t *region, uint32_t node,
 /* ---- requester.c ---- */
 
 /* Add a record to the log; false if it is full. */
-bool dsm_log(struct dsm_short *path, struct dsm_short_record record);
-void dsm_count(struct dsm_short *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count);
+bool dsm_log(struct dsm_fast *path, struct dsm_fast_record record);
+void dsm_count(struct dsm_fast *path, region_t *region, uint32_t counter, uint64_t page, uint64_t count);
 /* Wake a faulting thread as soon as this node has its page. */
-void dsm_await_page(struct dsm_short *path, region_t *region, const struct dsm_fault_wait *wait);
+void dsm_await_page(struct dsm_fast *path, region_t *region, const struct dsm_fault_wait *wait);
 /* Request a missing page of a region with multiple writers, although no thread needs it yet. */
-void dsm_ask_home(struct dsm_short *path, region_t *region, uint64_t page);
+void dsm_ask_home(struct dsm_fast *path, region_t *region, uint64_t page);
 /* Request the first run of missing pages in [like->page, end), with the flags and value of `like`.  NULL if no page is
  * missing. */
-struct dsm_request *dsm_ask_ahead(struct dsm_short *path, region_t *region, const message_t *like, uint64_t end);
+struct dsm_request *dsm_ask_ahead(struct dsm_fast *path, region_t *region, const message_t *like, uint64_t end);
 /* The request that a DATA, GRANT or DECLINE answers; NULL if it is not exactly what a correct node sends. */
-struct dsm_request *dsm_answered_request(struct dsm_short *path, const region_t *region, uint32_t sender,
+struct dsm_request *dsm_answered_request(struct dsm_fast *path, const region_t *region, uint32_t sender,
                                          const message_t *answer);
-void dsm_take_answer(struct dsm_short *path, region_t *region, struct dsm_request *request, const message_t *answer);
+void dsm_take_answer(struct dsm_fast *path, region_t *region, struct dsm_request *request, const message_t *answer);
 /* Wake the threads that can continue after a change of these pages, and request pages again for the others. */
-void dsm_serve_waiters(struct dsm_short *path, region_t *region, const message_t *pages);
+void dsm_serve_waiters(struct dsm_fast *path, region_t *region, const message_t *pages);
 
 /* ---- serving.c ---- */
 
 /* These take a message of the inbox. */
-enum outcome dsm_serve_request(struct dsm_short *path, region_t *region, message_t *request); /* GET or AHEAD */
-enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t *request);   /* FETCH or INVALIDATE */
+enum outcome dsm_serve_request(struct dsm_fast *path, region_t *region, message_t *request); /* GET or AHEAD */
+enum outcome dsm_revoke_copy(struct dsm_fast *path, region_t *region, message_t *request);   /* FETCH or INVALIDATE */
 /* Continue the transaction that is waiting for this INVALIDATED or CONFIRM; false if no transaction is. */
-bool dsm_continue_transaction(struct dsm_short *path, region_t *region, const message_t *answer);
-void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revocation);
+bool dsm_continue_transaction(struct dsm_fast *path, region_t *region, const message_t *answer);
+void dsm_finish_revocation(struct dsm_fast *path, struct dsm_revocation *revocation);
 /* The INVALIDATE for this single page that is waiting for this node's next arrival, or NULL. */
-message_t *dsm_deferred_upgrade(struct dsm_short *path, const region_t *region, uint64_t page);
+message_t *dsm_deferred_upgrade(struct dsm_fast *path, const region_t *region, uint64_t page);
 
 /* ---- trails.c ---- */
 
 /* Record a fault.  True if its instruction keeps faulting on several pages in turn. */
-bool dsm_is_cycling(struct dsm_short *path, uint64_t worker, uint64_t ip, uint64_t key);
+bool dsm_is_cycling(struct dsm_fast *path, uint64_t worker, uint64_t ip, uint64_t key);
 
 enum lead { NO_LEAD, WEAK_LEAD, STRONG_LEAD }; /* read-ahead ignores the fault, sees it later, must see it now */
 /* Record a fault, and return what it means for read-ahead. */
@@ -223,7 +223,7 @@ enum lead dsm_follow_trail(struct dsm_trail *trail, uint64_t key, bool write);
 /* ---- fast.c ---- */
 
 /* Serve the inbox as far as possible. */
-void dsm_drain(struct dsm_short *path);
+void dsm_drain(struct dsm_fast *path);
 
 /* ---- plans.c ---- */
 

@@ -1,4 +1,4 @@
-/* The serving side of the short path, like dsm/protocol/coherence/sequential/serving.py: the directory assigns pages,
+/* The serving side of the fast path, like dsm/protocol/coherence/sequential/serving.py: the directory assigns pages,
  * and the holder sends or drops them.  Under the multiple-writer protocol, the holder also acts as the home of single
  * pages.
  */
@@ -23,13 +23,13 @@ static void enter_copy(region_t *region, const message_t *asked, bool exclusive)
   }
 }
 
-static void complete(struct dsm_short *path, region_t *region, struct dsm_transaction *transaction) {
+static void complete(struct dsm_fast *path, region_t *region, struct dsm_transaction *transaction) {
   enter_copy(region, &transaction->asked, transaction->asked.flags & WRITE);
   REMOVE(path->transactions, path->transaction_count, transaction);
 }
 
 /* Ask the owner for the pages or, for an upgrade, grant write access.  All other copies must be gone for a write. */
-static void transfer(struct dsm_short *path, region_t *region, struct dsm_transaction *transaction) {
+static void transfer(struct dsm_fast *path, region_t *region, struct dsm_transaction *transaction) {
   const message_t *asked = &transaction->asked;
   if (transaction->upgrade) {
     tell(path, region, asked->node, GRANT, asked->flags & (WRITE | PLANNED), asked);
@@ -40,7 +40,7 @@ static void transfer(struct dsm_short *path, region_t *region, struct dsm_transa
   }
 }
 
-static void begin_transaction(struct dsm_short *path, region_t *region, const message_t *get) {
+static void begin_transaction(struct dsm_fast *path, region_t *region, const message_t *get) {
   uint64_t copyset = region->copysets[get->page];
   struct dsm_transaction *transaction = &path->transactions[path->transaction_count++];
   *transaction = (struct dsm_transaction){.asked = *get, .source = -1};
@@ -57,7 +57,7 @@ static void begin_transaction(struct dsm_short *path, region_t *region, const me
   if (!transaction->awaiting) transfer(path, region, transaction);
 }
 
-static struct dsm_transaction *find_transaction(struct dsm_short *path, const message_t *pages) {
+static struct dsm_transaction *find_transaction(struct dsm_fast *path, const message_t *pages) {
   for (uint32_t i = 0; i < path->transaction_count; i++) {
     const message_t *asked = &path->transactions[i].asked;
     if (overlap(asked, pages)) {
@@ -67,7 +67,7 @@ static struct dsm_transaction *find_transaction(struct dsm_short *path, const me
   return NULL;
 }
 
-bool dsm_continue_transaction(struct dsm_short *path, region_t *region, const message_t *answer) {
+bool dsm_continue_transaction(struct dsm_fast *path, region_t *region, const message_t *answer) {
   struct dsm_transaction *transaction = find_transaction(path, answer);
   if (!transaction) return false;
   if (answer->kind == CONFIRM) {
@@ -84,7 +84,7 @@ bool dsm_continue_transaction(struct dsm_short *path, region_t *region, const me
 
 /* Directory.uniform_runs: shorten `run` to the pages with the same owner, copyset and transaction as its first page.
  * Returns whether they are in a transaction. */
-static bool cut_uniform(const struct dsm_short *path, const region_t *region, message_t *run) {
+static bool cut_uniform(const struct dsm_fast *path, const region_t *region, message_t *run) {
   const uint16_t *owners = region->owners + run->page;
   const uint64_t *copysets = region->copysets + run->page;
   uint32_t count = 1;
@@ -102,14 +102,14 @@ static bool cut_uniform(const struct dsm_short *path, const region_t *region, me
 }
 
 /* Let the idle pages of a GET pass the busy ones before them, which may be waiting for a pin. */
-static enum outcome split(struct dsm_short *path, message_t *get, uint32_t busy) {
+static enum outcome split(struct dsm_fast *path, message_t *get, uint32_t busy) {
   if (busy == get->count) return WAITS;
   memmove(get + 1, get, (size_t)(path->inbox + path->inbox_count++ - get) * sizeof *get);
   get->count = busy;
   return advance(get + 1, busy);
 }
 
-static enum outcome serve_as_directory(struct dsm_short *path, region_t *region, message_t *request) {
+static enum outcome serve_as_directory(struct dsm_fast *path, region_t *region, message_t *request) {
   message_t run = *request;
   bool is_busy = cut_uniform(path, region, &run), is_ahead = run.kind == AHEAD;
   uint32_t owner = region->owners[run.page] - 1u;
@@ -144,7 +144,7 @@ static bool takes_all(const message_t *asked) {
 static bool is_read_only(uint8_t state) { return state == SHARED || state == UPGRADING; }
 
 /* Holder._answer and Home._answer. */
-static void answer(struct dsm_short *path, region_t *region, const message_t *asked) {
+static void answer(struct dsm_fast *path, region_t *region, const message_t *asked) {
   message_t about = *asked;
   uint32_t directory = directory_of(region, asked->page);
   path->requests_served += directory != path->node;
@@ -166,14 +166,14 @@ static void answer(struct dsm_short *path, region_t *region, const message_t *as
   }
 }
 
-static void end_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
+static void end_revocation(struct dsm_fast *path, region_t *region, const message_t *asked) {
   transition(path, region, takes_all(asked) ? DSM_INVALIDATED : DSM_DOWNGRADED, asked);
   answer(path, region, asked);
   if (takes_all(asked)) perform(path, DSM_DO_DISCARD, 0, region, asked);
   dsm_serve_waiters(path, region, asked);
 }
 
-void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revocation) {
+void dsm_finish_revocation(struct dsm_fast *path, struct dsm_revocation *revocation) {
   message_t asked = revocation->asked;
   REMOVE(path->revocations, path->revocation_count, revocation);
   end_revocation(path, find_region(path, asked.region), &asked);
@@ -181,36 +181,37 @@ void dsm_finish_revocation(struct dsm_short *path, struct dsm_revocation *revoca
 
 /* True if read-ahead has obtained a page untouched in this interval, and the workers have changed it and both its
  * neighbours.  So the page is not merely at the border of their part. */
-static bool is_inside_filled_run(struct dsm_short *path, region_t *region, uint64_t page) {
-  if (region->stamps[page] != (current_stamp(region) | FRESH_BIT) || *region->fresh_interval != *region->interval)
+static bool is_inside_filled_run(struct dsm_fast *path, region_t *region, uint64_t page) {
+  if (region->timestamps[page] != (current_timestamp(region) | FRESH_BIT) ||
+      *region->fresh_interval != *region->interval)
     return false;
   if (region->has_fill || !page || page + 1 == region->pages) return false;
   for (uint64_t near = page - 1; near <= page + 1; near++) {
-    if ((region->stamps[near] & ~FRESH_BIT) != current_stamp(region)) return false;
+    if ((region->timestamps[near] & ~FRESH_BIT) != current_timestamp(region)) return false;
     if (!perform(path, DSM_DO_INSPECT, 0, region, &(message_t){.page = near, .count = 1})) return false;
   }
   return true;
 }
 
 /* AdaptiveHolder._start.  Returns true at the limit, where the engine must take the message and ask for the switch. */
-static bool count_conflict(struct dsm_short *path, region_t *region, const message_t *asked) {
-  if (!region->stamps || !takes_all(asked) || asked->value == GUESSED) return false;
-  uint8_t *stamps = region->stamps + asked->page;
+static bool count_conflict(struct dsm_fast *path, region_t *region, const message_t *asked) {
+  if (!region->timestamps || !takes_all(asked) || asked->value == GUESSED) return false;
+  uint8_t *timestamps = region->timestamps + asked->page;
   if (asked->count == 1 && is_inside_filled_run(path, region, asked->page)) {
-    *stamps = current_stamp(region); /* so that the engine sees a conflict too */
+    *timestamps = current_timestamp(region); /* so that the engine sees a conflict too */
     return add_contention(region, WINDOW_CONFLICTS * region->conflict_weight);
   }
-  return memchr(stamps, current_stamp(region), asked->count) && add_contention(region, region->conflict_weight);
+  return memchr(timestamps, current_timestamp(region), asked->count) && add_contention(region, region->conflict_weight);
 }
 
-static bool begin_revocation(struct dsm_short *path, region_t *region, const message_t *asked) {
+static bool begin_revocation(struct dsm_fast *path, region_t *region, const message_t *asked) {
   if (count_conflict(path, region, asked)) return false;
   if (!transition(path, region, takes_all(asked) ? DSM_INVALIDATE : DSM_DOWNGRADE, asked)) return false;
-  if (takes_all(asked) && path->stamp) memset(region->taken + asked->page, path->stamp, asked->count);
+  if (takes_all(asked) && path->timestamp) memset(region->taken + asked->page, path->timestamp, asked->count);
   if (round_of(asked) && asked->count == 1 && takes_all(asked)) region->notes[asked->page] |= DSM_NOTE_MIGRATORY;
   /* Predict that the next request for this run takes as much access as this one (hints.c). */
   if (asked->count > 1 && asked->kind == FETCH && asked->flags & PLANNED) {
-    dsm_short_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
+    dsm_fast_note(region, asked->page, asked->count, DSM_NOTE_MIGRATORY, takes_all(asked));
   }
   uint64_t token = ++path->last_token;
   if (perform(path, DSM_DO_LOWER, takes_all(asked) ? DSM_NONE : DSM_READ, region, asked)) {
@@ -222,7 +223,7 @@ static bool begin_revocation(struct dsm_short *path, region_t *region, const mes
 }
 
 /* Revocations of a page start in order of arrival, and one at a time (ordering rule 76). */
-static bool follows_revocation(const struct dsm_short *path, const message_t *request) {
+static bool follows_revocation(const struct dsm_fast *path, const message_t *request) {
   for (uint32_t i = 0; i < path->revocation_count; i++) {
     if (overlap(&path->revocations[i].asked, request)) return true;
   }
@@ -234,13 +235,13 @@ static bool follows_revocation(const struct dsm_short *path, const message_t *re
 
 /* True if the request is for a relayed span, and this node has the lead page.  The node does not defer requests for its
  * read-only copies, because its own upgrade would wait behind them. */
-static bool keeps_span(const struct dsm_short *path, const region_t *region, const message_t *request) {
+static bool keeps_span(const struct dsm_fast *path, const region_t *region, const message_t *request) {
   return is_relayed(path, request) && has_lead(path) && !memchr(region->states + request->page, SHARED, request->count);
 }
 
 /* True if a request must wait until this node's threads are done with its pages.  It does not wait past a deadline,
  * or if this node or another request here needs the pages first (ordering rule 78). */
-static bool is_deferred(struct dsm_short *path, const region_t *region, const message_t *request) {
+static bool is_deferred(struct dsm_fast *path, const region_t *region, const message_t *request) {
   /* A child that arrives first may already name the round after this node's next one. */
   bool is_early = is_for_next_round(path, request) || request->value == path->next_round + 1;
   uint64_t until = request->value == STANDING ? path->stand_until : is_early * path->defer_until;
@@ -257,7 +258,7 @@ static bool is_deferred(struct dsm_short *path, const region_t *region, const me
   return true;
 }
 
-message_t *dsm_deferred_upgrade(struct dsm_short *path, const region_t *region, uint64_t page) {
+message_t *dsm_deferred_upgrade(struct dsm_fast *path, const region_t *region, uint64_t page) {
   for (message_t *request = path->inbox; request < path->inbox + path->inbox_count; request++) {
     bool is_page = request->region == region->number && request->page == page && request->count == 1;
     if (is_page && request->kind == INVALIDATE && is_for_next_round(path, request)) return request;
@@ -267,7 +268,7 @@ message_t *dsm_deferred_upgrade(struct dsm_short *path, const region_t *region, 
 
 /* True if a hold time delays the revocation of these pages.  Sets the deadline for the next attempt.  An unmapped page
  * stays held for at least `hold_ns`, and an earlier attempt could preempt the thread that must map it. */
-static bool is_held(struct dsm_short *path, const message_t *pages) {
+static bool is_held(struct dsm_fast *path, const message_t *pages) {
   for (const struct dsm_hold *hold = path->holds; hold < path->holds + path->hold_count; hold++) {
     if (hold->region != pages->region || hold->page - pages->page >= pages->count || hold->until <= path->now) continue;
     path->deadline = dsm_earlier(path->deadline, hold->is_mapped ? hold->until : path->now + path->hold_ns);
@@ -276,7 +277,7 @@ static bool is_held(struct dsm_short *path, const message_t *pages) {
   return false;
 }
 
-static bool is_for_engine(const struct dsm_short *path, const region_t *region, const message_t *request) {
+static bool is_for_engine(const struct dsm_fast *path, const region_t *region, const message_t *request) {
   if (has_note(region, request, DSM_NOTE_BUSY | DSM_NOTE_PINNED | DSM_NOTE_HELD)) return true;
   /* Only the engine can void a read-ahead (ordering rule 5), and lend frames. */
   if (memchr(region->states + request->page, READING_AHEAD, request->count)) return true;
@@ -284,7 +285,7 @@ static bool is_for_engine(const struct dsm_short *path, const region_t *region, 
          (uint64_t)request->count * region->page_size >= path->loan_bytes;
 }
 
-enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t *request) {
+enum outcome dsm_revoke_copy(struct dsm_fast *path, region_t *region, message_t *request) {
   if (is_for_engine(path, region, request)) return REFUSED;
   if (follows_revocation(path, request) || is_deferred(path, region, request)) return WAITS;
   message_t run = *request;
@@ -304,7 +305,7 @@ enum outcome dsm_revoke_copy(struct dsm_short *path, region_t *region, message_t
 
 /* ---- the home ---- */
 
-static enum outcome serve_as_home(struct dsm_short *path, region_t *region, const message_t *get) {
+static enum outcome serve_as_home(struct dsm_fast *path, region_t *region, const message_t *get) {
   uint64_t page = get->page;
   uint8_t state = region->states[page];
   bool is_unclaimed = region->first_touch && !region->homes[page];
@@ -321,6 +322,6 @@ static enum outcome serve_as_home(struct dsm_short *path, region_t *region, cons
   return DONE;
 }
 
-enum outcome dsm_serve_request(struct dsm_short *path, region_t *region, message_t *request) {
+enum outcome dsm_serve_request(struct dsm_fast *path, region_t *region, message_t *request) {
   return region->homes ? serve_as_home(path, region, request) : serve_as_directory(path, region, request);
 }

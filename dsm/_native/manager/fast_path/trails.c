@@ -27,7 +27,7 @@ enum lead dsm_follow_trail(struct dsm_trail *trail, uint64_t key, bool write) {
   return continues ? STRONG_LEAD : WEAK_LEAD;
 }
 
-bool dsm_is_cycling(struct dsm_short *path, uint64_t worker, uint64_t ip, uint64_t key) {
+bool dsm_is_cycling(struct dsm_fast *path, uint64_t worker, uint64_t ip, uint64_t key) {
   struct dsm_instruction *all = path->instructions, *last = all + LENGTH(path->instructions) - 1, *found = all;
   while (found < last && (found->worker != worker || found->ip != ip)) found++;
   struct dsm_instruction it = *found;

@@ -1,6 +1,6 @@
 """Benchmarks of access patterns: column walks, random access, and stores after a prefetch.
 
-A worker accesses one item in each of many rows of an array that another node has written.  The floor of a
+A worker accesses one item in each of many rows of an array that another node has written.  The baseline of a
 pattern is a sequential scan of as many pages as it touches.
 """
 
@@ -49,13 +49,13 @@ def _measure(patterns: dict[str, _Pattern], progress: Progress) -> Iterator[Benc
     for placement, cpus in placements():
         with Cluster(nodes=2, cpus=cpus) as cluster:
             for name, pattern in patterns.items():
-                runs, floors = [], []
+                runs, baselines = [], []
                 for _ in rounds(f"{name}, {placement}", progress):
                     runs.append(_run(cluster, pattern))
-                    floors.append(_run(cluster, _Pattern(4096, write=pattern.write))[0])
+                    baselines.append(_run(cluster, _Pattern(4096, write=pattern.write))[0])
                 times, faults, messages, sizes = zip(*runs, strict=True)
                 yield msgspec.structs.replace(
-                    combine(name, "us/page", times, floors, placement=placement),
+                    combine(name, "us/page", times, baselines, placement=placement),
                     messages=statistics.median_low(messages),
                     bytes=statistics.median_low(sizes),
                     note=f"{statistics.median_low(faults)} faults in {_ROW_COUNT} pages",

@@ -25,9 +25,9 @@ def _columns(progress: Progress) -> Iterator[BenchRow]:
         with Cluster(nodes=2, workers=2, cpus=cpus) as two, Cluster(nodes=1, workers=4, cpus=cpus) as one:
             runs = [(_run(two), _run(one)) for _ in rounds(f"columns, {placement}", progress)]
         for label, passes in (("first pass", slice(1)), ("later passes", slice(1, None))):
-            values, floors = ([statistics.fmean(run[side][passes]) for run in runs] for side in (0, 1))
+            values, baselines = ([statistics.fmean(run[side][passes]) for run in runs] for side in (0, 1))
             name = f"columns, {label}: two nodes against one"
-            yield combine(name, "ms", values, floors, target=3.0, placement=placement)
+            yield combine(name, "ms", values, baselines, target=3.0, placement=placement)
 
 
 def _run(cluster: Cluster) -> list[float]:

@@ -22,8 +22,8 @@ def _indices(progress: Progress) -> Iterator[BenchRow]:
     """Time reads of random rows."""
     with Cluster(nodes=2) as cluster:
         runs = [(_run(cluster, True), _run(cluster, False)) for _ in rounds("indices", progress)]
-    values, floors = zip(*runs, strict=True)
-    yield combine("fancy index, per remote row, against numpy.take", "us", values, floors)
+    values, baselines = zip(*runs, strict=True)
+    yield combine("fancy index, per remote row, against numpy.take", "us", values, baselines)
 
 
 def _run(cluster: Cluster, is_subscript: bool) -> float:
@@ -37,8 +37,8 @@ def _maps(progress: Progress) -> Iterator[BenchRow]:
             [max(cluster.all(_store, _ALTERNATING_PAGES, timeout=120)) for cluster in (two, one)]
             for _ in rounds("maps", progress)
         ]
-    values, floors = zip(*runs, strict=True)
-    yield combine("store to alternating pages: two nodes against one", "us", values, floors)
+    values, baselines = zip(*runs, strict=True)
+    yield combine("store to alternating pages: two nodes against one", "us", values, baselines)
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"indices": _indices, "maps": _maps}

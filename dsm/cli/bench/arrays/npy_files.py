@@ -21,7 +21,7 @@ _ITEMS = 1 << 25
 
 
 def _save(progress: Progress) -> Iterator[BenchRow]:
-    values, floors = [], []
+    values, baselines = [], []
     with tempfile.TemporaryDirectory(prefix="dsm-bench-") as directory, Cluster(nodes=2) as cluster:
         path, private = os.path.join(directory, "array.npy"), np.ones(_ITEMS)
         for worker in cluster.workers:
@@ -29,13 +29,13 @@ def _save(progress: Progress) -> Iterator[BenchRow]:
         for _ in rounds("npy-save", progress):
             values.append(_milliseconds(lambda: cluster.workers[0].call(_save_shared, path)))
             os.unlink(path)
-            floors.append(_milliseconds(lambda: _save_private(path, private)))
+            baselines.append(_milliseconds(lambda: _save_private(path, private)))
             os.unlink(path)
-    yield combine("npy-save", "ms", values, floors, target=1.2)
+    yield combine("npy-save", "ms", values, baselines, target=1.2)
 
 
 def _load(progress: Progress) -> Iterator[BenchRow]:
-    values, floors = [], []
+    values, baselines = [], []
     with tempfile.TemporaryDirectory(prefix="dsm-bench-") as directory, Cluster(nodes=2) as cluster:
         path = os.path.join(directory, "array.npy")
         _save_private(path, np.ones(_ITEMS))
@@ -45,10 +45,10 @@ def _load(progress: Progress) -> Iterator[BenchRow]:
                 future.result()
 
         for _ in rounds("npy-load", progress):
-            floors.append(_milliseconds(lambda: np.load(path).sum()))
+            baselines.append(_milliseconds(lambda: np.load(path).sum()))
             values.append(_milliseconds(load))
             cluster.workers[0].call(destroy, "array")
-    yield combine("npy-load", "ms", values, floors, target=1.2)
+    yield combine("npy-load", "ms", values, baselines, target=1.2)
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"npy-save": _save, "npy-load": _load}

@@ -34,23 +34,23 @@ def _spill(progress: Progress) -> Iterator[BenchRow]:
     directory = spill_directory(os.environ) or "/var/tmp"
     check_directory(directory)
     words = 4 * _LIMIT_BYTES // 8
-    values, floors = [], []
+    values, baselines = [], []
     with contextlib.ExitStack() as stack:
         try:
             cgroup, note = create_cgroup(_CGROUP_BYTES), ""
             stack.callback(cgroup.rmdir)
         except LimitError as error:
-            cgroup, note = None, f"the floor has no memory limit: {error}"
+            cgroup, note = None, f"the baseline has no memory limit: {error}"
         for _ in rounds("spill", progress):
             with Cluster(nodes=1, memory=_LIMIT_BYTES, spill=directory) as cluster:
                 [worker], [manager] = cluster.workers, cluster.managers
                 if cgroup:
                     for pid in (worker.pid, manager.pid):
                         (cgroup / "cgroup.procs").write_text(str(pid))
-                floors.append(worker.call(_memmap_ms, words, directory, timeout=600))
+                baselines.append(worker.call(_memmap_ms, words, directory, timeout=600))
                 values.append(worker.call(_shared_ms, words, timeout=600))
     for index, (name, target) in enumerate(_PASSES.items()):
-        ours, theirs = ([each[index] for each in times] for times in (values, floors))
+        ours, theirs = ([each[index] for each in times] for times in (values, baselines))
         row = combine(f"spill: {name}", "ms", ours, theirs, target=target if cgroup else None, fabric="none")
         yield replace(row, note=note)
 

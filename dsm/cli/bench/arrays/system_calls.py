@@ -21,7 +21,7 @@ _CALLS = 20_000
 
 def _save(progress: Progress) -> Iterator[BenchRow]:
     """Compare saving a remote array with the time to read it plus the time to save an ordinary array."""
-    values, floors = [], []
+    values, baselines = [], []
     with Cluster(nodes=2) as cluster:
         reader, owner = cluster.workers
 
@@ -33,8 +33,8 @@ def _save(progress: Progress) -> Iterator[BenchRow]:
 
         for _ in rounds("save", progress):
             values.append(1000 * on_remote_array(_save_seconds))
-            floors.append(1000 * (on_remote_array(scan_seconds) + _save_seconds(None, None, _SAVE_BYTES)))
-    yield combine("save", "ms", values, floors, target=1.3)
+            baselines.append(1000 * (on_remote_array(scan_seconds) + _save_seconds(None, None, _SAVE_BYTES)))
+    yield combine("save", "ms", values, baselines, target=1.3)
 
 
 def _syscalls(progress: Progress) -> Iterator[BenchRow]:
@@ -43,11 +43,11 @@ def _syscalls(progress: Progress) -> Iterator[BenchRow]:
         for call in ("write", "writev"):
             for memory in ("ordinary", "shared"):
                 name = f"syscalls: {call}, {memory} memory"
-                values, floors = [], []
+                values, baselines = [], []
                 for _ in rounds(name, progress):
                     values.append(cluster.workers[0].call(_call_us, call, memory, _CALLS))
-                    floors.append(_call_us(None, call, "ordinary", _CALLS))
-                yield combine(name, "us", values, floors, fabric="none")
+                    baselines.append(_call_us(None, call, "ordinary", _CALLS))
+                yield combine(name, "us", values, baselines, fabric="none")
 
 
 ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"save": _save, "syscalls": _syscalls}

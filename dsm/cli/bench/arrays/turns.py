@@ -24,9 +24,9 @@ def _turns(progress: Progress) -> Iterator[BenchRow]:
     with Cluster(nodes=2) as two, Cluster(nodes=1, workers=2) as one:
         for pattern in ("random rows", "whole columns", "between barriers", "stencil"):
             runs = [(_run(two, pattern), _run(one, pattern)) for _ in rounds(f"turns: {pattern}", progress)]
-            values, floors = zip(*runs, strict=True)
+            values, baselines = zip(*runs, strict=True)
             target = None if pattern in ("between barriers", "stencil") else 6.0
-            yield combine(f"turns, {pattern}: two nodes against one", "ms", values, floors, target=target)
+            yield combine(f"turns, {pattern}: two nodes against one", "ms", values, baselines, target=target)
 
 
 def _run(cluster: Cluster, pattern: str) -> float:

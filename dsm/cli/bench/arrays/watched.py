@@ -1,7 +1,7 @@
 """The `watched` benchmark: times the steps of a simulation while another node reads its data.
 
-The floor is the same simulation without a reader.  The result is the mean step time, because the median would
-hide the cost of the few steps that overlap with a read.
+The baseline is the same simulation without a reader.  The result is the mean step time, because the median
+would hide the cost of the few steps that overlap with a read.
 """
 
 from __future__ import annotations

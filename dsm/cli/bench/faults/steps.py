@@ -29,9 +29,9 @@ _HEAD, _RECORD = struct.Struct("2q"), struct.Struct("4q")
 _ROOM = 1 << 19
 #: The cases, as (the owner's worker maps the pages, DSM_FAST_PATH).
 _CASES = {
-    "short path": (False, "1"),
+    "fast path": (False, "1"),
     "Python": (False, "0"),
-    "mapped, short path": (True, "1"),
+    "mapped, fast path": (True, "1"),
     "mapped, Python": (True, "0"),
 }
 

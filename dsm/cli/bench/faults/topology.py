@@ -1,6 +1,6 @@
 """Measures the best times that dsm's processes and sockets allow, with the C program in topology.c.
 
-The floors are those of the rows `fault`, `lock` and `barrier`, so the ratios are comparable.
+The baselines are those of the rows `fault`, `lock` and `barrier`, so the ratios are comparable.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dsm.cli.bench.harness.servers import on_processors
 from dsm.errors import DSMError
 
 _OPERATIONS = 1000
-#: The program's operations and the names of their rows, by the size of the floor's reply.
+#: The program's operations and the names of their rows, by the size of the baseline's reply.
 _NAMES = {4096: {"fault": "fault", "mapped": f"fault, {MAPPED}"}, 64: {"lock": "lock", "barrier": "barrier"}}
 _POLL_NS = {"polling": SPIN_NS, "sleeping": 0}
 

@@ -1,7 +1,7 @@
-"""Measures *floors*: the best times that this machine achieves without dsm.
+"""Measures *baselines*: the best times that this machine achieves without dsm.
 
-There are three floors: a loopback TCP round trip between two processes that run C code, a bare SIGSEGV with
-`mprotect`, and one TCP stream into untouched memory.
+There are three baselines: a loopback TCP round trip between two processes that run C code, a bare SIGSEGV
+with `mprotect`, and one TCP stream into untouched memory.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Combines the rounds of a benchmark into one row of results, and formats the rows as a table.
 
-Every row compares dsm with a floor: the machine's best result without dsm.  A round measures both, one
-right after the other.  The value and the floor of a row are medians over the rounds.  Its ratio is the median
-of the rounds' ratios, so it stays meaningful even if the machine's speed varies between rounds.
+Every row compares dsm with a baseline: the machine's best result without dsm.  A round measures both, one
+right after the other.  The value and the baseline of a row are medians over the rounds.  Its ratio is the
+median of the rounds' ratios, so it stays meaningful even if the machine's speed varies between rounds.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ ROUNDS = 5
 Progress = Callable[[str], None]
 
 
-class BenchRow(msgspec.Struct, frozen=True):
+class BenchRow(msgspec.Struct, frozen=True, rename={"baseline": "floor"}):
     """One row of the results table, which ``--json`` writes as one object.
 
     Attributes
     ----------
     row : str
         What was measured.
-    value, floor : float
+    value, baseline : float
         The results with and without dsm, in `unit`.  `floor` is None if no baseline is available.
     ratio : float or None
-        value / floor.
+        value / baseline.
     target : float or None
-        The largest acceptable ratio, or the largest value of a row without a floor.
+        The largest acceptable ratio, or the largest value of a row without a baseline.
     spread : float or None
-        (largest - smallest) / median of the rounds' floors.
+        (largest - smallest) / median of the rounds' baselines.
     pager, fabric : str
         How page faults are caught, and how the nodes are connected.
     placement : str
@@ -42,7 +42,7 @@ class BenchRow(msgspec.Struct, frozen=True):
     messages, bytes : int or None
         Total traffic between nodes, if the benchmark measures it.
     note : str
-        A remark, such as the reason why there is no floor.
+        A remark, such as the reason why there is no baseline.
     ratio_range : (float, float) or None
         The smallest and the largest ratio of a round.
     """
@@ -50,7 +50,7 @@ class BenchRow(msgspec.Struct, frozen=True):
     row: str
     value: float
     unit: str
-    floor: float | None = None
+    baseline: float | None = None
     ratio: float | None = None
     target: float | None = None
     spread: float | None = None
@@ -66,7 +66,7 @@ class BenchRow(msgspec.Struct, frozen=True):
     def reached(self) -> bool | None:
         """Whether the target was reached; None if there is no target.
 
-        A target of 1 means "as fast as the floor".  To allow for noise, the ratio may exceed the target by
+        A target of 1 means "as fast as the baseline".  To allow for noise, the ratio may exceed the target by
         `spread`.
         """
         if self.target is None:
@@ -93,7 +93,7 @@ def combine(
     name: str,
     unit: str,
     values: Sequence[float],
-    floors: Sequence[float],
+    baselines: Sequence[float],
     *,
     target: float | None = None,
     placement: str = "unpinned",
@@ -106,18 +106,18 @@ def combine(
     ----------
     name, unit, target, placement, fabric
         See `BenchRow`.
-    values, floors
+    values, baselines
         The measurements with and without dsm, one per round.
     missing
-        Why there are no floors; such a row has no target.
+        Why there are no baselines; such a row has no target.
     """
     value = statistics.median(values)
-    if not floors:
+    if not baselines:
         return BenchRow(name, value, unit, placement=placement, fabric=fabric, note=missing)
-    floor = statistics.median(floors)
-    ratios = [v / f for v, f in zip(values, floors, strict=True)]
-    spread = (max(floors) - min(floors)) / floor
-    row = BenchRow(name, value, unit, floor, statistics.median(ratios), target, spread)
+    baseline = statistics.median(baselines)
+    ratios = [v / f for v, f in zip(values, baselines, strict=True)]
+    spread = (max(baselines) - min(baselines)) / baseline
+    row = BenchRow(name, value, unit, baseline, statistics.median(ratios), target, spread)
     return msgspec.structs.replace(
         row, placement=placement, fabric=fabric, ratio_range=(min(ratios), max(ratios))
     )
@@ -125,7 +125,7 @@ def combine(
 
 def format_table(rows: Sequence[BenchRow]) -> str:
     """Return the rows as a table, without columns that are empty in all of them."""
-    head = ["row", "placement", "value", "floor", "unit", "ratio", "range", "target", "spread"]
+    head = ["row", "placement", "value", "baseline", "unit", "ratio", "range", "target", "spread"]
     head += ["messages", "MiB", ""]
     lines = [head]
     for r in rows:
@@ -134,7 +134,7 @@ def format_table(rows: Sequence[BenchRow]) -> str:
                 r.row,
                 r.placement,
                 f"{r.value:.4g}",
-                "" if r.floor is None else f"{r.floor:.4g}",
+                "" if r.baseline is None else f"{r.baseline:.4g}",
                 r.unit,
                 "" if r.ratio is None else f"{r.ratio:.2f}",
                 "" if r.ratio_range is None else "{:.2f}-{:.2f}".format(*r.ratio_range),

@@ -23,9 +23,9 @@ START_S = 20.0
 def missing_redis() -> str:
     """Return installation advice if the comparison with Redis cannot run; otherwise an empty string."""
     if importlib.util.find_spec("redis") is None:
-        return "no floor: redis-py is not installed; pip install 'dsm[bench]'"
+        return "no baseline: redis-py is not installed; pip install 'dsm[bench]'"
     if shutil.which("redis-server") is None:
-        return "no floor: there is no redis-server; apt-get install redis-server"
+        return "no baseline: there is no redis-server; apt-get install redis-server"
     return ""
 
 

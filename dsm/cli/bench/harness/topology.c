@@ -43,7 +43,7 @@ struct node {
   _Alignas(64) _Atomic uint32_t posts, manager_sleeps;
   _Alignas(64) _Atomic uint32_t answers, worker_sleeps;
   uint64_t offset; /* of the page in question */
-  int bell, frames, link;
+  int doorbell, frames, link;
 };
 
 static struct {
@@ -75,7 +75,7 @@ static void map_frames(struct node *node, int protection) {
 
 static void post(struct node *node) {
   node->posts++;
-  if (atomic_exchange(&node->manager_sleeps, 0)) eventfd_write(node->bell, 1);
+  if (atomic_exchange(&node->manager_sleeps, 0)) eventfd_write(node->doorbell, 1);
 }
 
 static void await_answer(struct node *node, uint32_t earlier) {
@@ -174,7 +174,7 @@ static void manager(struct node *node) {
   int epoll = epoll_create1(0);
   require(message && epoll >= 0, "start a manager");
   epoll_ctl(epoll, EPOLL_CTL_ADD, node->link, &(struct epoll_event){EPOLLIN, {.fd = node->link}});
-  epoll_ctl(epoll, EPOLL_CTL_ADD, node->bell, &(struct epoll_event){EPOLLIN | EPOLLET, {.fd = node->bell}});
+  epoll_ctl(epoll, EPOLL_CTL_ADD, node->doorbell, &(struct epoll_event){EPOLLIN | EPOLLET, {.fd = node->doorbell}});
   for (uint32_t posts = 0, messages = 0;;) {
     if (await_event(node, epoll, posts)) {
       require(recv(node->link, message, length, MSG_WAITALL) == (ssize_t)length, "recv");
@@ -210,9 +210,9 @@ static void create_nodes(void) {
   close(listener);
   for (struct node *node = run.nodes; node < run.nodes + 2; node++) {
     require(setsockopt(node->link, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int)) == 0, "setsockopt");
-    node->bell = eventfd(0, 0);
+    node->doorbell = eventfd(0, 0);
     node->frames = memfd_create("frames", 0);
-    require(node->bell >= 0 && ftruncate(node->frames, (off_t)run.bytes) == 0, "create a node");
+    require(node->doorbell >= 0 && ftruncate(node->frames, (off_t)run.bytes) == 0, "create a node");
   }
   if (run.operation > MAPPED) return;
   map_frames(run.nodes + 1, PROT_READ | PROT_WRITE);

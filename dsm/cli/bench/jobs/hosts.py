@@ -1,6 +1,7 @@
 """Benchmark of starting a job on two simulated hosts with Open MPI.
 
-The floor is the same command with a program that only imports numpy.  Both times include the end of the job.
+The baseline is the same command with a program that only imports numpy.  Both times include the end of the
+job.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def _seconds(hosts: Hosts, workers: int, program: str) -> float:
         *hosts.command(0), _find("mpirun"), "--allow-run-as-root", "--timeout", str(_TIMEOUT_S),
         "--prtemca", "plm_ssh_agent", hosts.remote_shell, "--bind-to", "none",
         "--host", ",".join(f"{name}:{workers // 2}" for name in hosts.names),
-        "-x", "OPENBLAS_NUM_THREADS=1",  # spinning threads would inflate the floor
+        "-x", "OPENBLAS_NUM_THREADS=1",  # spinning threads would inflate the baseline
     ]  # fmt: skip
     if sys.dont_write_bytecode:  # an installed package has its bytecode
         command += ["env", "-u", "PYTHONDONTWRITEBYTECODE", f"PYTHONPYCACHEPREFIX={hosts.home}"]
@@ -55,14 +56,14 @@ def _seconds(hosts: Hosts, workers: int, program: str) -> float:
 def _start_on_hosts(progress: Progress) -> Iterator[BenchRow]:
     if reason := missing():
         raise DSMError(f"cannot start a job on two hosts: {reason}")
-    values, floors = [], []
+    values, baselines = [], []
     with Hosts(2) as hosts:
         _seconds(hosts, 2, _WORKER)  # fills the caches
         for _ in rounds("start on two hosts", progress, 2):
-            floors.append(_seconds(hosts, _WORKERS, "import numpy"))
+            baselines.append(_seconds(hosts, _WORKERS, "import numpy"))
             values.append(_seconds(hosts, _WORKERS, _WORKER))
     yield combine(
-        f"mpirun, {_WORKERS} workers on two hosts", "s", values, floors, target=1.5, fabric="tcp veth"
+        f"mpirun, {_WORKERS} workers on two hosts", "s", values, baselines, target=1.5, fabric="tcp veth"
     )
 
 

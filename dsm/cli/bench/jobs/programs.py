@@ -1,7 +1,7 @@
 """Benchmarks of whole programs: runs the examples with different node counts and page placements.
 
 An example runs under `dsm.cli.bench.harness.tally`, which reports its time and the messages of its node, from
-the first array to the last barrier.  The floor is the same program on plain numpy arrays in one process.
+the first array to the last barrier.  The baseline is the same program on plain numpy arrays in one process.
 """
 
 from __future__ import annotations
@@ -56,13 +56,13 @@ def _program(name: str, progress: Progress) -> Iterator[BenchRow]:
     options = OPTIONS[name]
     for nodes in _NODES:
         runs: dict[str, list[ProgramRun]] = {"sequential": [], "release": []}
-        floors = []
+        baselines = []
         for _ in rounds(f"{name} on {nodes} nodes", progress, _ROUNDS):
-            floors.append(_run_plain(name, options))
+            baselines.append(_run_plain(name, options))
             for model, done in runs.items():
                 done.append(_run_shared(name, options, nodes, model))
         for model, done in runs.items():
-            yield _row(f"{_label(name)}, {nodes} nodes, {model}", done, floors)
+            yield _row(f"{_label(name)}, {nodes} nodes, {model}", done, baselines)
 
 
 def _placement(progress: Progress) -> Iterator[BenchRow]:
@@ -79,8 +79,10 @@ def _placement(progress: Progress) -> Iterator[BenchRow]:
         best = min(_PLACEMENTS, key=times.__getitem__)
         other = f"node {best}" if best.isdecimal() else best
         row = _row(f"placement: {_label(name)}, default against {other}", runs[None], runs[best], 1.1)
-        value, floor = times[None], times[best]
-        yield msgspec.structs.replace(row, value=value, floor=floor, ratio=value / floor, ratio_range=None)
+        value, baseline = times[None], times[best]
+        yield msgspec.structs.replace(
+            row, value=value, baseline=baseline, ratio=value / baseline, ratio_range=None
+        )
 
 
 def _label(name: str) -> str:
@@ -88,9 +90,9 @@ def _label(name: str) -> str:
 
 
 def _row(
-    name: str, runs: list[ProgramRun], floors: list[ProgramRun], target: float | None = None
+    name: str, runs: list[ProgramRun], baselines: list[ProgramRun], target: float | None = None
 ) -> BenchRow:
-    values, bases = ([run.seconds * 1000 for run in each] for each in (runs, floors))
+    values, bases = ([run.seconds * 1000 for run in each] for each in (runs, baselines))
     return msgspec.structs.replace(
         combine(name, "ms", values, bases, target=target),
         messages=round(statistics.median(run.messages for run in runs)),

@@ -1,7 +1,7 @@
 """Benchmarks of starting up: a worker, a worker with its manager, and a whole job.
 
-A worker's time runs from before its first import to after its first store, so it includes the floor, which is
-``import numpy`` in another new interpreter.
+A worker's time runs from before its first import to after its first store, so it includes the baseline, which
+is ``import numpy`` in another new interpreter.
 """
 
 from __future__ import annotations
@@ -58,12 +58,14 @@ def _start(progress: Progress) -> Iterator[BenchRow]:
                     joined.append(_run(worker, plain | {"DSM_NODE": cluster.managers[0].socket}, cpus)[0])
                     alone.append(_run(worker, plain | {"DSM_PRIVATE": "1"}, cpus)[0])
                     jobs.append(_run(job, plain, cpus)[1])
-            for name, values, floors, target in (
+            for name, values, baselines, target in (
                 ("start of a worker", joined, imports, 2.0),
                 ("start of a worker and its manager", alone, imports, 2.0),
                 ("dsm run -n 1, until it exits", jobs, processes, None),
             ):
-                yield combine(name, "ms", values, floors, target=target, placement=placement, fabric="none")
+                yield combine(
+                    name, "ms", values, baselines, target=target, placement=placement, fabric="none"
+                )
 
 
 ROWS = {"start": _start}

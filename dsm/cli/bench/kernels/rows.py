@@ -1,6 +1,6 @@
 """Times each kernel on two nodes under both consistency models, against its MPI version in the same round.
 
-The comparison needs mpi4py and Open MPI (the ``bench`` extra); without them the rows have no floor.
+The comparison needs mpi4py and Open MPI (the ``bench`` extra); without them the rows have no baseline.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ _ENVIRONMENT = {
 def _compare(name: str, progress: Progress) -> Iterator[BenchRow]:
     mpirun, missing = find_mpi()
     times: dict[str, list[float]] = {model: [] for model in _MODELS}
-    floors = []
+    baselines = []
     with mock.patch.dict(os.environ, _ENVIRONMENT):
         for _ in rounds(name, progress):
             if mpirun is not None:
-                floors.append(_checked_ms(_run_with_mpi(mpirun, name)))
+                baselines.append(_checked_ms(_run_with_mpi(mpirun, name)))
             for model, values in times.items():
                 values.append(_checked_ms(_run_with_dsm(name, model)))
     for model, goal in zip(_MODELS, KERNELS[name].goals, strict=True):
-        yield combine(f"{name}, {model}", "ms", times[model], floors, target=goal, missing=missing)
+        yield combine(f"{name}, {model}", "ms", times[model], baselines, target=goal, missing=missing)
 
 
 def _checked_ms(run: KernelRun) -> float:
@@ -78,12 +78,15 @@ def find_mpi() -> tuple[str | None, str]:
     own = Path(sys.executable).parent / "mpirun"  # installed by dsm[bench]
     mpirun = str(own) if own.exists() else shutil.which("mpirun")
     if importlib.util.find_spec("mpi4py") is None:
-        return None, "no floor: mpi4py is not installed; pip install 'dsm[bench]'"
+        return None, "no baseline: mpi4py is not installed; pip install 'dsm[bench]'"
     if mpirun is None:
-        return None, "no floor: there is no mpirun; pip install 'dsm[bench]' or apt-get install openmpi-bin"
+        return (
+            None,
+            "no baseline: there is no mpirun; pip install 'dsm[bench]' or apt-get install openmpi-bin",
+        )
     version = subprocess.run([mpirun, "--version"], capture_output=True, text=True, check=False).stdout
     if "Open MPI" not in version:
-        return None, f"no floor: {mpirun} is not Open MPI; pip install 'dsm[bench]'"
+        return None, f"no baseline: {mpirun} is not Open MPI; pip install 'dsm[bench]'"
     return mpirun, ""
 
 

@@ -2,7 +2,7 @@
 
 Blocks are compared with `bytearray`, and leases with Redis.  Both servers and the client run on the same
 processors, and each round measures the two servers in turn.  The comparison needs Debian's ``redis-server``,
-redis-py and hiredis (the ``bench`` extra); without them the rows have no floor.
+redis-py and hiredis (the ``bench`` extra); without them the rows have no baseline.
 """
 
 from __future__ import annotations
@@ -194,7 +194,7 @@ def _median_s(operation: Callable[[], object], count: int) -> float:
 _FEW, _MANY = 4, 64
 _CLIENT_S = 2.0
 #: Seconds that clients may take to start, and to report.
-_PATIENCE_S = 30.0
+_TIMEOUT_S = 30.0
 _CONTEXT = multiprocessing.get_context("fork")
 
 
@@ -230,7 +230,7 @@ def _run_clients(address: str, size: int) -> list[tuple[int, float]]:
         process.start()
         there.close()
         clients.append((here, process))
-    results = [here.recv() for here, _ in clients if here.poll(_PATIENCE_S)]
+    results = [here.recv() for here, _ in clients if here.poll(_TIMEOUT_S)]
     if len(results) < size:
         raise NodeLostError(f"{size - len(results)} of {size} clients of the benchmark ended too early")
     for _, process in clients:
@@ -242,7 +242,7 @@ def _run_client(address: str, start: Barrier, results: Connection) -> None:
     clock = time.perf_counter
     with dsm.connect(address) as client, client.lease(_SMALL, 60) as lease:
         lease.set(bytes(_SMALL))
-        start.wait(_PATIENCE_S)
+        start.wait(_TIMEOUT_S)
         samples = []
         began = now = clock()
         while now - began < _CLIENT_S:

@@ -1,4 +1,4 @@
-"""Benchmarks of versioned pages.  The client, the depot and Redis all run on one processor."""
+"""Benchmarks of versioned pages.  The client, the store and Redis all run on one processor."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def _pages(progress: Progress) -> Iterator[BenchRow]:
             return statistics.median(samples) / number * 1e6
 
         for name, (ours, theirs, number, target) in _WORK.items():
-            values, floors = [], []
+            values, baselines = [], []
             for _ in rounds(name, progress):
                 values.append(microseconds(ours, number))
                 if not (missing and "redis" in theirs):
-                    floors.append(microseconds(theirs, number))
+                    baselines.append(microseconds(theirs, number))
             yield combine(
-                f"pages: {name}", "us", values, floors, target=target, placement=placement, missing=missing
+                f"pages: {name}", "us", values, baselines, target=target, placement=placement, missing=missing
             )
 
 

@@ -6,7 +6,7 @@ The agent only follows orders, which arrive through a `Tunnel`:
 order       effect                                    answers
 ==========  ========================================  ==================================================
 ``probe``   try the addresses of the first node       ``reached``
-``start``   start the manager                         ``ready``, ``roster``, ``manager_ended``
+``start``   start the manager                         ``ready``, ``group_config``, ``manager_ended``
 ``spawn``   start a worker                            its output, ``worker_ended``
 ``signal``  signal a worker or the manager
 ``died``    tell the manager about a dead rank
@@ -35,7 +35,7 @@ from dsm.cli.launch.stdio import Cursor, Sink
 from dsm.errors import DSMError
 from dsm.system import log
 from dsm.system.files.spill import check_directory
-from dsm.system.join_token import Invitation, first_options, invited_options
+from dsm.system.join_token import JoinToken, first_options, joining_options
 from dsm.system.loop import Loop
 from dsm.system.network.interfaces import candidate_hosts, find_route, find_routes
 from dsm.system.processes import children
@@ -64,8 +64,8 @@ class _HostAgent:
         self._workers: dict[int, LaunchedWorker] = {}
         self._size = 0
         self._finishing = self._leaving = False
-        #: With several hosts: the cluster's invitation and, on the first host, the IP addresses to offer.
-        self._invitation: Invitation | None = None
+        #: With several hosts: the cluster's join token and, on the first host, the IP addresses to offer.
+        self._join_token: JoinToken | None = None
         self._offered: list[str] = []
 
     def run(self) -> None:
@@ -86,7 +86,7 @@ class _HostAgent:
             return
         assert self._managers
         (manager,) = self._managers
-        self._tunnel.send("ready", manager.node, manager.socket, self._invite(manager))
+        self._tunnel.send("ready", manager.node, manager.socket, self._publish_token(manager))
         if self._wait(lambda: self._finishing):
             self._end_descendants(kill=False)
             for rank in self._workers:
@@ -126,7 +126,7 @@ class _HostAgent:
         size: int,
         nodes: int,
         secret: str | None,
-        invitation: str,
+        join_token: str,
     ) -> None:
         os.environ.update(variables, PWD=directory)
         self._size = size
@@ -141,7 +141,7 @@ class _HostAgent:
             log.identify("run")
             if spill := settings.spill_directory(os.environ):
                 check_directory(spill)
-            options = self._choose_network(secret, invitation) if nodes > 1 else []
+            options = self._choose_network(secret, join_token) if nodes > 1 else []
         except DSMError as error:
             self._tunnel.send("failed", str(error))
             return
@@ -151,25 +151,25 @@ class _HostAgent:
             [*manager_command(), "--ranks", str(size)],
             nodes,
             self._manager_failed,
-            lambda report: self._tunnel.send("roster", *report),
+            lambda report: self._tunnel.send("group_config", *report),
             secret,
         )
-        self._managers.start_one(options, self._invitation.environment() if self._invitation else None)
+        self._managers.start_one(options, self._join_token.environment() if self._join_token else None)
 
-    def _choose_network(self, secret: str | None, invitation: str) -> list[str]:
-        """Return the options with which the manager accepts `invitation`, or founds the cluster."""
-        if invitation:
-            self._invitation = Invitation.decode(invitation)
-            return invited_options(find_route(self._invitation.addresses, os.environ))
-        self._invitation = Invitation.create(secret)
+    def _choose_network(self, secret: str | None, join_token: str) -> list[str]:
+        """Return the options with which the manager accepts `join_token`, or founds the cluster."""
+        if join_token:
+            self._join_token = JoinToken.decode(join_token)
+            return joining_options(find_route(self._join_token.addresses, os.environ))
+        self._join_token = JoinToken.create(secret)
         self._offered = candidate_hosts(os.environ)
         return first_options(self._offered)
 
-    def _invite(self, manager: LaunchedManager) -> str:
-        """Return the invitation for the other hosts if this is the first one."""
-        if not self._invitation or not self._offered:
+    def _publish_token(self, manager: LaunchedManager) -> str:
+        """Return the join token for the other hosts if this is the first one."""
+        if not self._join_token or not self._offered:
             return ""
-        return self._invitation.with_addresses(self._offered, manager.listen).encode()
+        return self._join_token.with_addresses(self._offered, manager.listen).encode()
 
     def _manager_failed(self, manager: LaunchedManager | None, message: str) -> None:
         if self._managers and manager and manager.socket:
@@ -185,7 +185,7 @@ class _HostAgent:
     def _signal(self, rank: int | None, number: int) -> None:
         if rank is None:
             # After Ctrl-Z, the launcher stops too and sends no heartbeats.
-            self._tunnel.patience_s = math.inf if number == signal.SIGSTOP else SILENCE_S
+            self._tunnel.timeout_s = math.inf if number == signal.SIGSTOP else SILENCE_S
             if self._managers:
                 self._managers.signal(number)
         elif rank in self._workers:

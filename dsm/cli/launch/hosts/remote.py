@@ -20,7 +20,7 @@ from dsm.cli.launch.managers import shutdown_order
 from dsm.cli.launch.stdio import READ_BYTES, Relay, Sink
 from dsm.system.loop import Loop
 from dsm.system.processes.children import ChildProcess, ExitRecord, before_exec, detach
-from dsm.system.processes.manager_process import RosterReport
+from dsm.system.processes.manager_process import GroupConfigReport
 
 #: Seconds within which ssh must log in and start the agent.
 _LOGIN_S = 25.0
@@ -62,13 +62,13 @@ class RemoteNode(ExitRecord):
         name: str,
         ranks: range,
         failed: Callable[[RemoteNode, str], None],
-        reported: Callable[[RosterReport], None],
+        reported: Callable[[GroupConfigReport], None],
     ) -> None:
         self.name = name
         self.ranks = ranks
-        #: The node's number and local socket, and the invitation for other nodes; set when it is ready.
+        #: The node's number and local socket, and the join token for other nodes; set when it is ready.
         self.node = -1
-        self.socket = self.invitation = ""
+        self.socket = self.join_token = ""
         #: True once the host runs no workers or descendants of workers, or is lost.
         self.is_finished = False
         self.is_closed = False
@@ -80,7 +80,7 @@ class RemoteNode(ExitRecord):
             "reached": lambda addresses: self._reached(addresses),
             "ready": self._ready,
             "failed": self._lose,
-            "roster": lambda *fields: reported(RosterReport(*fields)),
+            "group_config": lambda *fields: reported(GroupConfigReport(*fields)),
             "manager_ended": self._manager_ended,
             "worker_ended": self._worker_ended,
             "finished": self._finished,
@@ -171,14 +171,14 @@ class RemoteNode(ExitRecord):
         """Send a signal to the manager, or to the worker `rank`."""
         self._send("signal", rank, number)
         if number == signal.SIGKILL and self._tunnel:
-            self._tunnel.patience_s = _ENDING_S
+            self._tunnel.timeout_s = _ENDING_S
 
     def rank_died(self, rank: int, node: int) -> None:
         """Tell the manager that a rank of the job has died."""
         self._send("died", rank, node)
 
-    def _ready(self, node: int, socket: str, invitation: str) -> None:
-        self.node, self.socket, self.invitation = node, socket, invitation
+    def _ready(self, node: int, socket: str, join_token: str) -> None:
+        self.node, self.socket, self.join_token = node, socket, join_token
 
     def _manager_ended(self, status: int, killed_by: int) -> None:
         self.status, self.killed_by = status, killed_by
@@ -199,7 +199,7 @@ class RemoteNode(ExitRecord):
     def finish(self) -> None:
         """Stop the processes that the workers left behind; `is_finished` is True afterwards."""
         if self._tunnel and self.socket:
-            self._tunnel.patience_s = _ENDING_S
+            self._tunnel.timeout_s = _ENDING_S
             self._send("finish")
         else:
             self._close()
@@ -263,7 +263,7 @@ class HostGroup:
         hosts: Mapping[str, range],
         exported: Sequence[str],
         failed: Callable[[RemoteNode | None, str], None],
-        reported: Callable[[RosterReport], None],
+        reported: Callable[[GroupConfigReport], None],
         secret: str | None,
     ) -> None:
         self._loop = loop
@@ -316,26 +316,26 @@ class HostGroup:
         self._started = len(self._nodes)
         if not others:
             return
-        from dsm.system.join_token import Invitation  # jobs on one host start faster without msgspec
+        from dsm.system.join_token import JoinToken  # jobs on one host start faster without msgspec
 
-        invitation = Invitation.decode(first.invitation)
+        join_token = JoinToken.decode(first.join_token)
         answers: list[list[str]] = []
 
         def reached(addresses: list[str]) -> None:
             answers.append(addresses)
             if len(answers) == len(others):
-                shared = tuple(a for a in invitation.addresses if all(a in answer for answer in answers))
-                self._invite(invitation.offering(shared or invitation.addresses).encode())
+                shared = tuple(a for a in join_token.addresses if all(a in answer for answer in answers))
+                self._publish_token(join_token.offering(shared or join_token.addresses).encode())
 
-        if len(others) == 1 or len(invitation.addresses) == 1:
-            self._invite(first.invitation)
+        if len(others) == 1 or len(join_token.addresses) == 1:
+            self._publish_token(first.join_token)
         else:  # hosts that chose different networks might not reach each other
             for node in others:
-                node.probe(invitation.addresses, reached)
+                node.probe(join_token.addresses, reached)
 
-    def _invite(self, invitation: str) -> None:
+    def _publish_token(self, join_token: str) -> None:
         for node in self._nodes[1:]:
-            node.start(*self._job, None, invitation)
+            node.start(*self._job, None, join_token)
 
     def signal(self, number: int) -> None:
         """Send a signal to every manager."""

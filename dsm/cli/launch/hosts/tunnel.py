@@ -88,7 +88,7 @@ class Tunnel:
         self._silent_s = 0
         self._closed = False
         #: The longest silence to accept.
-        self.patience_s: float = SILENCE_S
+        self.timeout_s: float = SILENCE_S
         #: True once nothing more will arrive.
         self.at_end = False
         os.set_blocking(read_fd, False)
@@ -142,7 +142,7 @@ class Tunnel:
     def _beat(self) -> None:
         if self._closed:
             return
-        if self._silent_s >= self.patience_s:
+        if self._silent_s >= self.timeout_s:
             self._broken(f"it was silent for {self._silent_s} s. Check the host and the network")
             return
         self._silent_s += 1

@@ -64,7 +64,7 @@ class ReadAhead:
         True if write access takes a page away from other nodes.  Writes then get smaller windows, and neither
         dense blocks nor the pages between their steps, unless some steps are one page long.
     has_replicas
-        True if speculative grants are read-only, because savepoints must learn of every written page.
+        True if speculative grants are read-only, because backup batches must learn of every written page.
     """
 
     __slots__ = (
@@ -91,7 +91,7 @@ class ReadAhead:
         )
         #: Returns whether the region may exceed this node's memory limit.
         self.is_limited: Callable[[], bool] = lambda: False
-        #: The short path passes read faults to this before the streams see them.
+        #: The fast path passes read faults to this before the streams see them.
         self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).

@@ -29,7 +29,7 @@ _FRESH_BACKOFF = 4
 #: A repeated scan for reading may pass its known end once it has covered this many pages.
 _LONG_REPEAT = 16
 #: Maximum number of steps in a window of a `Stride`.  Each step costs a request, and two windows should fit
-#: into the other node's short path (DSM_OPERATIONS).
+#: into the other node's fast path (DSM_OPERATIONS).
 _MAX_STEPS = 24
 #: A `Stride` fetches the pages between fractional steps of less than this many pages.  Such rows share pages,
 #: so nodes cannot write to alternate rows without contention anyway.

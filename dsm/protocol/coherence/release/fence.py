@@ -59,8 +59,8 @@ class Fence:
         self._current: list[Ticket] = []
         self._target: Time = ()
         self._is_advancing = False
-        #: ``savepoint(then)`` saves the dirty pages of replicated `sequential` and `bounded` regions.
-        self.savepoint: Callable[[Callable[[], None]], None] | None = None
+        #: ``backup_batch(then)`` saves the dirty pages of replicated `sequential` and `bounded` regions.
+        self.backup_batch: Callable[[Callable[[], None]], None] | None = None
         self._is_saving = False
         self._phase = Phase.RUNNING
         self.evictions = ReleaseEvictions()
@@ -80,7 +80,7 @@ class Fence:
         self.advance()
 
     def add_region(self, info: RegionInfo, table: PageTable | None = None) -> ReleaseRegion:
-        """Create a region, with `table` in a switch.  It takes part in a census that is in progress."""
+        """Create a region, with `table` in a switch.  It takes part in any running home recovery."""
         region = ReleaseRegion(self._engine, info, self.advance, self.evictions, table)
         self.regions[info.region] = region
         if self._batch_bytes is not None:
@@ -97,7 +97,7 @@ class Fence:
             region.replica.is_dropped = True
 
     def enter(self, phase: Phase) -> None:
-        """Move all replicated regions to a phase of the census."""
+        """Move all replicated regions to a phase of the home recovery."""
         self._phase = phase
         for region in self.regions.values():
             if region.replica:
@@ -179,9 +179,9 @@ class Fence:
             interval = at(self.time, self._engine.node) + 1
             for region in self.active():
                 region.begin_round(interval)
-            if self.savepoint:  # ordering rule 36
+            if self.backup_batch:  # ordering rule 36
                 self._is_saving = True
-                self.savepoint(self._saved)
+                self.backup_batch(self._saved)
             return
         self._target = ()
         for ticket in self._current:

@@ -319,7 +319,9 @@ class Home:
         replica = region.replica
         if replica:  # ordering rule 32
             replica.restore(pages)
-            replica.record_diff(mine, payload, replica.until_census(partial(self._acknowledge, message)))
+            replica.record_diff(
+                mine, payload, replica.until_home_recovery(partial(self._acknowledge, message))
+            )
         fresh = self._fill_fresh(pages)
         region.table.copysets.add(pages, 1 << message.node)
         region.effects.append(Apply(region.number, mine, payload))

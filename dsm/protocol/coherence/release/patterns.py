@@ -65,9 +65,9 @@ class AccessPatterns:
         "_max_refetch",
         "_min_window",
         "_since_opened",
-        "_stamp",
-        "_stamps",
         "_streams",
+        "_timestamp",
+        "_timestamps",
         "_vacated_faults",
         "gap",
         "region",
@@ -92,8 +92,8 @@ class AccessPatterns:
         #: The engine's interval at the latest fault on such a page, and the number of such faults in it.
         self._vacated_faults = 0, 0
         #: The open interval, counted from 1 to 255, and the interval in which each page last became writable.
-        self._stamp = 1
-        self._stamps = np.zeros(region.table.pages, np.uint8)
+        self._timestamp = 1
+        self._timestamps = np.zeros(region.table.pages, np.uint8)
         self._max_refetch = max(1, BULK_WINDOW_BYTES // page_size)
         self._max_group = max(1, READ_AHEAD_MAX_BYTES // page_size)
         self._min_window = max(1, READ_AHEAD_MIN_BYTES // page_size)
@@ -234,17 +234,17 @@ class AccessPatterns:
     def end_interval(self) -> None:
         """Start a new interval without write streams, because a release revokes access to their windows."""
         self._streams.clear()
-        self._stamp = self._stamp % 255 + 1
+        self._timestamp = self._timestamp % 255 + 1
 
     def opened(self, span: slice) -> None:
         """Record that pages have become writable."""
         self.region.is_active = True  # even private pages need `end_interval`
         self._since_opened[span] = 0
-        self._stamps[span] = self._stamp
+        self._timestamps[span] = self._timestamp
 
     def is_being_written(self, page: int, count: int) -> bool:
         """Return whether these pages have probably all become writable in the open interval."""
-        return not bytes(self._stamps.data[page : page + count]).strip(bytes([self._stamp]))
+        return not bytes(self._timestamps.data[page : page + count]).strip(bytes([self._timestamp]))
 
     def compared(self, pages: Pages, changed: Pages) -> None:
         """Record which of the writable `pages` differed from their twins."""

@@ -224,7 +224,7 @@ class Requester:
         if mark >= 0 and table.state[mark] == _INVALID:
             region.marks.add(mark)
         for page, pages in table.missing_runs(start, end, False):
-            if count == 1 and mark < 0:  # a home's short path serves a GET, but not an AHEAD
+            if count == 1 and mark < 0:  # a home's fast path serves a GET, but not an AHEAD
                 self.ask(page, 1, False)
             else:
                 self.post(_AHEAD, "ask-ahead", page, pages, 0)
@@ -299,10 +299,10 @@ class Requester:
         if not request.close(page, count):
             del self.requests[number]
 
-    # -- the short path ----------------------------------------------------------------------------------
+    # -- the fast path ----------------------------------------------------------------------------------
 
     def adopt(self, number: int, page: int, count: int, speculative: bool, now: int) -> None:
-        """Wait for pages that the short path has requested.  A request may be adopted in several parts."""
+        """Wait for pages that the fast path has requested.  A request may be adopted in several parts."""
         known = self.requests.get(number)
         request = self.requests[number] = Request(page, count, speculative, now)
         if known is not None:
@@ -311,7 +311,7 @@ class Requester:
             request.page, request.count = min(left), max(left) + 1 - min(left)
 
     def note_fault(self, page: int, worker: int, write: bool) -> None:
-        """Read ahead after a fault that the short path has served."""
+        """Read ahead after a fault that the fast path has served."""
         self.look_ahead(page, worker, write)
 
     # -- declined and void read-ahead -------------------------------------------------------------------

@@ -444,7 +444,7 @@ class Holder:
         "postponed",
         "region",
         "requester",
-        "stamp",
+        "timestamp",
     )
 
     #: States in which this node's copy can replace a page whose owner died.
@@ -463,7 +463,7 @@ class Holder:
         #: When to retry revocations that are waiting for a hold time; None if there are none.
         self.deadline: int | None = None
         #: The `value` of DATA messages; 0 without replicas.
-        self.stamp = 0
+        self.timestamp = 0
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages to a holder."""
@@ -624,7 +624,7 @@ class Holder:
         is_unconfirmed = flags & _SPECULATIVE or region.placement.directory(page) == region.node
         if not is_unconfirmed:
             flags |= _CONFIRM_FLAG
-        data = Message(_DATA, region.number, page, count, asked.request, asked.node, flags, self.stamp)
+        data = Message(_DATA, region.number, page, count, asked.request, asked.node, flags, self.timestamp)
         region.effects.append(SendPages(asked.node, data))
         if is_unconfirmed and not flags & _SPECULATIVE:
             self.directory.sent(page, count)

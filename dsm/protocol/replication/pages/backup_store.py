@@ -1,7 +1,7 @@
-"""Keeps the savepointed pages of the companies that this node belongs to.
+"""Keeps the backed-up pages of the companies that this node belongs to.
 
-The leader has an archive too, because its frames may be dirty again, or gone, when it must fill a backup or
-restore a page.  So a takeover copies nothing: the new leader serves pages from its archive on demand.
+The leader has a backup store too, because its frames may be dirty again, or gone, when it must fill a backup
+or restore a page.  So a takeover copies nothing: the new leader serves pages from its backup store on demand.
 """
 
 from __future__ import annotations
@@ -15,92 +15,94 @@ import numpy as np
 
 from dsm.errors import InternalError, WireError
 from dsm.protocol.coherence.release.runs import Pages
-from dsm.protocol.replication.pages.timestamps import Stamps
+from dsm.protocol.replication.pages.timestamps import Timestamps
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import page_backups as wire
 from dsm.protocol.wire.companies import Topic
 
 
-class Archive:
+class BackupStore:
     """The pages that one company keeps of one region."""
 
     def __init__(self, pages: int, contents: MutableMapping[int, bytes]) -> None:
         self.contents = contents
         #: Nonzero exactly for the pages in `contents`.
-        self.stamps: Stamps = np.zeros(pages, np.int64)
+        self.timestamps: Timestamps = np.zeros(pages, np.int64)
 
 
 @dataclass
-class ArchivedRegion:
-    """The dimensions of a region, and its archives by company."""
+class StoredRegion:
+    """The dimensions of a region, and its backup stores by company."""
 
     pages: int
     page_bytes: int
     #: Maximum number of pages in one change.
     step: int
-    #: Returns the storage for a company's new archive.
+    #: Returns the storage for a company's new backup store.
     new_contents: Callable[[int], MutableMapping[int, bytes]] = field(default=lambda company: {})
-    archives: dict[int, Archive] = field(default_factory=dict)
+    backup_stores: dict[int, BackupStore] = field(default_factory=dict)
 
-    def of(self, company: int) -> Archive:
-        """Return a company's archive, which starts empty."""
-        if company not in self.archives:
-            self.archives[company] = Archive(self.pages, self.new_contents(company))
-        return self.archives[company]
+    def of(self, company: int) -> BackupStore:
+        """Return a company's backup store, which starts empty."""
+        if company not in self.backup_stores:
+            self.backup_stores[company] = BackupStore(self.pages, self.new_contents(company))
+        return self.backup_stores[company]
 
 
-class Archives:
-    """All archives on one node; a `Replicated` service."""
+class BackupStores:
+    """All backup stores on one node; a `Replicated` service."""
 
     def __init__(self, replicator: Replicator) -> None:
         self.replicator = replicator
-        self.regions: dict[int, ArchivedRegion] = {}
-        #: Company -> region -> page -> contents, for the savepoint that has not ended yet.
+        self.regions: dict[int, StoredRegion] = {}
+        #: Company -> region -> page -> contents, for the backup batch that has not ended yet.
         self.staged: dict[int, dict[int, dict[int, bytes]]] = {}
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.StagePages: self._stage,
-            wire.EndSavepoint: self._end,
+            wire.EndBackupBatch: self._end,
             wire.StorePages: self._store,
             wire.FreePages: self._free,
         }
 
     @property
     def nbytes(self) -> int:
-        """The size of all archived pages."""
+        """The size of all stored pages."""
         regions = self.regions.values()
-        return sum(len(it.contents) * each.page_bytes for each in regions for it in each.archives.values())
+        return sum(
+            len(it.contents) * each.page_bytes for each in regions for it in each.backup_stores.values()
+        )
 
     # -- the leader --------------------------------------------------------------------------------------
 
-    def change(self, company: int, change: wire.ArchiveChange) -> None:
-        """Change a company's archives here and on its backups."""
+    def change(self, company: int, change: wire.BackupStoreChange) -> None:
+        """Change a company's backup stores here and on its backups."""
         self._handlers[type(change)](company, change)
         if self.replicator.has_backups(company):
             self.replicator.record(company, Topic.SEQUENTIAL_PAGES, wire.encode(change))
 
-    def led(self, region: int) -> dict[int, Archive]:
-        """Return a region's archives for the companies that this node leads."""
+    def led(self, region: int) -> dict[int, BackupStore]:
+        """Return a region's backup stores for the companies that this node leads."""
         leader, node = self.replicator.leader, self.replicator.node
         return {
             company: each
-            for company, each in self.regions[region].archives.items()
+            for company, each in self.regions[region].backup_stores.items()
             if leader(company) == node
         }
 
     def newest(self, region: int, page: int, count: int) -> tuple[bytes, int]:
-        """Return the newest contents of these pages, and the highest of their stamps."""
-        archives = list(self.led(region).values())
-        stamps = np.array([each.stamps[page : page + count] for each in archives])
-        if not archives or not stamps.any(axis=0).all():
-            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no savepoint")
-        best = enumerate(stamps.argmax(axis=0).tolist(), page)
-        return b"".join(archives[index].contents[each] for each, index in best), int(stamps.max())
+        """Return the newest contents of these pages, and the highest of their timestamps."""
+        backup_stores = list(self.led(region).values())
+        timestamps = np.array([each.timestamps[page : page + count] for each in backup_stores])
+        if not backup_stores or not timestamps.any(axis=0).all():
+            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no backup batch")
+        best = enumerate(timestamps.argmax(axis=0).tolist(), page)
+        return b"".join(backup_stores[index].contents[each] for each, index in best), int(timestamps.max())
 
-    def free_older(self, region: int, pages: Pages, stamps: Stamps) -> None:
-        """Delete the contents that are older than these stamps."""
-        for company, archive in self.led(region).items():
-            kept = archive.stamps[pages]
-            if obsolete := pages[(kept > 0) & (kept < stamps)].tolist():
+    def free_older(self, region: int, pages: Pages, timestamps: Timestamps) -> None:
+        """Delete the contents that are older than these timestamps."""
+        for company, backup_store in self.led(region).items():
+            kept = backup_store.timestamps[pages]
+            if obsolete := pages[(kept > 0) & (kept < timestamps)].tolist():
                 self.change(company, wire.FreePages(region, obsolete))
 
     def snapshot(self, company: int) -> Iterator[bytes]:
@@ -109,11 +111,11 @@ class Archives:
             for pages in self._steps(number, staged):
                 yield wire.encode(wire.StagePages(number, pages, [staged[page] for page in pages]))
         for number, region in list(self.regions.items()):
-            if archive := region.archives.get(company):
-                for pages in self._steps(number, archive.contents):
-                    contents = [archive.contents[page] for page in pages]
-                    stamps = archive.stamps[pages].tolist()
-                    yield wire.encode(wire.StorePages(number, pages, contents, stamps))
+            if backup_store := region.backup_stores.get(company):
+                for pages in self._steps(number, backup_store.contents):
+                    contents = [backup_store.contents[page] for page in pages]
+                    timestamps = backup_store.timestamps[pages].tolist()
+                    yield wire.encode(wire.StorePages(number, pages, contents, timestamps))
 
     def _steps(self, number: int, contents: Mapping[int, bytes]) -> Iterator[list[int]]:
         """Yield the pages of `contents` in parts, skipping those that are deleted in the meantime."""
@@ -125,9 +127,9 @@ class Archives:
                 yield pages
 
     def take_over(self, company: int) -> None:
-        """Discard the savepoint that the dead leader did not finish (ordering rule 37)."""
+        """Discard the backup batch that the dead leader did not finish (ordering rule 37)."""
         if company in self.staged:
-            self.change(company, wire.EndSavepoint(0))
+            self.change(company, wire.EndBackupBatch(0))
 
     # -- a backup ----------------------------------------------------------------------------------------
 
@@ -136,20 +138,20 @@ class Archives:
         try:
             body = wire.decode_change(change)
         except msgspec.MsgspecError as error:
-            raise WireError(f"malformed savepoint of company {company}: {error}") from None
-        if not isinstance(body, wire.EndSavepoint):
+            raise WireError(f"malformed backup batch of company {company}: {error}") from None
+        if not isinstance(body, wire.EndBackupBatch):
             if body.region not in self.regions:  # it was destroyed
                 return
             if not _fits(body, self.regions[body.region]):
-                raise WireError(f"a savepoint of company {company} does not fit region {body.region}")
+                raise WireError(f"a backup batch of company {company} does not fit region {body.region}")
         self._handlers[type(body)](company, body)
 
     def forget(self, company: int) -> None:
-        """Delete a company's archives."""
+        """Delete a company's backup stores."""
         self.staged.pop(company, None)
         for region in self.regions.values():
-            if archive := region.archives.pop(company, None):
-                archive.contents.clear()
+            if backup_store := region.backup_stores.pop(company, None):
+                backup_store.contents.clear()
 
     # -- every member ------------------------------------------------------------------------------------
 
@@ -157,32 +159,32 @@ class Archives:
         staged = self.staged.setdefault(company, {}).setdefault(change.region, {})
         staged.update(zip(change.pages, change.contents, strict=True))
 
-    def _end(self, company: int, change: wire.EndSavepoint) -> None:
+    def _end(self, company: int, change: wire.EndBackupBatch) -> None:
         for number, staged in self.staged.pop(company, {}).items():
-            if change.stamp and number in self.regions:
-                archive = self.regions[number].of(company)
-                archive.contents.update(staged)
-                archive.stamps[list(staged)] = change.stamp
+            if change.timestamp and number in self.regions:
+                backup_store = self.regions[number].of(company)
+                backup_store.contents.update(staged)
+                backup_store.timestamps[list(staged)] = change.timestamp
             staged.clear()  # a snapshot may still refer to it
 
     def _store(self, company: int, change: wire.StorePages) -> None:
-        archive = self.regions[change.region].of(company)
-        archive.contents.update(zip(change.pages, change.contents, strict=True))
-        archive.stamps[change.pages] = change.stamps
+        backup_store = self.regions[change.region].of(company)
+        backup_store.contents.update(zip(change.pages, change.contents, strict=True))
+        backup_store.timestamps[change.pages] = change.timestamps
 
     def _free(self, company: int, change: wire.FreePages) -> None:
-        archive = self.regions[change.region].of(company)
-        archive.stamps[change.pages] = 0
+        backup_store = self.regions[change.region].of(company)
+        backup_store.timestamps[change.pages] = 0
         for page in change.pages:
-            if page in archive.contents:  # `pop` would read it from the disk
-                del archive.contents[page]
+            if page in backup_store.contents:  # `pop` would read it from the disk
+                del backup_store.contents[page]
 
 
-def _fits(change: wire.StagePages | wire.StorePages | wire.FreePages, region: ArchivedRegion) -> bool:
+def _fits(change: wire.StagePages | wire.StorePages | wire.FreePages, region: StoredRegion) -> bool:
     count = len(change.pages)
     if not count or max(change.pages) >= region.pages:
         return False
-    if isinstance(change, wire.StorePages) and len(change.stamps) != count:
+    if isinstance(change, wire.StorePages) and len(change.timestamps) != count:
         return False
     return (
         isinstance(change, wire.FreePages) or list(map(len, change.contents)) == [region.page_bytes] * count

@@ -1,11 +1,11 @@
-"""Tracks the dirty pages of a node, and saves them in savepoints.
+"""Tracks the dirty pages of a node, and saves them in backup batches.
 
-An EXCLUSIVE page is mapped read-only until a worker writes to it.  A savepoint revokes write access to all
-dirty pages, copies them to the archives of the node's company, and commits them together.  No page becomes
-writable in between, so the savepoint shows the node's memory at one instant (ordering rule 37).  Only pages
-that are pinned for writing stay writable; they are part of every savepoint.
+An EXCLUSIVE page is mapped read-only until a worker writes to it.  A backup batch revokes write access to all
+dirty pages, copies them to the backup stores of the node's company, and commits them together.  No page
+becomes writable in between, so the backup batch shows the node's memory at one instant (ordering rule 37).
+Only pages that are pinned for writing stay writable; they are part of every backup batch.
 
-Savepoints run one at a time.  Requests that arrive during one share the next.
+Backup batches run one at a time.  Requests that arrive during one share the next.
 """
 
 from __future__ import annotations
@@ -21,48 +21,49 @@ from dsm.protocol.coherence.base import EngineBase, RegionBase
 from dsm.protocol.coherence.messages import Level, LowerRuns, Raise, ReadFrames, WhenSafe
 from dsm.protocol.coherence.page_table.states import PRESENT_RUN
 from dsm.protocol.coherence.release.runs import Pages, runs_of
-from dsm.protocol.replication.pages.backup_store import Archives
-from dsm.protocol.wire.page_backups import EndSavepoint, StagePages
+from dsm.protocol.replication.pages.backup_store import BackupStores
+from dsm.protocol.wire.page_backups import EndBackupBatch, StagePages
 
 _READ, _WRITE = int(Level.READ), int(Level.WRITE)
 
 
-class Savepointer:
-    """Makes the savepoints of one node.
+class Batcher:
+    """Makes the backup batches of one node.
 
     Parameters
     ----------
     engine
         The node's engine.
-    archives
-        Stores and replicates the savepoints.
+    backup_stores
+        Stores and replicates the backup batches.
     supersede
-        ``supersede(region, pages)`` tells all leaders that this node's savepoints of these pages are safe.
+        ``supersede(region, pages)`` tells all leaders that this node's backup batches of these pages are
+        safe.
     """
 
     def __init__(
-        self, engine: EngineBase, archives: Archives, supersede: Callable[[int, Pages], None]
+        self, engine: EngineBase, backup_stores: BackupStores, supersede: Callable[[int, Pages], None]
     ) -> None:
         self._engine = engine
-        self._archives = archives
+        self._backup_stores = backup_stores
         self._supersede = supersede
         self.batch_bytes = SUPERSEDED_BYTES
-        #: At least the stamp of every page that this node holds.
+        #: At least the timestamp of every page that this node holds.
         self.clock = 0
-        #: Pages that have been writable since the last savepoint began.  No set is empty.
+        #: Pages that have been writable since the last backup batch began.  No set is empty.
         self.dirty: dict[RegionBase, set[int]] = {}
-        #: The size of the pages that have become dirty since a savepoint was last requested.
+        #: The size of the pages that have become dirty since a backup batch was last requested.
         self.unrequested_bytes = 0
         #: Pages that came from another node and have not been saved here yet.
         self.arrived: dict[RegionBase, set[int]] = {}
-        #: True from the start of a savepoint until its pages are copied.
+        #: True from the start of a backup batch until its pages are copied.
         self.is_frozen = False
         self._after_thaw: dict[RegionBase, Callable[[], None]] = {}
-        #: The current savepoint: its pages, the tokens of its revocations, and the parts left to copy.
+        #: The current backup batch: its pages, the tokens of its revocations, and the parts left to copy.
         self._saving: dict[RegionBase, set[int]] = {}
         self._lowering: dict[RegionBase, int] = {}
         self._parts: deque[tuple[RegionBase, Pages]] = deque()
-        #: Callbacks that wait for the current savepoint (empty between savepoints), and for the next.
+        #: Callbacks that wait for the current backup batch (empty between backup batches), and for the next.
         self._current: list[Callable[[], None]] = []
         self._next: list[Callable[[], None]] = []
         #: Saved pages of which other companies may still keep older contents.
@@ -71,7 +72,7 @@ class Savepointer:
     # -- dirty pages -------------------------------------------------------------------------------------
 
     def allow_writes(self, region: RegionBase, page: int, end: int) -> None:
-        """Make the EXCLUSIVE pages in [page, end) writable, unless a savepoint is being copied."""
+        """Make the EXCLUSIVE pages in [page, end) writable, unless a backup batch is being copied."""
         if self.is_frozen:
             return
         for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
@@ -80,7 +81,7 @@ class Savepointer:
                 dirty = self.dirty.setdefault(region, set())
                 before = len(dirty)
                 dirty.update(range(low, high))
-                page_bytes = self._archives.regions[region.number].page_bytes
+                page_bytes = self._backup_stores.regions[region.number].page_bytes
                 self.unrequested_bytes += (len(dirty) - before) * page_bytes
                 region.effects.append(Raise(region.number, low, high - low, _WRITE))
 
@@ -105,7 +106,7 @@ class Savepointer:
         if region in self._lowering:
             self.lowered(region, self._lowering[region])
 
-    # -- a savepoint ------------------------------------------------------------------------------------
+    # -- a backup batch ------------------------------------------------------------------------------------
 
     def save(self, then: Callable[[], None]) -> None:
         """Call `then` once all writes so far are safe, possibly before this returns."""
@@ -141,7 +142,7 @@ class Savepointer:
             region.effects.append(LowerRuns(region.number, runs_of(pages), _READ, token))
 
     def lowered(self, region: RegionBase, token: int) -> bool:
-        """Continue after a revocation; return False if it does not belong to the savepoint."""
+        """Continue after a revocation; return False if it does not belong to the backup batch."""
         if self._lowering.get(region) != token:
             return False
         del self._lowering[region]
@@ -153,7 +154,7 @@ class Savepointer:
         engine = self._engine
         if not self._parts:
             self._commit()
-        elif self._archives.replicator.is_congested(engine.node):
+        elif self._backup_stores.replicator.is_congested(engine.node):
             engine.effects.append(WhenSafe(engine.node, self._copy_part))
         else:
             self._copy_part()
@@ -166,13 +167,13 @@ class Savepointer:
         region.effects.append(ReadFrames(region.number, runs_of(pages), partial(self._stage, region, pages)))
 
     def _stage(self, region: RegionBase, pages: Pages, contents: list[bytes]) -> None:
-        self._archives.change(region.node, StagePages(region.number, pages.tolist(), contents))
+        self._backup_stores.change(region.node, StagePages(region.number, pages.tolist(), contents))
         self._copy_next()
 
     def _commit(self) -> None:
         engine = self._engine
         self.clock += 1
-        self._archives.change(engine.node, EndSavepoint(self.clock))
+        self._backup_stores.change(engine.node, EndBackupBatch(self.clock))
         self.is_frozen = False
         retries, self._after_thaw = self._after_thaw, {}
         for retry in retries.values():
@@ -191,7 +192,7 @@ class Savepointer:
 
     def _announce(self, saved: dict[RegionBase, set[int]]) -> None:
         """Let other companies free their older contents, once that is worth a message to every node."""
-        pending, sizes = self._superseding, self._archives.regions
+        pending, sizes = self._superseding, self._backup_stores.regions
         for region, pages in saved.items():
             if moved := pages & self.arrived.get(region, set()):
                 self.arrived[region] -= moved

@@ -1,7 +1,7 @@
 """A `bounded` region with replicas.
 
-The owner copies a requested page immediately, but sends the copy only after a later savepoint is safe.  So a
-reader never sees a value that the owner's death could undo.
+The owner copies a requested page immediately, but sends the copy only after a later backup batch is safe.  So
+a reader never sees a value that the owner's death could undo.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from dsm.protocol.coherence.bounded import (
     BoundedRequester,
 )
 from dsm.protocol.coherence.messages import Flag, Message, ReadFrames, SendContents, SetExpiry
-from dsm.protocol.replication.pages.region import SavepointedRegion
-from dsm.protocol.replication.pages.roles import SavepointedDirectory, SavepointedHolder, SavepointedRequester
+from dsm.protocol.replication.pages.region import BackedUpRegion
+from dsm.protocol.replication.pages.roles import BackedUpDirectory, BackedUpHolder, BackedUpRequester
 
 _WRITE = int(Flag.WRITE)
 #: The expiry of an owner's page.  While it is clean, it is read-only and so looks like a copy to workers.
 NEVER = 1 << 62
 
 
-class SavepointedBoundedRequester(SavepointedRequester, BoundedRequester):
+class BackedUpBoundedRequester(BackedUpRequester, BoundedRequester):
     """A requester whose own pages never expire."""
 
-    region: SavepointedBoundedRegion
+    region: BackedUpBoundedRegion
 
     def install(self, message: Message) -> None:
         """Install pages or copies."""
@@ -41,34 +41,34 @@ class SavepointedBoundedRequester(SavepointedRequester, BoundedRequester):
             super()._advance_clock(message)
 
 
-class SavepointedBoundedDirectory(SavepointedDirectory, BoundedDirectory):
-    """A directory of owners that restores pages from archives."""
+class BackedUpBoundedDirectory(BackedUpDirectory, BoundedDirectory):
+    """A directory of owners that restores pages from backup stores."""
 
 
-class SavepointedBoundedHolder(SavepointedHolder, BoundedHolder):
+class BackedUpBoundedHolder(BackedUpHolder, BoundedHolder):
     """A holder that delays copies of dirty pages (ordering rule 36)."""
 
     def _send_copy(self, data: Message) -> None:
         region = self.region
-        if region.savepointer.is_safe(region, data.page, data.count):
+        if region.batcher.is_safe(region, data.page, data.count):
             super()._send_copy(data)
             return
 
         def copied(contents: list[bytes]) -> None:
             send = SendContents(data.node, data, b"".join(contents))
-            region.savepointer.save(lambda: region.effects.append(send))
+            region.batcher.save(lambda: region.effects.append(send))
 
         region.effects.append(
             ReadFrames(region.number, np.array([[data.page, data.count]], np.int64), copied)
         )
 
 
-class SavepointedBoundedRegion(SavepointedRegion, BoundedRegion):
+class BackedUpBoundedRegion(BackedUpRegion, BoundedRegion):
     """One region with replicas under `bounded` consistency."""
 
-    requester_class = SavepointedBoundedRequester
-    directory_class = SavepointedBoundedDirectory
-    holder_class = SavepointedBoundedHolder
+    requester_class = BackedUpBoundedRequester
+    directory_class = BackedUpBoundedDirectory
+    holder_class = BackedUpBoundedHolder
     evictor_class = BoundedEvictor
 
-    requester: SavepointedBoundedRequester
+    requester: BackedUpBoundedRequester

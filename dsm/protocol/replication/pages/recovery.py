@@ -1,4 +1,4 @@
-"""Restarts the coherence protocol of all savepointed regions after a death.
+"""Restarts the coherence protocol of all backed-up regions after a death.
 
 Each survivor abandons its transfers and reports its holdings to the directory nodes.  It ignores a node's
 coherence messages until that node's report has arrived, and continues when it has all reports (ordering rule
@@ -13,7 +13,7 @@ from functools import partial
 
 from dsm.protocol.coherence.base import EngineBase
 from dsm.protocol.coherence.messages import WhenSafe
-from dsm.protocol.replication.pages.region import SavepointedRegion
+from dsm.protocol.replication.pages.region import BackedUpRegion
 from dsm.protocol.replication.pages.timestamps import pack_runs, unpack_runs
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.page_backups import Holdings, HoldingsEnd, PageReport
@@ -26,7 +26,7 @@ class Recovery:
         self,
         engine: EngineBase,
         replicator: Replicator,
-        regions: dict[int, SavepointedRegion],
+        regions: dict[int, BackedUpRegion],
         send: Callable[[int, PageReport], None],
     ) -> None:
         self._engine = engine
@@ -37,21 +37,21 @@ class Recovery:
         self._deaths = 0
         #: Nodes whose reports are missing; empty outside a recovery.
         self.awaited: set[int] = set()
-        #: Inherited companies whose last savepoints may not have reached all backups.
+        #: Inherited companies whose last backup batches may not have reached all backups.
         self._unsafe: set[int] = set()
 
     @property
     def nodes(self) -> list[int]:
         """The live nodes."""
-        return self._replicator.roster.nodes
+        return self._replicator.group_config.nodes
 
     def _count_deaths(self) -> bool:
-        """Return whether the roster shows new deaths."""
-        before, self._deaths = self._deaths, len(self._replicator.roster.companies) - len(self.nodes)
+        """Return whether the group configuration shows new deaths."""
+        before, self._deaths = self._deaths, len(self._replicator.group_config.companies) - len(self.nodes)
         return self._deaths != before
 
     def join(self) -> None:
-        """Adopt the first roster.  This node has no pages yet, but others may be waiting to hear that."""
+        """Adopt the first group configuration.  Others may be waiting to hear that this node has no pages."""
         if self._count_deaths():
             for node in self.nodes:
                 self._send(node, HoldingsEnd(self._deaths))
@@ -65,7 +65,9 @@ class Recovery:
         self.awaited.update(self.nodes)
         for region in self._regions.values():
             region.pause()
-        self._unsafe = {c.number for c in self._replicator.roster.companies if c.leader == node != c.number}
+        self._unsafe = {
+            c.number for c in self._replicator.group_config.companies if c.leader == node != c.number
+        }
         for company in sorted(self._unsafe):  # ordering rule 27
             self._engine.effects.append(WhenSafe(company, partial(self._now_safe, self._deaths, company)))
         self.report()
@@ -85,12 +87,12 @@ class Recovery:
         # This node comes last, because its own report may end the recovery and cause new requests.
         nodes = sorted(self.nodes, key=lambda node: node == here)
         for region in self._regions.values():
-            for pages, stamps in region.holdings():
+            for pages, timestamps in region.holdings():
                 if len(pages):
                     directories = region.placement.directories(pages)
                     for node in nodes:
                         theirs = directories == node
-                        for runs in pack_runs(pages[theirs], stamps[theirs]):
+                        for runs in pack_runs(pages[theirs], timestamps[theirs]):
                             self._send(node, Holdings(self._deaths, region.number, runs))
         for node in nodes:
             self._send(node, HoldingsEnd(self._deaths))
@@ -107,4 +109,4 @@ class Recovery:
             self.awaited.remove(sender)
             if not self.awaited:
                 for region in self._regions.values():
-                    region.rebuild(self._replicator.roster)
+                    region.rebuild(self._replicator.group_config)

@@ -17,17 +17,17 @@ from dsm.protocol.coherence.release.runs import Pages
 from dsm.protocol.coherence.sequential.eviction import CopyEvictor
 from dsm.protocol.coherence.sequential.requester import Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
-from dsm.protocol.replication.pages.backup_store import Archives
-from dsm.protocol.replication.pages.batches import Savepointer
+from dsm.protocol.replication.pages.backup_store import BackupStores
+from dsm.protocol.replication.pages.batches import Batcher
 from dsm.protocol.replication.pages.roles import (
-    SavepointedBase,
-    SavepointedDirectory,
-    SavepointedEvictor,
-    SavepointedHolder,
-    SavepointedRequester,
+    BackedUpBase,
+    BackedUpDirectory,
+    BackedUpEvictor,
+    BackedUpHolder,
+    BackedUpRequester,
 )
-from dsm.protocol.replication.pages.timestamps import Stamps
-from dsm.protocol.wire.companies import NO_LEADER, Roster
+from dsm.protocol.replication.pages.timestamps import Timestamps
+from dsm.protocol.wire.companies import NO_LEADER, GroupConfig
 
 #: Number of pages to process in one step when searching a whole region.
 _SCAN = 1 << 20
@@ -50,37 +50,37 @@ class LeaderPlacement(Placement):
         return leaders[super().directories(pages)]
 
 
-class SavepointedRegion(SavepointedBase):
+class BackedUpRegion(BackedUpBase):
     """One region with replicas.  It calls `on_lowered` after each step of a revocation."""
 
-    requester_class: type[Requester] = SavepointedRequester
-    directory_class: type[Directory] = SavepointedDirectory
-    holder_class: type[Holder] = SavepointedHolder
-    evictor_class: type[CopyEvictor] = SavepointedEvictor
+    requester_class: type[Requester] = BackedUpRequester
+    directory_class: type[Directory] = BackedUpDirectory
+    holder_class: type[Holder] = BackedUpHolder
+    evictor_class: type[CopyEvictor] = BackedUpEvictor
 
-    requester: SavepointedRequester
-    directory: SavepointedDirectory
+    requester: BackedUpRequester
+    directory: BackedUpDirectory
 
     def __init__(
         self,
         engine: EngineBase,
         info: RegionInfo,
-        savepointer: Savepointer,
-        archives: Archives,
+        batcher: Batcher,
+        backup_stores: BackupStores,
         on_lowered: Callable[[], None],
     ) -> None:
         super().__init__(engine, info)
-        self.savepointer = savepointer
-        self.archives = archives
+        self.batcher = batcher
+        self.backup_stores = backup_stores
         self._on_lowered = on_lowered
         self._members = info.members
         self._companies, self.placement = self.placement, LeaderPlacement(info, engine.leader)
         self.handlers = {kind: partial(self._handle, handler) for kind, handler in self.handlers.items()}
         #: The companies whose directory entries this node has.
         self._served = self._led()
-        #: While paused: messages from nodes that have resumed, and (node, pages, stamps) as reported.
+        #: While paused: messages from nodes that have resumed, and (node, pages, timestamps) as reported.
         self._early: list[Message] = []
-        self.reports: list[tuple[int, Pages, Stamps]] = []
+        self.reports: list[tuple[int, Pages, Timestamps]] = []
 
     def _claim_all(self) -> None:
         """Claim nothing: even a single node must track its writes, because others may join."""
@@ -97,8 +97,8 @@ class SavepointedRegion(SavepointedBase):
             handler(message)
 
     def lowered(self, token: int) -> None:
-        """Continue a savepoint or a revocation."""
-        if not self.savepointer.lowered(self, token):
+        """Continue a backup batch or a revocation."""
+        if not self.batcher.lowered(self, token):
             super().lowered(token)
             self._on_lowered()
 
@@ -120,37 +120,39 @@ class SavepointedRegion(SavepointedBase):
         self.directory.busy.clear()
         self.holder.postponed.clear()
 
-    def holdings(self) -> Iterator[tuple[Pages, Stamps]]:
-        """Yield the pages with a valid frame (stamp 0), then the other pages of each archive."""
+    def holdings(self) -> Iterator[tuple[Pages, Timestamps]]:
+        """Yield the pages with a valid frame (timestamp 0), then the other pages of each backup store."""
         states = self.table.states
         is_valid = np.zeros(256, np.bool_)
         is_valid[list(self.holder.surviving)] = True
         pages = np.flatnonzero(states)
         pages = pages[is_valid[states[pages]]]
         yield pages, np.zeros(len(pages), np.int64)
-        for archive in self.archives.led(self.number).values():
-            pages = np.flatnonzero(archive.stamps)
+        for backup_store in self.backup_stores.led(self.number).values():
+            pages = np.flatnonzero(backup_store.timestamps)
             pages = pages[~is_valid[states[pages]]]
-            yield pages, archive.stamps[pages]
+            yield pages, backup_store.timestamps[pages]
 
-    def rebuild(self, roster: Roster) -> None:
+    def rebuild(self, group_config: GroupConfig) -> None:
         """Rebuild the directory from all reports, and continue.
 
-        A valid frame is always current.  Without one, the savepoint with the highest stamp is.
+        A valid frame is always current.  Without one, the backup batch with the highest timestamp is.
         """
         table = self.table
         used = np.flatnonzero(table.owners)
         table.owners[used] = table.copysets.words[used] = 0
         best = np.zeros(table.pages, np.int64)
-        for node, pages, stamps in self.reports:
-            table.copysets.add(pages[stamps == 0], 1 << node)
-            ranks = np.where(stamps == 0, np.iinfo(np.int64).max, stamps)
+        for node, pages, timestamps in self.reports:
+            table.copysets.add(pages[timestamps == 0], 1 << node)
+            ranks = np.where(timestamps == 0, np.iinfo(np.int64).max, timestamps)
             is_better = ranks > best[pages]
             best[pages[is_better]] = ranks[is_better]
             table.owners[pages[is_better]] = node + 1
         self.reports.clear()
         # Nodes that died before the region was created have never written to it.
-        involved = [c for c in roster.companies if c.number in self._members or c.number > max(self._members)]
+        involved = [
+            c for c in group_config.companies if c.number in self._members or c.number > max(self._members)
+        ]
         lost = [each.number for each in involved if each.leader == NO_LEADER]
         self._inherit(sum(1 << each.number for each in involved), bool(lost))
         for company in lost:
@@ -174,7 +176,7 @@ class SavepointedRegion(SavepointedBase):
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
 
     def _lose(self, company: int) -> None:
-        """Mark the pages as lost whose newest savepoint may have been lost with a company."""
+        """Mark the pages as lost whose newest backup batch may have been lost with a company."""
         table, writers = self.table, self.directory.writers
         pages = np.flatnonzero(writers)
         is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets.words[pages] == 0)

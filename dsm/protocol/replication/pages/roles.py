@@ -1,8 +1,8 @@
 """How the requester, the directory and the holder behave in a region with replicas.
 
-The requester reports writes to the savepointer.  The holder lets no page leave before its contents are safe
+The requester reports writes to the batcher.  The holder lets no page leave before its contents are safe
 (ordering rule 36).  The directory knows one more kind of entry: an owner with an empty copyset has the page
-only in an archive.  A FETCH with the flag FRESH makes it hand that page to the requester.
+only in a backup store.  A FETCH with the flag FRESH makes it hand that page to the requester.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from dsm.protocol.coherence.sequential.region import SequentialRegion
 from dsm.protocol.coherence.sequential.requester import FaultWait, Requester
 from dsm.protocol.coherence.sequential.serving import Directory, Holder
 from dsm.protocol.coherence.sequential.transactions import DirectoryTransaction, Revocation
-from dsm.protocol.replication.pages.backup_store import Archives
-from dsm.protocol.replication.pages.batches import Savepointer
+from dsm.protocol.replication.pages.backup_store import BackupStores
+from dsm.protocol.replication.pages.batches import Batcher
 
 _WRITE, _FRESH, _CONFIRM = int(Flag.WRITE), int(Flag.FRESH), int(Flag.CONFIRM)
 _FETCH, _DATA = int(Kind.FETCH), int(Kind.DATA)
@@ -31,11 +31,11 @@ _EXCLUSIVE = int(State.EXCLUSIVE)
 _FOR_WRITING = (int(State.WRITING), int(State.UPGRADING))
 
 
-class SavepointedBase(SequentialRegion):
+class BackedUpBase(SequentialRegion):
     """The parts of a region with replicas that its roles use."""
 
-    savepointer: Savepointer
-    archives: Archives
+    batcher: Batcher
+    backup_stores: BackupStores
     #: True from a death until the directory is rebuilt.  The roles send nothing in that time.
     is_paused = False
     is_dropped = False
@@ -46,8 +46,8 @@ class SavepointedBase(SequentialRegion):
         return self.is_paused
 
     def postpones_writes(self) -> bool:
-        """Return whether a savepoint is being copied.  If so, `retry_waits` follows."""
-        return self.savepointer.postpones(self, self.retry_waits)
+        """Return whether a backup batch is being copied.  If so, `retry_waits` follows."""
+        return self.batcher.postpones(self, self.retry_waits)
 
     def retry_waits(self) -> None:
         """Continue all faults, prefetches, pins and revocations."""
@@ -55,10 +55,10 @@ class SavepointedBase(SequentialRegion):
         self.engine.resume_later(self)
 
 
-class SavepointedBulks(BulkRequests):
+class BackedUpBulks(BulkRequests):
     """Prefetches and pins that make their pages dirty if they are for writing."""
 
-    region: SavepointedBase
+    region: BackedUpBase
 
     def _advance(self, bulk: BulkRequest) -> None:
         if not (bulk.write and self.region.postpones_writes()):
@@ -66,22 +66,22 @@ class SavepointedBulks(BulkRequests):
 
     def _complete(self, bulk: BulkRequest) -> None:
         if bulk.write:
-            self.region.savepointer.allow_writes(self.region, bulk.page, bulk.end)
+            self.region.batcher.allow_writes(self.region, bulk.page, bulk.end)
         super()._complete(bulk)
 
 
-class SavepointedRequester(Requester):
-    """A requester that grants write access only through the savepointer."""
+class BackedUpRequester(Requester):
+    """A requester that grants write access only through the batcher."""
 
-    region: SavepointedBase
+    region: BackedUpBase
     exclusive_level = int(Level.READ)
 
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
-        self.bulks = SavepointedBulks(region, self.ask)
+        self.bulks = BackedUpBulks(region, self.ask)
 
     def fault(self, page: int, write: bool, waiter: int, worker: int, instruction: int) -> None:
-        """Serve a fault.  The first write to an EXCLUSIVE page after a savepoint needs no message."""
+        """Serve a fault.  The first write to an EXCLUSIVE page after a backup batch needs no message."""
         region = self.region
         if not write or region.table.state[page] != _EXCLUSIVE:
             super().fault(page, write, waiter, worker, instruction)
@@ -92,7 +92,7 @@ class SavepointedRequester(Requester):
         region.hold.fault(region.base + page, waiter, worker, instruction, engine.now)
         self.waiting.setdefault(page, []).append(FaultWait(waiter, True, engine.ages, engine.now))
         for start, count, _ in region.read_ahead.fault(page, worker, True):
-            region.savepointer.allow_writes(region, max(0, start), max(0, start + count))
+            region.batcher.allow_writes(region, max(0, start), max(0, start + count))
         self._serve_page(page)
 
     def _serve_page(self, page: int) -> None:
@@ -100,7 +100,7 @@ class SavepointedRequester(Requester):
         if region.table.state[page] == _EXCLUSIVE and any(wait.write for wait in self.waiting[page]):
             if region.postpones_writes():
                 return
-            region.savepointer.allow_writes(region, page, page + 1)
+            region.batcher.allow_writes(region, page, page + 1)
         super()._serve_page(page)
 
     def post(self, kind: int, event: str, page: int, count: int, flags: int) -> None:
@@ -111,20 +111,20 @@ class SavepointedRequester(Requester):
     def install(self, message: Message) -> None:
         """Install pages.  They are clean, unless they were requested for writing."""
         region = self.region
-        savepointer = region.savepointer
+        batcher = region.batcher
         self._advance_clock(message)
         runs = self.live_runs(message) if message.flags & _WRITE else []
         written = [run for run in runs if region.table.state[run[0]] in _FOR_WRITING]
         if not message.flags & _FRESH:
             for page, count in runs:
-                savepointer.arrived.setdefault(region, set()).update(range(page, page + count))
+                batcher.arrived.setdefault(region, set()).update(range(page, page + count))
         super().install(message)
         for page, count in written:
-            savepointer.allow_writes(region, page, page + count)
+            batcher.allow_writes(region, page, page + count)
 
     def _advance_clock(self, message: Message) -> None:
-        savepointer = self.region.savepointer
-        savepointer.clock = max(savepointer.clock, message.value)  # ordering rule 38
+        batcher = self.region.batcher
+        batcher.clock = max(batcher.clock, message.value)  # ordering rule 38
 
     def abandon_requests(self) -> None:
         """Forget all requests, so that late answers are ignored.  The threads keep waiting."""
@@ -135,36 +135,36 @@ class SavepointedRequester(Requester):
         self.region.marks.clear()
 
 
-class SavepointedDirectory(Directory):
-    """A directory that restores pages from archives."""
+class BackedUpDirectory(Directory):
+    """A directory that restores pages from backup stores."""
 
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
-        #: For each page, a bit mask of the companies that may have a savepoint of it.
+        #: For each page, a bit mask of the companies that may have a backup batch of it.
         self.writers = np.zeros(region.table.pages, np.uint64)
 
-    def _is_archived(self, page: int) -> bool:
+    def _is_stored(self, page: int) -> bool:
         table = self.region.table
         return not table.copysets.word[page] and 0 < table.owner[page] < LOST
 
     def ahead(self, message: Message) -> None:
-        """Serve a read-ahead.  Archived pages move to the requester, so they need a transaction."""
+        """Serve a read-ahead.  Stored pages move to the requester, so they need a transaction."""
         for page, count in self.uniform_runs(message.page, message.count):
             busy = self.busy.get(page)
             if isinstance(busy, DirectoryTransaction):
                 asked = busy.message
                 if (asked.node, asked.request) == (message.node, message.request):
                     continue  # a repeated request; a DECLINE could overtake its pages
-            if busy is None and self._is_archived(page):
+            if busy is None and self._is_stored(page):
                 self._start(message, page, count)
             else:
                 super().ahead(replace(message, page=page, count=count))
 
     def _start(self, message: Message, page: int, count: int) -> None:
-        is_archived = self._is_archived(page)
-        if is_archived or message.flags & _WRITE:
+        is_stored = self._is_stored(page)
+        if is_stored or message.flags & _WRITE:
             self.writers[page : page + count] |= np.uint64(1 << message.node)
-        if not is_archived:
+        if not is_stored:
             super()._start(message, page, count)
             return
         region = self.region
@@ -180,19 +180,19 @@ class SavepointedDirectory(Directory):
         super()._record(node, page, count, exclusive)
 
 
-class SavepointedHolder(Holder):
+class BackedUpHolder(Holder):
     """A holder that sends only safe contents."""
 
-    region: SavepointedBase
+    region: BackedUpBase
 
     def revoke(self, message: Message) -> None:
-        """Send or drop pages, or restore them from an archive."""
+        """Send or drop pages, or restore them from a backup store."""
         if not message.flags & _FRESH:
             super().revoke(message)
             return
         region = self.region
-        contents, stamp = region.archives.newest(region.number, message.page, message.count)
-        data = replace(message, kind=_DATA, flags=_WRITE | _CONFIRM, value=stamp)
+        contents, timestamp = region.backup_stores.newest(region.number, message.page, message.count)
+        data = replace(message, kind=_DATA, flags=_WRITE | _CONFIRM, value=timestamp)
         if message.node == region.node:
             region.effects.append(WriteFrames(region.number, message.page, contents))
             self.requester.install(data)
@@ -209,10 +209,10 @@ class SavepointedHolder(Holder):
     def lowered(self, token: int) -> None:
         """Answer a revocation once its pages are safe (ordering rule 36)."""
         region, revocation = self.region, self.lowering[token]
-        if region.savepointer.is_safe(region, revocation.page, revocation.count):
+        if region.batcher.is_safe(region, revocation.page, revocation.count):
             super().lowered(token)
         else:
-            region.savepointer.save(partial(self._saved, token))
+            region.batcher.save(partial(self._saved, token))
 
     def _saved(self, token: int) -> None:
         if not self.region.is_dropped:
@@ -220,14 +220,14 @@ class SavepointedHolder(Holder):
 
     def _answer(self, revocation: Revocation) -> None:
         if not self.region.is_paused:
-            self.stamp = self.region.savepointer.clock
+            self.timestamp = self.region.batcher.clock
             super()._answer(revocation)
 
 
-class SavepointedEvictor(CopyEvictor):
+class BackedUpEvictor(CopyEvictor):
     """An evictor that keeps its copies while the directory is being rebuilt."""
 
-    region: SavepointedBase
+    region: BackedUpBase
 
     def _has_directory(self, page: int) -> bool:
         return not self.region.is_paused and super()._has_directory(page)

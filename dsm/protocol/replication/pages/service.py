@@ -1,4 +1,4 @@
-"""Connects savepoints, archives and recovery to a node's engine and replicator."""
+"""Connects backup batches, backup stores and recovery to a node's engine and replicator."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from dsm.errors import WireError
 from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.messages import SendPageReport
 from dsm.protocol.coherence.release.runs import Pages
-from dsm.protocol.replication.pages.backup_store import ArchivedRegion, Archives
-from dsm.protocol.replication.pages.batches import Savepointer
-from dsm.protocol.replication.pages.bounded import SavepointedBoundedRegion
+from dsm.protocol.replication.pages.backup_store import BackupStores, StoredRegion
+from dsm.protocol.replication.pages.batches import Batcher
+from dsm.protocol.replication.pages.bounded import BackedUpBoundedRegion
 from dsm.protocol.replication.pages.recovery import Recovery
-from dsm.protocol.replication.pages.region import SavepointedRegion
+from dsm.protocol.replication.pages.region import BackedUpRegion
 from dsm.protocol.replication.pages.timestamps import pack_runs, unpack_runs
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import page_backups as wire
 from dsm.protocol.wire.companies import Topic
 
 
-class SavepointService:
+class BackupBatchService:
     """The `sequential` and `bounded` regions with replicas on one node.
 
     Parameters
@@ -40,33 +40,33 @@ class SavepointService:
     ) -> None:
         self._engine = engine
         self._run = run
-        self.regions: dict[int, SavepointedRegion] = {}
-        self.archives = Archives(replicator)
-        #: Returns the storage for a new archive of a region and a company.
+        self.regions: dict[int, BackedUpRegion] = {}
+        self.backup_stores = BackupStores(replicator)
+        #: Returns the storage for a new backup store of a region and a company.
         self.new_contents: Callable[[int, int], MutableMapping[int, bytes]] = lambda region, company: {}
-        self.savepointer = Savepointer(engine, self.archives, self._supersede)
+        self.batcher = Batcher(engine, self.backup_stores, self._supersede)
         self.recovery = Recovery(engine, replicator, self.regions, self._send)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             wire.Holdings: self.recovery.add_holdings,
             wire.HoldingsEnd: self.recovery.end_holdings,
             wire.Superseded: self._free,
         }
-        engine.make_savepointed = self._add_region
+        engine.make_backed_up = self._add_region
         engine.on_dropped = self._drop_region
-        replicator.register(Topic.SEQUENTIAL_PAGES, self.archives)
+        replicator.register(Topic.SEQUENTIAL_PAGES, self.backup_stores)
         replicator.on_enabled.append(lambda: run(self.recovery.join))
         replicator.on_new_leader.insert(0, lambda company: run(self.recovery.begin))
 
-    def _add_region(self, info: RegionInfo) -> SavepointedRegion:
-        kind = SavepointedBoundedRegion if info.options.consistency == "bounded" else SavepointedRegion
-        region = kind(self._engine, info, self.savepointer, self.archives, self.recovery.report)
+    def _add_region(self, info: RegionInfo) -> BackedUpRegion:
+        kind = BackedUpBoundedRegion if info.options.consistency == "bounded" else BackedUpRegion
+        region = kind(self._engine, info, self.batcher, self.backup_stores, self.recovery.report)
         region.is_paused = bool(self.recovery.awaited)
         self.regions[info.region] = region
         step = region.placement.chunk_pages
-        self.archives.regions[info.region] = ArchivedRegion(
+        self.backup_stores.regions[info.region] = StoredRegion(
             info.pages, info.options.page_size, step, partial(self.new_contents, info.region)
         )
-        self._engine.fence.savepoint = self.savepointer.save
+        self._engine.fence.backup_batch = self.batcher.save
         return region
 
     def _drop_region(self, number: int) -> None:
@@ -74,10 +74,10 @@ class SavepointService:
         if region is None:
             return
         region.is_dropped = True
-        del self.archives.regions[number]
+        del self.backup_stores.regions[number]
         if not self.regions:
-            self._engine.fence.savepoint = None
-        self.savepointer.drop_region(region)
+            self._engine.fence.backup_batch = None
+        self.batcher.drop_region(region)
         self.recovery.report()
 
     def is_stale(self, sender: int, region: int) -> bool:
@@ -99,11 +99,11 @@ class SavepointService:
             self._engine.effects.append(SendPageReport(node, wire.encode(report)))
 
     def _supersede(self, region: int, pages: Pages) -> None:
-        stamps = self.archives.regions[region].of(self._engine.node).stamps
-        for runs in pack_runs(pages, stamps[pages]):
+        timestamps = self.backup_stores.regions[region].of(self._engine.node).timestamps
+        for runs in pack_runs(pages, timestamps[pages]):
             for node in self.recovery.nodes:
                 self._send(node, wire.Superseded(region, runs))
 
     def _free(self, _sender: int, report: wire.Superseded) -> None:
         if region := self.regions.get(report.region):
-            self.archives.free_older(report.region, *unpack_runs(report.runs, region.table.pages))
+            self.backup_stores.free_older(report.region, *unpack_runs(report.runs, region.table.pages))

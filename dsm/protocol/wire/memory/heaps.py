@@ -437,14 +437,14 @@ NodeReply = (
 )
 
 
-#: The origin of the depot's requests, whichever node leads it.
-DEPOT_ORIGIN = -1
+#: The origin of the store's requests, whichever node leads it.
+STORE_ORIGIN = -1
 
 
 class PoolRequestId(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a request that may be repeated after a takeover."""
 
-    #: A node, or `DEPOT_ORIGIN`.
+    #: A node, or `STORE_ORIGIN`.
     origin: int
     serial: int
     #: The origin has the replies to all its requests with lower serial numbers.

@@ -26,7 +26,7 @@ INFO                                                      a: bytes; b: ms left; 
 LIST     offset: rows to skip; count: row limit           payload: rows, earliest expiry first; a: total
 FIGURES                                                   payload: a u64 for each of `FIGURES`
 PING                                                      a: the protocol's version
-DEPOT                                                     the connection switches to
+STORE                                                     the connection switches to
 `dsm.protocol.wire.store.framing`
 =======  ===============================================  =================================================
 """
@@ -74,7 +74,7 @@ class LeaseOp(IntEnum):
     LIST = 7
     FIGURES = 8
     PING = 9
-    DEPOT = 10
+    STORE = 10
 
 
 #: Flags of a row.
@@ -130,7 +130,7 @@ def check_request(op: int, flags: int, zero: int, payload: int, offset: int, cou
     UsageError
         The request is well-formed, but its arguments are invalid.
     """
-    if not LeaseOp.LEASE <= op <= LeaseOp.DEPOT or flags or zero:
+    if not LeaseOp.LEASE <= op <= LeaseOp.STORE or flags or zero:
         raise WireError(
             f"malformed request: op {op} with flags {flags} does not exist in version {VERSION} of the lease "
             "service; the connection is closed"

@@ -8,7 +8,7 @@ different hosts are never compared.
 import msgspec
 
 from dsm.base.public import public
-from dsm.protocol.wire.companies import Company, Roster
+from dsm.protocol.wire.companies import Company, GroupConfig
 
 #: Maximum number of entries in each list of a `NodeStatus`.  `NodeStatus.left_out` counts the rest.
 MAX_ENTRIES = 1000
@@ -236,7 +236,7 @@ class DataObjectStatus(msgspec.Struct, frozen=True):
     remote_writes: bool = True
 
 
-class DepotStatus(msgspec.Struct, frozen=True):
+class StoreStatus(msgspec.Struct, frozen=True):
     """The data objects of a cluster.  The totals also include objects that are left out of the list."""
 
     pools: list[ObjectPoolInfo]
@@ -253,7 +253,7 @@ class MemoryStatus(msgspec.Struct, frozen=True):
     target: int = 0
 
 
-class NodeStatus(msgspec.Struct, frozen=True):
+class NodeStatus(msgspec.Struct, frozen=True, rename={"store": "depot", "group_config": "roster"}):
     """The status of one node."""
 
     node: int
@@ -288,14 +288,14 @@ class NodeStatus(msgspec.Struct, frozen=True):
     #: Number of entries that were left out of the lists above.
     left_out: int = 0
     #: Only from the coordinator.
-    depot: DepotStatus | None = None
-    roster: Roster = Roster()
+    store: StoreStatus | None = None
+    group_config: GroupConfig = GroupConfig()
     #: The URL of the etcd that keeps the metadata, and why this node cannot reach it; otherwise empty.
     etcd: str = ""
     etcd_trouble: str = ""
     #: Whether the node's links use TLS.
     tls: bool = False
-    #: Memory of the shelves and savepoint archives on this node.
+    #: Memory of the shelves and backup batch backup stores on this node.
     backup_bytes: int = 0
     memory: MemoryStatus = MemoryStatus()
 
@@ -324,22 +324,22 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     silent: tuple[SilentNode, ...] = ()
 
     @property
-    def roster(self) -> Roster:
-        """The newest roster that any node knows."""
-        return max(self.nodes, key=lambda node: node.epoch).roster if self.nodes else Roster()
+    def group_config(self) -> GroupConfig:
+        """The newest group configuration that any node knows."""
+        return max(self.nodes, key=lambda node: node.epoch).group_config if self.nodes else GroupConfig()
 
 
-def company_state(company: Company, roster: Roster) -> str:
+def company_state(company: Company, group_config: GroupConfig) -> str:
     """Return ``protected``, ``filling`` (a new backup), ``exposed`` (too few backups) or ``lost``."""
     if not company.chain:
         return "lost"
     if company.filling:
         return "filling"
-    return "exposed" if len(company.backups) < roster.replicas else "protected"
+    return "exposed" if len(company.backups) < group_config.replicas else "protected"
 
 
 def with_lent(parts: tuple[NodeStatus, ...]) -> tuple[NodeStatus, ...]:
-    """Add the owner and the waiters to each lent lock or barrier, as reported by its borrowers."""
+    """Add the owner and the waiters to each cached lock or barrier, as reported by its borrowers."""
     here = {(part.node, it.object): it for part in parts for it in part.lent}
     if not here and not any(it.lent >= 0 for part in parts for it in part.objects):
         return parts

@@ -1,4 +1,4 @@
-"""The messages between the depot and its clients: framing, and the requests that every service shares.
+"""The messages between the store and its clients: framing, and the requests that every service shares.
 
 A frame has an 8-byte header (u32 length of the body, u32 number; little-endian) and a MessagePack body:
 
@@ -21,7 +21,7 @@ from typing import Annotated, Any, Final, NamedTuple
 
 import msgspec
 
-from dsm.base.limits import MAX_DEPOT_FRAME_BYTES
+from dsm.base.limits import MAX_STORE_FRAME_BYTES
 from dsm.errors import Status, WaitTimeoutError, WireError, error_for
 
 _HEADER: Final = struct.Struct("<II")
@@ -30,16 +30,16 @@ _encode = msgspec.msgpack.Encoder().encode
 
 Natural = Annotated[int, msgspec.Meta(ge=0)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
-#: The bodies of the frames that the depot sends.
+#: The bodies of the frames that the store sends.
 AnswerBody = tuple[int, Any]
 NoticeBody = tuple[str, list[Any]]
 
 
-class DepotRequest(msgspec.Struct, array_like=True, tag=True, gc=False):
+class StoreRequest(msgspec.Struct, array_like=True, tag=True, gc=False):
     """Base class of requests.  Requests that can wait have a `timeout` in seconds (None for no limit)."""
 
 
-class BeginSession(DepotRequest):
+class BeginSession(StoreRequest):
     """Start a session.  This connection carries its notices, and closing the connection ends it."""
 
     #: A random number.
@@ -48,17 +48,17 @@ class BeginSession(DepotRequest):
     node: Natural | None
 
 
-class JoinSession(DepotRequest):
+class JoinSession(StoreRequest):
     """Use this connection for the requests of a session."""
 
     session: Natural
 
 
-class EndSession(DepotRequest):
+class EndSession(StoreRequest):
     """End the session.  The client has emptied its cache, so writers need not wait for it."""
 
 
-class Withdraw(DepotRequest):
+class Withdraw(StoreRequest):
     """Cancel a waiting request on this connection, or release the lock that the request acquired.
 
     Answer: whether the request or the lock was found.
@@ -67,25 +67,25 @@ class Withdraw(DepotRequest):
     number: Natural
 
 
-class ServedBy(DepotRequest):
+class ServedBy(StoreRequest):
     """With replicas, precedes a remote client's requests: its lease server is on this node."""
 
     node: Natural
 
 
-#: The company that the depot belongs to.
-DEPOT_COMPANY: Final = 0
+#: The company that the store belongs to.
+STORE_COMPANY: Final = 0
 
 
 class ForwardKind(IntEnum):
     """The direction of a `Forwarded` message."""
 
-    TO_DEPOT = 1
-    TO_FRONT = 2
+    TO_STORE = 1
+    TO_PROXY = 2
 
 
 class Forwarded(NamedTuple):
-    """A frame on its way between a client's node and the node that leads the depot."""
+    """A frame on its way between a client's node and the node that leads the store."""
 
     #: Counts the messages in this direction from 1; 0 if the message is only an acknowledgement.
     serial: int
@@ -111,7 +111,7 @@ def value_of(answer: AnswerBody) -> Any:
     return value
 
 
-class DepotReader:
+class StoreReader:
     """Splits a stream into frames whose bodies have the type `body`."""
 
     __slots__ = ("_decode", "pending")
@@ -133,9 +133,9 @@ class DepotReader:
         if len(pending) < _HEADER_BYTES:
             return None
         length, number = _HEADER.unpack_from(pending)
-        if length > MAX_DEPOT_FRAME_BYTES:
+        if length > MAX_STORE_FRAME_BYTES:
             raise WireError(
-                f"malformed depot message: it has {length} bytes, but the limit is {MAX_DEPOT_FRAME_BYTES}"
+                f"malformed store message: it has {length} bytes, but the limit is {MAX_STORE_FRAME_BYTES}"
             )
         end = _HEADER_BYTES + length
         if len(pending) < end:
@@ -144,7 +144,7 @@ class DepotReader:
             body = self._decode(pending[_HEADER_BYTES:end])
         except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
             raise WireError(
-                f"malformed depot message: {error}. Install the same version of dsm on both sides"
+                f"malformed store message: {error}. Install the same version of dsm on both sides"
             ) from None
         del pending[:end]
         return number, body

@@ -1,4 +1,4 @@
-"""Requests to the depot about data objects.  `framing` describes the frames that carry them.
+"""Requests to the store about data objects.  `framing` describes the frames that carry them.
 
 A *token* is a random number that a client chooses for each of its references.  The token of an object's first
 reference also becomes the object's number.
@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from dsm.base.limits import MAX_NAME_BYTES, MAX_OBJECT_SCHEMA_BYTES, MAX_REGION_BYTES, OBJECT_PIECE_BYTES
-from dsm.protocol.wire.store.framing import DepotRequest, Natural, Seconds
+from dsm.protocol.wire.store.framing import Natural, Seconds, StoreRequest
 
 Name = Annotated[str, msgspec.Meta(max_length=MAX_NAME_BYTES)]
 Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_REGION_BYTES)]
@@ -57,7 +57,7 @@ class ObjectRecord(msgspec.Struct, frozen=True, array_like=True):
 
     number: Natural
     tag: Name
-    #: Describes the fields (`dsm.store.objects.fields`); the depot does not read it.
+    #: Describes the fields (`dsm.store.objects.fields`); the store does not read it.
     schema: Annotated[bytes, msgspec.Meta(max_length=MAX_OBJECT_SCHEMA_BYTES)]
     #: Bytes of header and capacity, and the offset at which the data started when the object was created.
     size: Size
@@ -74,7 +74,7 @@ class ObjectRecord(msgspec.Struct, frozen=True, array_like=True):
         return -self.border % ALIGNMENT + self.size
 
 
-class OpenPool(DepotRequest):
+class OpenPool(StoreRequest):
     """Open or create a pool.  Answer: the number of its heap, which identifies the pool."""
 
     name: Name
@@ -83,26 +83,26 @@ class OpenPool(DepotRequest):
     given: list[Name]
 
 
-class DescribePool(DepotRequest):
+class DescribePool(StoreRequest):
     """Answer: `dsm.protocol.wire.monitoring.status.ObjectPoolInfo`."""
 
     heap: Natural
 
 
-class CheckPool(DepotRequest):
+class CheckPool(StoreRequest):
     """Ask a lease server to check the pool's heap."""
 
     heap: Natural
     timeout: Seconds
 
 
-class ClosePool(DepotRequest):
+class ClosePool(StoreRequest):
     """Stop allocating from a pool, and destroy it once it is empty.  Answer: its object count."""
 
     heap: Natural
 
 
-class CreateObject(DepotRequest):
+class CreateObject(StoreRequest):
     """Register an object with one reference.  Answer: the complete `ObjectRecord`.
 
     A worker sends a block and its `proof`.  If the record has no block, a lease server allocates one.
@@ -115,26 +115,26 @@ class CreateObject(DepotRequest):
     timeout: Seconds
 
 
-class HoldObject(DepotRequest):
+class HoldObject(StoreRequest):
     """Take a reference.  Answer: `ObjectRecord`."""
 
     token: Natural
     number: Natural
 
 
-class ReleaseObjects(DepotRequest):
+class ReleaseObjects(StoreRequest):
     """Release references, or cancel pending requests for them.  Unknown tokens are ignored."""
 
     tokens: list[Natural]
 
 
-class CountReferences(DepotRequest):
+class CountReferences(StoreRequest):
     """Answer: the number of references and names that an object has."""
 
     number: Natural
 
 
-class PublishObject(DepotRequest):
+class PublishObject(StoreRequest):
     """Give an object a name, which counts as a reference."""
 
     name: Name
@@ -145,7 +145,7 @@ class PublishObject(DepotRequest):
     proof: bytes = b""
 
 
-class NeedObject(DepotRequest):
+class NeedObject(StoreRequest):
     """Wait until an object is published under `name`, and take a reference to it.  Answer: `ObjectRecord`."""
 
     token: Natural
@@ -153,39 +153,39 @@ class NeedObject(DepotRequest):
     timeout: Seconds | None
 
 
-class WantObject(DepotRequest):
+class WantObject(StoreRequest):
     """Like `NeedObject`, but answered immediately.  The record follows in a `PUBLISHED` notice."""
 
     token: Natural
     name: Name
 
 
-class DropName(DepotRequest):
+class DropName(StoreRequest):
     """Remove a name.  Answer: whether it existed."""
 
     name: Name
     proof: bytes = b""
 
 
-class ListNames(DepotRequest):
+class ListNames(StoreRequest):
     """Answer: the first `OBJECT_BATCH` names after `after` that start with `prefix`, sorted."""
 
     prefix: Name
     after: Name
 
 
-class RegisterTag(DepotRequest):
+class RegisterTag(StoreRequest):
     """Add a type tag to the registry, or remove it."""
 
     tag: Name
     registered: bool
 
 
-class ListTags(DepotRequest):
+class ListTags(StoreRequest):
     """Answer: a list of `dsm.protocol.wire.monitoring.status.ObjectTypeInfo`."""
 
 
-class AccessObject(DepotRequest):
+class AccessObject(StoreRequest):
     """Read or write part of an object through a process that has its memory.
 
     Answer: the bytes read.
@@ -201,13 +201,13 @@ class AccessObject(DepotRequest):
     proof: bytes = b""
 
 
-class OfferAgent(DepotRequest):
+class OfferAgent(StoreRequest):
     """Offer to run jobs for remote clients in this worker's session."""
 
     proof: bytes
 
 
-class JobDone(DepotRequest):
+class JobDone(StoreRequest):
     """The result of a `JOB` notice: status 0 and a value, or a `Status` and an error text."""
 
     serial: Natural

@@ -1,8 +1,8 @@
 """A company's share of a replicated region, and the changes that keep its backups up to date.
 
-A company has a *title* to each page whose home it is or was.  A title is a generation, which grows whenever
-the home moves, plus one of the marks `HELD`, `OFFERED` and `GONE`.  The company with the highest title is the
-home.  With a fixed placement, the first home starts with the title 0.
+A company has a *home claim* to each page whose home it is or was.  A home claim is a generation, which grows
+whenever the home moves, plus one of the marks `HELD`, `OFFERED` and `GONE`.  The company with the highest
+home claim is the home.  With a fixed placement, the first home starts with the home claim 0.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from dsm.errors import WireError
 from dsm.protocol.coherence.messages import Message, Runs
 from dsm.protocol.coherence.release.runs import Pages, pages_of, runs_of
 
-#: Marks of a title: the company is the home; it may have handed the page over; the next home's backups have
-#: the page.
+#: Marks of a home claim: the company is the home; it may have handed the page over; the next home's backups
+#: have the page.
 HELD, OFFERED, GONE = 0, 1, 2
-#: The difference between the titles of two successive homes.
+#: The difference between the home claims of two successive homes.
 GENERATION = 4
 #: What a change does to the contents of a page: reset them, replace them, or leave them.
 FRESH, REPLACED, UNCHANGED = 0, 1, 2
 
-#: Region, page, count.  A u64 title and a u8 action per page follow, and then the replaced pages.  If the
-#: count is 0, a diff follows instead.
+#: Region, page, count.  A u64 home claim and a u8 action per page follow, and then the replaced pages.  If
+#: the count is 0, a diff follows instead.
 CHANGE_HEAD = struct.Struct("<QII")
 
 Bytes: TypeAlias = bytes | bytearray | memoryview
@@ -87,23 +87,23 @@ class PageMemory(Protocol):
 class Holding:
     """One company's part of one region, on its leader or on a backup."""
 
-    __slots__ = ("company", "shelved", "titles")
+    __slots__ = ("company", "home_claims", "shelved")
 
     def __init__(self, company: int, pages: int) -> None:
         self.company = company
-        self.titles = np.zeros(pages, np.uint64)
+        self.home_claims = np.zeros(pages, np.uint64)
         #: True for pages whose contents are on the shelf.  The others are fresh, or in the leader's frames.
         self.shelved = np.zeros(pages, np.bool_)
 
     def offered(self) -> Pages:
-        """Return the pages whose title has the mark `OFFERED`."""
-        pages = np.flatnonzero(self.titles)
-        return np.extract(self.titles[pages] % GENERATION == OFFERED, pages)
+        """Return the pages whose home claim has the mark `OFFERED`."""
+        pages = np.flatnonzero(self.home_claims)
+        return np.extract(self.home_claims[pages] % GENERATION == OFFERED, pages)
 
     def describe(self, region: int, page: int, actions: npt.NDArray[np.uint8]) -> bytes:
         """Return a change to the pages from `page` on, up to where the replaced pages follow."""
-        titles = self.titles[page : page + len(actions)]
-        return CHANGE_HEAD.pack(region, page, len(actions)) + titles.tobytes() + actions.tobytes()
+        home_claims = self.home_claims[page : page + len(actions)]
+        return CHANGE_HEAD.pack(region, page, len(actions)) + home_claims.tobytes() + actions.tobytes()
 
     def apply(self, memory: PageMemory, change: bytes) -> None:
         """Apply a change as a backup; raise `WireError` if it is malformed."""
@@ -120,9 +120,9 @@ class Holding:
         actions, data = np.frombuffer(body[8 * count : 9 * count], np.uint8), body[9 * count :]
         replaced = np.flatnonzero(actions == REPLACED) + page
         size = memory.page_size
-        if page + count > len(self.titles) or len(body) != 9 * count + len(replaced) * size:
+        if page + count > len(self.home_claims) or len(body) != 9 * count + len(replaced) * size:
             raise WireError(f"malformed change to pages {page}+{count} of company {self.company}")
-        self.titles[page : page + count] = np.frombuffer(body, np.uint64, count)
+        self.home_claims[page : page + count] = np.frombuffer(body, np.uint64, count)
         for low, number in runs_of(replaced).tolist():
             shelf.write(low, data[: number * size])
             data = data[number * size :]

@@ -1,15 +1,16 @@
-"""The census: after a node has died or joined, all nodes find the homes of the replicated pages together.
+"""Home recovery: after a death or a join, all nodes find the homes of the replicated pages together.
 
 Pointers to homes, requests and moves in flight can all die with a node.  The nodes do not repair them one by
-one, but start afresh from the titles that the companies hold (ordering rule 34):
+one, but start afresh from the home claims that the companies hold (ordering rule 34):
 
-1. *Collecting.*  A node cancels its requests and ignores page messages.  Once its titles are safe, it reports
+1. *Collecting.*  A node cancels its requests and ignores page messages.  Once its home claims are safe, it
+reports
    them to all nodes.  Links keep their order, so all old messages have arrived by the last report.
 2. *Serving.*  The node computes the homes, takes over its pages, and announces that it is ready.
 3. *Running.*  When all nodes are ready, the node repeats its diffs and requests.
 
-A census has the number of the epoch in which it began, and a later census replaces it.  `Census` is also the
-service that the replicator calls for `release` pages.
+A home recovery has the number of the epoch in which it began, and a later home recovery replaces it.
+`HomeRecovery` is also the service that the replicator calls for `release` pages.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from functools import partial
 
 from dsm.errors import WireError
 from dsm.protocol.coherence.engine import Engine
-from dsm.protocol.coherence.messages import TitleReport, WhenSafe
+from dsm.protocol.coherence.messages import HomeClaimReport, WhenSafe
 from dsm.protocol.coherence.release.homes import Phase
 from dsm.protocol.coherence.release.replicas.holdings import CHANGE_HEAD, PageMemory
-from dsm.protocol.coherence.release.replicas.takeover import RegionTakeover, TitleRow
+from dsm.protocol.coherence.release.replicas.takeover import HomeClaimRow, RegionTakeover
 
 #: Maximum number of rows in one message.
 _REPORT_ROWS = 4096
 
 
-class Census:
+class HomeRecovery:
     """This node's part in the replication of all `release` regions.
 
     Parameters
@@ -47,7 +48,7 @@ class Census:
         self,
         engine: Engine,
         memory: Callable[[int], PageMemory],
-        send: Callable[[int, TitleReport], None],
+        send: Callable[[int, HomeClaimReport], None],
         soon: Callable[[Callable[[], None]], None],
     ) -> None:
         self._engine = engine
@@ -59,7 +60,7 @@ class Census:
         #: Nodes that have not finished their report, and nodes that are not ready.
         self._unreported: set[int] = set()
         self._unready: set[int] = set()
-        self._rows: dict[int, list[TitleRow]] = {}
+        self._rows: dict[int, list[HomeClaimRow]] = {}
 
     def _regions(self) -> list[RegionTakeover]:
         return [RegionTakeover(each) for each in self._engine.fence.regions.values() if each.replica]
@@ -71,7 +72,7 @@ class Census:
     # -- inputs --------------------------------------------------------------------------------------------
 
     def take_epoch(self, epoch: int, nodes: tuple[int, ...], has_replicas: bool) -> None:
-        """Adopt the live nodes of an epoch, before the replicator gets its roster."""
+        """Adopt the live nodes of an epoch, before the replicator gets its group configuration."""
         engine = self._engine
         before, engine.nodes, self._epoch = engine.nodes, nodes, epoch
         # A new node must not wait for the first report, because its pointers still lead to dead homes.
@@ -82,13 +83,17 @@ class Census:
             if set(before) - set(nodes):
                 engine.fence.distrust_copies()
 
-    def receive(self, sender: int, report: TitleReport) -> None:
+    def receive(self, sender: int, report: HomeClaimReport) -> None:
         """Handle a report; raise `WireError` if it is invalid."""
-        if report.census > self._epoch:
-            raise WireError(f"node {sender} reported titles of epoch {report.census}, which has not begun")
-        if report.census > self._number:  # this node has just joined, or the sender has skipped an epoch
+        if report.home_recovery > self._epoch:
+            raise WireError(
+                f"node {sender} reported home claims of epoch {report.home_recovery}, which has not begun"
+            )
+        if (
+            report.home_recovery > self._number
+        ):  # this node has just joined, or the sender has skipped an epoch
             self._begin()
-        if report.census != self._number:
+        if report.home_recovery != self._number:
             return
         if report.rows:
             if region := self._region(report.region):
@@ -119,8 +124,10 @@ class Census:
         for each in self._regions():
             rows = each.report()
             for low in range(0, len(rows), _REPORT_ROWS):
-                self._tell_all(TitleReport(self._number, each.region.number, rows[low : low + _REPORT_ROWS]))
-        self._tell_all(TitleReport(self._number))
+                self._tell_all(
+                    HomeClaimReport(self._number, each.region.number, rows[low : low + _REPORT_ROWS])
+                )
+        self._tell_all(HomeClaimReport(self._number))
 
     def _decisions(self) -> Iterator[None]:
         for each in self._regions():
@@ -132,7 +139,7 @@ class Census:
             self._later(partial(self._decide, steps))
             return
         self._engine.fence.enter(Phase.SERVING)
-        self._when_safe(partial(self._tell_all, TitleReport(self._number)))
+        self._when_safe(partial(self._tell_all, HomeClaimReport(self._number)))
 
     def _resume(self) -> None:
         self._engine.fence.enter(Phase.RUNNING)
@@ -140,7 +147,7 @@ class Census:
             region.resume()
         self._engine.fence.advance()
 
-    def _tell_all(self, report: TitleReport) -> None:
+    def _tell_all(self, report: HomeClaimReport) -> None:
         for node in self._engine.nodes:
             if node != self._engine.node:
                 self._send(node, report)
@@ -151,7 +158,7 @@ class Census:
         self._soon(lambda: step() if number == self._number else None)
 
     def _when_safe(self, step: Callable[[], None]) -> None:
-        """Continue this census once the changes of all companies that this node leads are safe."""
+        """Continue this home recovery once the changes of all companies that this node leads are safe."""
         engine, number = self._engine, self._number
         unsafe = {engine.node, *(held.company for each in self._regions() for held in each.replica.led())}
 
@@ -185,4 +192,4 @@ class Census:
                 self._memory(each.region.number).forget(company)
 
     def take_over(self, company: int) -> None:
-        """Do nothing, because the census of this epoch decides which pages the company keeps."""
+        """Do nothing, because the home recovery of this epoch decides which pages the company keeps."""

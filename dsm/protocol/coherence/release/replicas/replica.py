@@ -3,9 +3,9 @@
 Every writable page has a twin, even at its home.  The backups have the *settled* contents of each page, which
 lack only the home's unflushed writes.  Other nodes get the same contents when they fetch the page.
 
-A home moves in three steps (ordering rule 33).  The old home marks its title as offered.  Once that is safe,
-it sends the page and keeps a copy on its shelf.  It deletes that copy, also on its backups, when the new home
-reports that its own backups have the page.
+A home moves in three steps (ordering rule 33).  The old home marks its home claim as offered.  Once that is
+safe, it sends the page and keeps a copy on its shelf.  It deletes that copy, also on its backups, when the
+new home reports that its own backups have the page.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ class RegionReplica:
         self.companies = np.zeros(region.table.pages, np.uint8)
         #: True for pages whose offer is safe.
         self._movable = np.zeros(region.table.pages, np.bool_)
-        #: (request, page) -> the `TITLE` message that precedes the answer.
+        #: (request, page) -> the `HOME_CLAIM` message that precedes the answer.
         self._arriving: dict[tuple[int, int], Message] = {}
-        self._censuses = 0
+        self._home_recoveries = 0
         self.is_dropped = False
 
     def handlers(self) -> Handlers:
         """Return the handlers of the messages between an old and a new home."""
-        return {Kind.TITLE: self._title_arrived, Kind.TAKEN: self._taken}
+        return {Kind.HOME_CLAIM: self._home_claim_arrived, Kind.TAKEN: self._taken}
 
     def holding(self, company: int) -> Holding:
         """Return a company's holding, creating it if necessary."""
@@ -91,10 +91,10 @@ class RegionReplica:
     def _when_safe(self, company: int, then: Callable[[], None]) -> None:
         self._region.effects.append(WhenSafe(company, lambda: None if self.is_dropped else then()))
 
-    def until_census(self, then: Callable[..., None]) -> Callable[..., None]:
-        """Return a version of a callback that does nothing once another census has begun."""
-        censuses = self._censuses
-        return lambda *arguments: then(*arguments) if censuses == self._censuses else None
+    def until_home_recovery(self, then: Callable[..., None]) -> Callable[..., None]:
+        """Return a version of a callback that does nothing once another home recovery has begun."""
+        home_recoveries = self._home_recoveries
+        return lambda *arguments: then(*arguments) if home_recoveries == self._home_recoveries else None
 
     def soon(self, step: Callable[[], None]) -> None:
         """Run a step after the driver has handled other events."""
@@ -116,7 +116,7 @@ class RegionReplica:
         memory.record(company, CHANGE_HEAD.pack(self._region.number, 0, 0), memory.encode(payload, runs))
 
     def _record(self, holding: Holding, page: int, count: int, action: int) -> None:
-        """Send the titles of pages to the backups, with an action for their contents."""
+        """Send the home claims of pages to the backups, with an action for their contents."""
         company = holding.company
         head = holding.describe(self._region.number, page, np.full(count, action, np.uint8))
         if action == REPLACED:
@@ -128,19 +128,19 @@ class RegionReplica:
             self._do(lambda memory: memory.shelf(company).free(page, count))
 
     def mark(self, holding: Holding, pages: Pages, mark: int) -> None:
-        """Change the mark of titles."""
-        holding.titles[pages] = holding.titles[pages] // GENERATION * GENERATION + mark
+        """Change the mark of home claims."""
+        holding.home_claims[pages] = holding.home_claims[pages] // GENERATION * GENERATION + mark
         for page, count in runs_of(pages).tolist():
             self._record(holding, page, count, FRESH if mark == GONE else UNCHANGED)
 
     # -- homes that come and go ----------------------------------------------------------------------------
 
-    def claim(self, page: int, count: int, title: int = GENERATION, action: int = FRESH) -> None:
+    def claim(self, page: int, count: int, home_claim: int = GENERATION, action: int = FRESH) -> None:
         """Add pages to this node's own company; by default, untouched pages that it has claimed."""
         holding = self.holding(self._region.node)
         self.companies[page : page + count] = holding.company + 1
         self._movable[page : page + count] = False
-        holding.titles[page : page + count] = title
+        holding.home_claims[page : page + count] = home_claim
         self._record(holding, page, count, action)
 
     def offer(self, page: int, count: int, retry: Callable[[], None]) -> bool:
@@ -150,51 +150,57 @@ class RegionReplica:
             return True
         holding, pages = self._by_holding(pages)[0]
         self.mark(holding, pages, OFFERED)
-        titles = holding.titles[pages]
+        home_claims = holding.home_claims[pages]
 
         def offered() -> None:
-            self._movable[pages[self.serves(holding, pages) & (holding.titles[pages] == titles)]] = True
+            self._movable[
+                pages[self.serves(holding, pages) & (holding.home_claims[pages] == home_claims)]
+            ] = True
             retry()
 
-        self._when_safe(holding.company, self.until_census(offered))
+        self._when_safe(holding.company, self.until_home_recovery(offered))
         return False
 
     def give(self, request: Message, page: int, count: int, fresh: bool) -> None:
-        """Shelve pages whose home is moving, and send the requester its title."""
+        """Shelve pages whose home is moving, and send the requester its home claim."""
         region = self._region
-        title = 0
+        home_claim = 0
         for holding, pages in self._by_holding(np.arange(page, page + count)):
-            title = max(title, int(holding.titles[pages].max()) - OFFERED + GENERATION)
+            home_claim = max(home_claim, int(holding.home_claims[pages].max()) - OFFERED + GENERATION)
             if not fresh:
                 holding.shelved[pages] = True
                 self._do(partial(_shelve, holding.company, runs_of(pages)))
-        message = Message(Kind.TITLE, region.number, page, count, request.request, region.node, 0, title)
+        message = Message(
+            Kind.HOME_CLAIM, region.number, page, count, request.request, region.node, 0, home_claim
+        )
         region.send(request.node, message)
 
-    def _title_arrived(self, message: Message) -> None:
+    def _home_claim_arrived(self, message: Message) -> None:
         self._arriving[message.request, message.page] = message
 
     def take(self, answer: Message, fresh: bool) -> None:
         """Record pages that have arrived with their home, and tell the old home when they are safe."""
-        title = self._arriving.pop((answer.request, answer.page), None)
-        if title is None:  # an arbiter has assigned them
+        home_claim = self._arriving.pop((answer.request, answer.page), None)
+        if home_claim is None:  # an arbiter has assigned them
             return
         region = self._region
-        self.claim(title.page, title.count, title.value, FRESH if fresh else REPLACED)
-        taken = Message(Kind.TAKEN, region.number, title.page, title.count, 0, region.node, 0, title.value)
-        self._when_safe(region.node, self.until_census(partial(region.send, title.node, taken)))
+        self.claim(home_claim.page, home_claim.count, home_claim.value, FRESH if fresh else REPLACED)
+        taken = Message(
+            Kind.TAKEN, region.number, home_claim.page, home_claim.count, 0, region.node, 0, home_claim.value
+        )
+        self._when_safe(region.node, self.until_home_recovery(partial(region.send, home_claim.node, taken)))
 
     def _taken(self, message: Message) -> None:
         for holding in self.led():
-            titles = holding.titles[message.page : message.page + message.count]
-            superseded = (titles % GENERATION == OFFERED) & (titles < message.value)
+            home_claims = holding.home_claims[message.page : message.page + message.count]
+            superseded = (home_claims % GENERATION == OFFERED) & (home_claims < message.value)
             self.mark(holding, np.flatnonzero(superseded) + message.page, GONE)
 
     # -- takeovers -----------------------------------------------------------------------------------------
 
     def cancel_moves(self) -> None:
         """Forget the moves in progress, and withdraw the offers of pages that are still here."""
-        self._censuses += 1
+        self._home_recoveries += 1
         self._arriving.clear()
         self._movable = np.zeros(len(self._movable), np.bool_)
         for holding in self.led():
@@ -241,7 +247,7 @@ class RegionReplica:
         holding, table, chunk = self.holding(company), self._region.table, self._homes.chunk_pages
         for low in range(0, table.pages, _SCAN):
             span = slice(low, low + _SCAN)
-            used = (holding.titles[span] != 0) | holding.shelved[span]
+            used = (holding.home_claims[span] != 0) | holding.shelved[span]
             present = np.flatnonzero(table.states[span])
             used[present[self.serves(holding, present + low)]] = True
             for index in distinct(np.flatnonzero(used) // chunk):

@@ -1,4 +1,4 @@
-"""One replicated region's part in a census (see `census`): suspend, report, find the homes, resume."""
+"""One replicated region's part in a home recovery: suspend, report, find the homes, resume."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.replicas.holdings import GENERATION, GONE, OFFERED
 from dsm.protocol.coherence.release.runs import equal_runs, runs_of
 
-#: Title, company, page, count.  The title 0 means only that some node has claimed the pages.
-TitleRow: TypeAlias = tuple[int, int, int, int]
+#: Home claim, company, page, count.  The home claim 0 means only that some node has claimed the pages.
+HomeClaimRow: TypeAlias = tuple[int, int, int, int]
 
 
 class RegionTakeover:
-    """The steps of a census for one region."""
+    """The steps of a home recovery for one region."""
 
     def __init__(self, region: ReleaseRegion) -> None:
         assert region.replica is not None
@@ -31,24 +31,24 @@ class RegionTakeover:
         self.region.requester.abandon_all()
         self.replica.cancel_moves()
 
-    def report(self) -> list[TitleRow]:
-        """Return the titles of the companies that this node leads, and the claims that it knows of."""
+    def report(self) -> list[HomeClaimRow]:
+        """Return the home claims of the companies that this node leads, and the claims that it knows of."""
         rows = [(0, 0, page, count) for page, count in runs_of(self.region.placement.claimed()).tolist()]
         for holding in self.replica.led():
-            pages = np.flatnonzero(holding.titles)
-            runs = equal_runs(pages, holding.titles[pages])
-            rows += [(title, holding.company, page, count) for title, page, count in runs]
+            pages = np.flatnonzero(holding.home_claims)
+            runs = equal_runs(pages, holding.home_claims[pages])
+            rows += [(home_claim, holding.company, page, count) for home_claim, page, count in runs]
         return rows
 
-    def check(self, rows: list[TitleRow]) -> None:
+    def check(self, rows: list[HomeClaimRow]) -> None:
         """Raise `WireError` if another node's report is invalid."""
         for _, company, page, count in rows:
             if not (
                 0 <= company < MAX_REPLICATED_NODES and 0 <= page < page + count <= self.region.table.pages
             ):
-                raise WireError(f"invalid title of company {company} to pages {page}+{count}")
+                raise WireError(f"invalid home claim of company {company} to pages {page}+{count}")
 
-    def decide(self, rows: list[TitleRow]) -> Iterator[None]:
+    def decide(self, rows: list[HomeClaimRow]) -> Iterator[None]:
         """Find the home of every page from all reports.  Yields whenever the driver should do other work."""
         region, replica = self.region, self.replica
         homes = region.placement
@@ -72,21 +72,21 @@ class RegionTakeover:
             pages = pages[region.table.states[pages] != 0]
             replica.merge(pages, region.writer.flushes.withdraw(pages))
 
-    def _assign(self, rows: list[TitleRow]) -> None:
-        """Give each page to the company with the highest title, unless a lost company may outrank it."""
+    def _assign(self, rows: list[HomeClaimRow]) -> None:
+        """Give each page to the company with the highest home claim, unless a lost company may outrank it."""
         engine, homes, companies = self.region.engine, self.region.placement, self.replica.companies
         lost = homes.reset(engine.leader, engine.dead, engine.is_lost)
-        untitled = np.zeros(self.region.table.pages, np.bool_)
-        for title, company, page, count in sorted(set(rows)):
-            untitled[page : page + count] = not title
-            if lost is not None and (not title or title % GENERATION in (OFFERED, GONE)):
+        unclaimed = np.zeros(self.region.table.pages, np.bool_)
+        for home_claim, company, page, count in sorted(set(rows)):
+            unclaimed[page : page + count] = not home_claim
+            if lost is not None and (not home_claim or home_claim % GENERATION in (OFFERED, GONE)):
                 homes.set(page, count, lost)
-            elif title:
+            elif home_claim:
                 homes.set(page, count, engine.leader(company))
                 if engine.leader(company) == engine.node:
                     companies[page : page + count] = company + 1
         # These claims never became safe, so the pages are fresh.  Nodes may have copies, which need a home.
-        pages = np.flatnonzero(untitled)
+        pages = np.flatnonzero(unclaimed)
         homes.set_each(pages, homes.directories(pages))
         for page, count in runs_of(pages[homes.mine(pages)]).tolist():
             self.replica.claim(page, count)

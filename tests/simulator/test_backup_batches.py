@@ -1,4 +1,4 @@
-"""Pages with savepoints survive random failures, and the seeds reach the interesting cases."""
+"""Pages with backup batches survive random failures, and the seeds reach the interesting cases."""
 
 from collections import Counter
 

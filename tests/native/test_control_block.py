@@ -1,14 +1,14 @@
-"""The manager's side of the boards: waiting for events, answering, and listing the threads that wait."""
+"""The manager's side of the control blocks: waiting for events, answering, and listing waiting threads."""
 
 from __future__ import annotations
 
 ALONE = """
         node = Node()
-        board = _native.Board(node.node_fd, node.bell_fd)
-        board.add(0, node.boards[0], node.nudges[0])
+        control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
+        control_block.add(0, node.control_blocks[0], node.nudges[0])
         epoll = select.epoll()
         def wait(timeout_ns=5_000_000_000, spin_ns=0):
-            return board.wait(epoll.fileno(), spin_ns, timeout_ns)
+            return control_block.wait(epoll.fileno(), spin_ns, timeout_ns)
 """
 
 
@@ -45,7 +45,7 @@ def test_the_timer_of_an_earlier_wait_neither_shortens_nor_lengthens_a_wait(run)
     )
 
 
-def test_descriptors_are_reported_and_the_bell_is_not(run):
+def test_descriptors_are_reported_and_the_doorbell_is_not(run):
     run(
         ALONE
         + """
@@ -54,12 +54,12 @@ def test_descriptors_are_reported_and_the_bell_is_not(run):
         epoll.register(writing, select.EPOLLOUT)
         assert wait() == ([], [(writing, select.EPOLLOUT)])
         os.write(writing, b"x")
-        os.eventfd_write(node.bell_fd, 1)
+        os.eventfd_write(node.doorbell_fd, 1)
         assert sorted(wait()[1]) == [(reading, select.EPOLLIN), (writing, select.EPOLLOUT)]
         epoll.unregister(writing)
         os.read(reading, 1)
-        for _ in range(3):  # the bell alone wakes the manager, which finds nothing and sleeps again
-            os.eventfd_write(node.bell_fd, 1)
+        for _ in range(3):  # the doorbell alone wakes the manager, which finds nothing and sleeps again
+            os.eventfd_write(node.doorbell_fd, 1)
             assert wait(10_000_000) == ([], [])
     """
     )
@@ -77,11 +77,11 @@ def test_a_worker_wakes_a_sleeping_manager_and_a_spinning_one(run):
                 events, ready = wait(5_000_000_000, spin)
                 assert events[0] == 0 and events[2:8] == [20, 1, 2, 3, 4, 0] and ready == []
                 timer.join()
-                board.complete(0, events[1], 1, 2**64 - 1)
-                assert board.unapplied(0, events[1])
+                control_block.complete(0, events[1], 1, 2**64 - 1)
+                assert control_block.unapplied(0, events[1])
                 assert _native.call_wait(events[1], 0) == (1, 2**64 - 1)
                 _native.call_end(events[1])
-                assert not board.unapplied(0, events[1])
+                assert not control_block.unapplied(0, events[1])
     """
     )
 
@@ -132,10 +132,10 @@ def test_the_next_wait_reports_events_that_did_not_fit(run):
     run(
         ALONE
         + """
-        small = _native.Board(node.node_fd, node.bell_fd, max_events=3, max_ready=2)
-        board.close()
-        small.add(0, node.boards[0], node.nudges[0])
-        board = small
+        small = _native.ControlBlock(node.node_fd, node.doorbell_fd, max_events=3, max_ready=2)
+        control_block.close()
+        small.add(0, node.control_blocks[0], node.nudges[0])
+        control_block = small
         node.worker(None)
         slots = [_native.call_begin(20, i) for i in range(10)]
         pipes = [os.pipe() for _ in range(5)]
@@ -167,22 +167,22 @@ def test_invalid_arguments_raise_an_error(run):
                 assert error.errno == code, error
             else:
                 raise AssertionError(function)
-        fails(errno.EEXIST, board.add, 0, node.boards[0], node.nudges[0])
-        fails(errno.EINVAL, board.add, 256, node.boards[0], node.nudges[0])
-        fails(errno.ENOENT, board.remove, 1)
-        fails(errno.EINVAL, board.add, 1, fake.memfd("short", 100), node.nudges[0])
-        fails(errno.EINVAL, _native.Board, fake.memfd("short", 10), node.bell_fd)
-        fails(errno.EBADF, board.wait, 999, 0, 0)
-        tables = _native.Tables(board, 1, 8, fake.memfd("wanted", _native.wanted_bytes(8, False)))
+        fails(errno.EEXIST, control_block.add, 0, node.control_blocks[0], node.nudges[0])
+        fails(errno.EINVAL, control_block.add, 256, node.control_blocks[0], node.nudges[0])
+        fails(errno.ENOENT, control_block.remove, 1)
+        fails(errno.EINVAL, control_block.add, 1, fake.memfd("short", 100), node.nudges[0])
+        fails(errno.EINVAL, _native.ControlBlock, fake.memfd("short", 10), node.doorbell_fd)
+        fails(errno.EBADF, control_block.wait, 999, 0, 0)
+        tables = _native.Tables(control_block, 1, 8, fake.memfd("wanted", _native.wanted_bytes(8, False)))
         fails(errno.EINVAL, tables.lower, 4, 5, 0)
         tables.add(0, fake.memfd("applied", 8))
         fails(errno.EEXIST, tables.add, 0, fake.memfd("applied", 8))
         tables.remove(0); tables.remove(0)
-        board.complete(7, 0, 0); board.complete(0, 999, 0); board.complete(0, 0, 0)
-        assert not board.unapplied(0, 0) and not board.unapplied(9, 0)
+        control_block.complete(7, 0, 0); control_block.complete(0, 999, 0); control_block.complete(0, 0, 0)
+        assert not control_block.unapplied(0, 0) and not control_block.unapplied(9, 0)
         tables.close(); tables.close()
-        board.remove(0)
-        board.close(); board.close()
+        control_block.remove(0)
+        control_block.close(); control_block.close()
     """
     )
 
@@ -192,7 +192,7 @@ def test_raising_and_lowering_change_only_their_pages(run):
         ALONE
         + """
         fd = fake.memfd("wanted", _native.wanted_bytes(16, False))
-        tables = _native.Tables(board, 1, 16, fd)
+        tables = _native.Tables(control_block, 1, 16, fd)
         wanted = lambda: list(os.pread(fd, 16, 0))
         tables.raise_(2, 6, _native.READ, 4)
         assert wanted() == [0, 0, 1, 1, 1 | _native.MARK, 1, 1, 1] + [0] * 8
@@ -210,7 +210,7 @@ def test_raising_and_lowering_change_only_their_pages(run):
             os.pwrite(applied, bytes([byte]), 9)
             assert len(tables.lower(4, 8, level)) == commands, (byte, level)
             assert tables.lower(10, 6, level) == []
-        assert board.statistics(0)[0]["mprotects"] == 0
+        assert control_block.statistics(0)[0]["mprotects"] == 0
     """
     )
 
@@ -219,33 +219,33 @@ def test_waits_are_listed_with_their_question_and_start(run):
     run(
         """
         node = Node()
-        board = _native.Board(node.node_fd, node.bell_fd)
-        board.add(0, node.boards[0], node.nudges[0])
+        control_block = _native.ControlBlock(node.node_fd, node.doorbell_fd)
+        control_block.add(0, node.control_blocks[0], node.nudges[0])
         started = time.monotonic_ns()
         node.worker(None)
-        assert board.waits(0) == []
+        assert control_block.waits(0) == []
         call = _native.call_begin(40, 7, 1, 2, 3)
-        [waiting] = board.waits(0)
+        [waiting] = control_block.waits(0)
         slot = waiting.slot
         assert waiting[:7] == (slot, 40, 7, 1, 2, 3, os.getpid())
         assert waiting.since == 0  # posted, but the thread does not wait yet
         assert _native.call_wait(call, 1_000_000) is None
-        first = board.waits(0)[0].since
+        first = control_block.waits(0)[0].since
         assert started < first <= time.monotonic_ns()
         assert _native.call_wait(call, 1_000_000) is None
-        assert board.waits(0)[0].since == first  # a later slice of the same wait
-        board.complete(0, slot, 0, 5)
-        assert board.waits(0) == []
+        assert control_block.waits(0)[0].since == first  # a later slice of the same wait
+        control_block.complete(0, slot, 0, 5)
+        assert control_block.waits(0) == []
         assert _native.call_wait(call, -1) == (0, 5)
         _native.call_end(call)
         assert _native.call_post(41, 7)
-        assert board.waits(0) == []  # a call without an answer has no waiting thread
+        assert control_block.waits(0) == []  # a call without an answer has no waiting thread
         call = _native.call_begin(42, 7)
-        assert board.waits(0)[0].since == 0
-        board.complete(0, board.waits(0)[0].slot)
+        assert control_block.waits(0)[0].since == 0
+        control_block.complete(0, control_block.waits(0)[0].slot)
         _native.call_end(call)
         try:
-            board.waits(1)
+            control_block.waits(1)
         except OSError as error:
             assert error.errno == errno.ENOENT
         else:

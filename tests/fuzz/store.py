@@ -1,4 +1,4 @@
-"""Fuzz targets for the depot.  They run the manager's real driver on socket pairs, with a simulated clock.
+"""Fuzz targets for the store.  They run the manager's real driver on socket pairs, with a simulated clock.
 
 No input may raise an exception in the manager, or leave locks, copies or sessions behind.
 """
@@ -21,13 +21,13 @@ from dsm.manager.store import driver as driving
 from dsm.protocol.wire.store import pages
 from dsm.protocol.wire.store.framing import (
     BeginSession,
-    DepotReader,
     EndSession,
     JoinSession,
+    StoreReader,
     Withdraw,
     frame,
 )
-from simulator.pages.depot import check_empty
+from simulator.pages.store import check_empty
 
 _CONNECTIONS = 4
 #: Mostly small numbers, so that requests refer to each other's tables, pages, versions and locks.
@@ -41,14 +41,14 @@ _SCALARS: dict[type, tuple[Any, ...]] = {
 }
 
 
-class DepotBench:
-    """A depot with tables 0 and 1, and two sessions of two connections.  It is also the driver's loop."""
+class StoreBench:
+    """A store with tables 0 and 1, and two sessions of two connections.  It is also the driver's loop."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self._watched: dict[int, Callable[[int], None]] = {}
         self._timers: list[Callable[[], None]] = []
-        self._clients: dict[int, tuple[socket.socket, DepotReader]] = {}
+        self._clients: dict[int, tuple[socket.socket, StoreReader]] = {}
         numbers = itertools.count()
         heaps = SimpleNamespace(
             create_heap=lambda options, then: then(next(numbers)),
@@ -56,7 +56,7 @@ class DepotBench:
             free_block=lambda block: None,
             managed_bytes=lambda name: 0,
         )
-        self.driver = driving.DepotDriver(self, SimpleNamespace(warn=lambda kind, line: None), heaps, b"key")
+        self.driver = driving.StoreDriver(self, SimpleNamespace(warn=lambda kind, line: None), heaps, b"key")
 
     def watch(self, fd: int, callback: Callable[[int], None]) -> None:
         self._watched[fd] = callback
@@ -81,7 +81,7 @@ class DepotBench:
         self.disconnect(client)
         mine, theirs = socket.socketpair()
         mine.setblocking(False)
-        self._clients[client] = mine, DepotReader(tuple[int | str, Any])
+        self._clients[client] = mine, StoreReader(tuple[int | str, Any])
         self.driver.adopt(theirs)
 
     def disconnect(self, client: int) -> None:
@@ -114,7 +114,7 @@ class DepotBench:
                 self._watched[fd](0)
 
     def check_recovery(self) -> None:
-        """After the clients have left, nothing of them remains, and the depot serves a new one."""
+        """After the clients have left, nothing of them remains, and the store serves a new one."""
         for client in list(self._clients):
             self.disconnect(client)
         for _ in range(1000):  # a turn handles only some of the requests that a client left behind
@@ -123,7 +123,7 @@ class DepotBench:
             self._turn()
         self.wait(1.0)
         assert not self._watched and not self._timers
-        check_empty(self.driver.switchboard, self.driver.tables.locks, self.driver.tables.copies)
+        check_empty(self.driver.dispatcher, self.driver.tables.locks, self.driver.tables.copies)
         for number, table in self.driver.tables.tables.items():
             assert all(len(data) <= table.page_length for data, _ in table.pages.values())
             if table.count:
@@ -138,11 +138,11 @@ class DepotBench:
 
 
 @contextlib.contextmanager
-def running_depot() -> Iterator[DepotBench]:
+def running_store() -> Iterator[StoreBench]:
     clock = SimpleNamespace(monotonic=lambda: bench.now)
     with (
         mock.patch.multiple(driving, time=clock, secrets=SimpleNamespace(randbits=lambda bits: 0)),
-        contextlib.closing(DepotBench()) as bench,
+        contextlib.closing(StoreBench()) as bench,
     ):
         for client in range(_CONNECTIONS):
             answers = bench.send(client, frame(1, pages.OpenTable("ab"[client % 2], 3, 8)))
@@ -151,10 +151,10 @@ def running_depot() -> Iterator[DepotBench]:
         bench.check_recovery()
 
 
-def depot_frames(data: bytes) -> None:
+def store_frames(data: bytes) -> None:
     """A client sends any bytes, in pieces.  The first byte is their size; if it is 0, there is no session."""
     if data:
-        with running_depot() as bench:
+        with running_store() as bench:
             if not data[0]:
                 bench.connect(1)
             step = 8 * data[0] or 7
@@ -162,15 +162,15 @@ def depot_frames(data: bytes) -> None:
                 bench.send(1, data[low : low + step])
 
 
-def depot_requests(data: bytes) -> None:
+def store_requests(data: bytes) -> None:
     """Several clients send requests of the right types with any values, disconnect, and let time pass."""
     stream = iter(data)
 
     def choose(options: Any) -> Any:
         return options[next(stream, 0) % len(options)]
 
-    with running_depot() as bench:
-        requests = _request_types(bench.driver.switchboard.request_type())
+    with running_store() as bench:
+        requests = _request_types(bench.driver.dispatcher.request_type())
         for byte in stream:
             action, client = divmod(byte, _CONNECTIONS)
             if action < 58:
@@ -185,7 +185,7 @@ def depot_requests(data: bytes) -> None:
 
 @functools.cache
 def _request_types(union: Any) -> list[inspect.Type]:
-    """Return all requests that the depot handles, with a higher share of those that make others wait."""
+    """Return all requests that the store handles, with a higher share of those that make others wait."""
     frequent = inspect.type_info(pages.LockPage | pages.CommitPages | pages.ReadPage).types
     return [*inspect.type_info(union).types, *frequent * 6]
 

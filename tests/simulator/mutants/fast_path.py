@@ -1,4 +1,4 @@
-"""Deliberate bugs in the hand-over between the engine and the short path, and in the data that C works on."""
+"""Deliberate bugs in the hand-over between the engine and the fast path, and in the data that C works on."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dsm.protocol.coherence.messages import Flag, Kind
 from dsm.protocol.coherence.release.requester import ReleaseRequester
 from dsm.protocol.coherence.sequential.region import SequentialRegion
 from simulator.failures import AlwaysFaults
+from simulator.fast_path import FastNode
 from simulator.mutants import Mutants
 from simulator.program import Style
-from simulator.short import ShortNode
 from simulator.world import Timing
 
 mutant = Mutants()
@@ -100,7 +100,7 @@ class HotPages(Style):
         self.weights, self.write_chance, self.hot_chance, self.think = (1, 0, 0, 0, 0, 0), 0.9, 1, 10_000
 
 
-@plans_mutant(76, breaks=ShortNode.finish_pass, timing=FastLinks, style=HotPages)
+@plans_mutant(76, breaks=FastNode.finish_pass, timing=FastLinks, style=HotPages)
 def revocation_overtakes(finish_pass, node):
     """In C, the waiting revocations for writers overtake those for read-ahead."""
     inbox = node.native.inbox

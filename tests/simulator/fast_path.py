@@ -1,4 +1,4 @@
-"""Runs the short path in C in front of each node's engine, as a manager does.
+"""Runs the fast path in C in front of each node's engine, as a manager does.
 
 A node offers each event to the real C code first, and performs C's effects immediately, like ``fast_io.c``.
 If C declines the event or calls the engine, and also at random moments, the engine takes the pages back.  All
@@ -48,23 +48,23 @@ _LISTS = ("request", "wait", "transaction", "revocation", "inbox")
 
 
 def _native_message(message: Message) -> Any:
-    return ffi.new("struct dsm_short_message *", msgspec.structs.astuple(message))
+    return ffi.new("struct dsm_fast_message *", msgspec.structs.astuple(message))
 
 
-class ShortNode(SimulatedNode):
-    """A node whose engine takes turns with the short path."""
+class FastNode(SimulatedNode):
+    """A node whose engine takes turns with the fast path."""
 
     #: How often the node is short of memory when it hands its pages over; each node draws one of these.
     GATE_CHANCES: tuple[float, ...] = (0, 0, 0, 0, 0.3, 1)
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.random = Random(f"short path {self.world.seed} {self.number}")
+        self.random = Random(f"fast path {self.world.seed} {self.number}")
         self.handover = Handover(self.engine)
         self.native = self.handover.native
         self.handover.unused = self._draw_unused
         self._callback = self.native.perform = ffi.callback(
-            "bool(struct dsm_short *, struct dsm_short_effect *)", self._perform
+            "bool(struct dsm_fast *, struct dsm_fast_effect *)", self._perform
         )
         #: True from a hand-over until the engine takes the pages back.
         self.is_in_c = False
@@ -185,7 +185,7 @@ class ShortNode(SimulatedNode):
     def take_back(self) -> None:
         """Let the engine adopt C's work."""
         if self.random.random() < 0.5:
-            self.call_c(lib.dsm_short_tick, self.native, self._poll_holds())
+            self.call_c(lib.dsm_fast_tick, self.native, self._poll_holds())
         tally = self.losses.tally
         for name in _LISTS:
             tally[f"adopted: {name}"] += getattr(self.native, f"{name}_count")
@@ -211,7 +211,7 @@ class ShortNode(SimulatedNode):
     def finish_pass(self) -> None:
         """Do what is due in C, and set a timer for C's next deadline."""
         if self.native.deadline:
-            self.call_c(lib.dsm_short_tick, self.native, self._poll_holds())
+            self.call_c(lib.dsm_fast_tick, self.native, self._poll_holds())
         self.pass_at(self.native.deadline)
 
     def pass_at(self, deadline: int) -> None:
@@ -274,7 +274,7 @@ class ShortNode(SimulatedNode):
         for index in range(native.hold_count):
             hold = native.holds + index
             if not hold.is_mapped and hold.waiter in self._mapped_at:
-                lib.dsm_short_mapped(native, hold, self._mapped_at[hold.waiter])
+                lib.dsm_fast_mapped(native, hold, self._mapped_at[hold.waiter])
         return self.world.now
 
     def _offer_fault(self, what: tuple[Thread, int, int, bool]) -> bool:
@@ -283,12 +283,12 @@ class ShortNode(SimulatedNode):
             return True
         thread.asked = self.ages
         who = thread.waiter, thread.worker.number, thread.program[thread.position].ip
-        return self._took("fault", lib.dsm_short_fault, *access, *who, self._poll_holds())
+        return self._took("fault", lib.dsm_fast_fault, *access, *who, self._poll_holds())
 
     def _offer_touch(self, what: tuple[int, int, SimulatedWorker]) -> bool:
         number, page, worker = what
         who = number, page, worker.number
-        return worker.dead or self._took("touch", lib.dsm_short_touched, *who, self._poll_holds())
+        return worker.dead or self._took("touch", lib.dsm_fast_touched, *who, self._poll_holds())
 
     def _offer_acknowledgement(self, what: tuple[int, int]) -> bool:
         for token, commanded in self.lowering.items():
@@ -300,7 +300,7 @@ class ShortNode(SimulatedNode):
                     return True
                 del self.lowering[token]
                 self.world.note(What.LOWERED, self.number, token)
-                return self._took("lowered", lib.dsm_short_lowered, token, self._poll_holds())
+                return self._took("lowered", lib.dsm_fast_lowered, token, self._poll_holds())
         return True
 
     def _offer_message(self, what: tuple[int, Any]) -> bool:
@@ -314,13 +314,13 @@ class ShortNode(SimulatedNode):
             for page in range(message.page, message.page + message.count):
                 self._revocations.setdefault((message.region, page), []).append(message.request)
         name = Kind(message.kind).name
-        return self._took(name, lib.dsm_short_receive, sender, _native_message(message), self._poll_holds())
+        return self._took(name, lib.dsm_fast_receive, sender, _native_message(message), self._poll_holds())
 
     def _offer_header(self, transfer: Transfer) -> bool:
         sender, message = transfer.sender.number, transfer.message
         if sender in self.closed or message.kind != Kind.DATA:
             return False
-        if not lib.dsm_short_accepts(self.native, sender, _native_message(message)):
+        if not lib.dsm_fast_accepts(self.native, sender, _native_message(message)):
             return False
         self.world.note(What.HEADER, self.number, sender, True, 0, message)
         transfer.accepted = True
@@ -386,7 +386,7 @@ class ShortNode(SimulatedNode):
         return not commanded
 
 
-class ShortReleaseNode(ShortNode, RELEASE_PARTS.node):
+class FastReleaseNode(FastNode, RELEASE_PARTS.node):
     """The same with release consistency."""
 
     def take_back(self) -> None:
@@ -399,8 +399,8 @@ class ShortReleaseNode(ShortNode, RELEASE_PARTS.node):
                 raise Violation(f"node {self.number} does not know that the home of p{page} lists it")
 
 
-class ShortCluster(SimulatedCluster):
-    """A cluster of `ShortNode`."""
+class FastCluster(SimulatedCluster):
+    """A cluster of `FastNode`."""
 
     def make_losses(self) -> Losses:
         """Return the judge of lost pages."""
@@ -427,7 +427,7 @@ class ShortCluster(SimulatedCluster):
             node.is_parked = False
 
 
-class ShortReleaseCluster(ShortCluster, ReleaseCluster):
+class FastReleaseCluster(FastCluster, ReleaseCluster):
     """The same with release consistency."""
 
 
@@ -448,5 +448,5 @@ class UnreplicatedShape(ReleaseShape):
     """The shapes of `ReleaseShape` without its special cases, which include replicas."""
 
 
-SHORT_PARTS = Parts(node=ShortNode, shape=CalmShape)
-SHORT_RELEASE_PARTS = replace(RELEASE_PARTS, node=ShortReleaseNode, shape=UnreplicatedShape)
+FAST_PARTS = Parts(node=FastNode, shape=CalmShape)
+FAST_RELEASE_PARTS = replace(RELEASE_PARTS, node=FastReleaseNode, shape=UnreplicatedShape)

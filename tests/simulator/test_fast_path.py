@@ -1,4 +1,4 @@
-"""Memory stays correct while the short path in C takes turns with the engine, with and without plans."""
+"""Memory stays correct while the fast path in C takes turns with the engine, with and without plans."""
 
 from collections import Counter
 

@@ -1,6 +1,6 @@
 """Simulation of `sequential` and `bounded` regions with replicas.
 
-`WriteHistory` knows nothing about savepoints.  It numbers the writes of each node and checks that a death
+`WriteHistory` knows nothing about backup batches.  It numbers the writes of each node and checks that a death
 undoes only the last ones, and none that another node has seen or that came before a completed release.  A
 page may be lost only if a whole company is.
 """
@@ -30,7 +30,7 @@ from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.release.runs import pages_of
 from dsm.protocol.replication.pages.bounded import NEVER
-from dsm.protocol.replication.pages.service import SavepointService
+from dsm.protocol.replication.pages.service import BackupBatchService
 from simulator.bounded import (
     BOUNDED_PARTS,
     BoundedCluster,
@@ -157,7 +157,9 @@ class NumberingThread(Thread):
             if value is not None:
                 is_pinned = node.is_unprotected(region.number, page)
                 node.losses.wrote(node.number, (region.number, page, word), old, frame[word], is_pinned)
-                if region.pins.get(page):  # pins are short, so they would rarely span a savepoint by chance
+                if region.pins.get(
+                    page
+                ):  # pins are short, so they would rarely span a backup batch by chance
                     node.post((node.release_memory, None))
                     operation.think += self.world.random.randrange(200_000)
 
@@ -166,16 +168,16 @@ class NumberingBoundedThread(NumberingThread, BoundedThread):
     """The same under bounded staleness."""
 
 
-class SavepointingNode(SimulatedNode):
-    """A node that carries out the effects of savepoints."""
+class BatchingNode(SimulatedNode):
+    """A node that carries out the effects of backup batches."""
 
     losses: WriteHistory
-    dies_in_savepoint = False
+    dies_in_backup_batch = False
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.service = SavepointService(self.engine, self.replicator, self.run)
-        self.service.savepointer.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
+        self.service = BackupBatchService(self.engine, self.replicator, self.run)
+        self.service.batcher.batch_bytes = self.world.random.choice((1, 4, 1000)) * _PAGE.size
         self.releasing = 0
         self._ever_pinned: set[tuple[int, int]] = set()
         self.receivers[bytes] = self.service.receive
@@ -190,12 +192,12 @@ class SavepointingNode(SimulatedNode):
     def add_region(self, region: RegionInfo, truth: Truth, fill: int) -> None:
         """Add a region whose pages are as small as the simulated frames."""
         super().add_region(region, truth, fill)
-        self.service.archives.regions[region.region].page_bytes = _PAGE.size
+        self.service.backup_stores.regions[region.region].page_bytes = _PAGE.size
 
     def is_unprotected(self, number: int, page: int) -> bool:
-        """Whether a pin has kept a page writable during the savepoint that is being copied."""
-        savepointer = self.service.savepointer
-        return savepointer.is_frozen and (number, page) in self._ever_pinned
+        """Whether a pin has kept a page writable during the backup batch that is being copied."""
+        batcher = self.service.batcher
+        return batcher.is_frozen and (number, page) in self._ever_pinned
 
     def collect(self) -> None:
         """Take the effects of the engine, and remember its write pins."""
@@ -217,7 +219,7 @@ class SavepointingNode(SimulatedNode):
     def _read(self, effect: ReadFrames) -> None:
         frames = self.live(effect.region, effect).frames
         self.run(lambda: effect.then([_PAGE.pack(*frames[page]) for page in pages_of(effect.runs)]))
-        if self.dies_in_savepoint and self.service.savepointer.is_frozen:
+        if self.dies_in_backup_batch and self.service.batcher.is_frozen:
             self.world.after(0, self.crash)
 
     def _write(self, effect: WriteFrames) -> None:
@@ -263,7 +265,7 @@ class SavepointingNode(SimulatedNode):
             super()._message(what)
 
 
-class SavepointingBoundedNode(SavepointingNode, BoundedNode):
+class BatchingBoundedNode(BatchingNode, BoundedNode):
     """The same under bounded staleness."""
 
     def has_newest(self, number: int, page: int) -> bool:
@@ -271,7 +273,7 @@ class SavepointingBoundedNode(SavepointingNode, BoundedNode):
         return self.regions[number].expiries[page] == NEVER
 
 
-class SavepointShape(Shape):
+class BackupBatchShape(Shape):
     """A small cluster with replicas."""
 
     @classmethod
@@ -289,7 +291,7 @@ class SavepointShape(Shape):
         return _with_replicas(draw_region(random, number, nodes))
 
 
-class BoundedSavepointShape(SavepointShape):
+class BoundedBackupBatchShape(BackupBatchShape):
     """The same under bounded staleness."""
 
     @staticmethod
@@ -318,12 +320,12 @@ class FaultsAndReleases(AlwaysFaults):
                 )
 
 
-class CrashesInSavepoints(FaultsAndReleases):
-    """The last node crashes between two parts of a savepoint."""
+class CrashesInBackupBatches(FaultsAndReleases):
+    """The last node crashes between two parts of a backup batch."""
 
     def plan(self, cluster: Any) -> None:
         """Doom a node."""
-        cluster.nodes[-1].dies_in_savepoint = True
+        cluster.nodes[-1].dies_in_backup_batch = True
 
 
 class OnlyNodeZeroSurvives(FaultsAndReleases):
@@ -335,7 +337,7 @@ class OnlyNodeZeroSurvives(FaultsAndReleases):
             cluster.world.after(10 * self.span, node.crash)
 
 
-class SavepointCluster(SimulatedCluster):
+class BackupBatchCluster(SimulatedCluster):
     """A simulated cluster whose regions have replicas."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -359,18 +361,18 @@ class SavepointCluster(SimulatedCluster):
         self.check_rest()
 
     def check_rest(self) -> None:
-        """Also check that all releases, savepoints and recoveries have ended."""
+        """Also check that all releases, backup batches and recoveries have ended."""
         for node in self.membership.survivors():
             service = node.service
-            if node.releasing or service.recovery.awaited or service.archives.staged:
+            if node.releasing or service.recovery.awaited or service.backup_stores.staged:
                 raise Violation(
                     f"node {node.number} is stuck: {node.releasing} releases, awaits reports from "
-                    f"{service.recovery.awaited}, has staged {service.archives.staged}"
+                    f"{service.recovery.awaited}, has staged {service.backup_stores.staged}"
                 )
         super().check_rest()
 
     def check_agreement(self, region: RegionInfo) -> None:
-        """Check that directories know the holders, and that the members of a company have equal archives."""
+        """Check that directories know the holders, and that a company's members have equal backup stores."""
         number = region.region
         regions = {node.number: node.engine.regions[number] for node in self.membership.survivors()}
         for page, entry in enumerate(self._entries(region)):
@@ -381,49 +383,54 @@ class SavepointCluster(SimulatedCluster):
                 states = {node: State(each.table.state[page]).name for node, each in regions.items()}
                 raise Violation(f"r{number} p{page}: the directory has {entry}, but the nodes have {states}")
             self._check_saved(number, page, regions, holders, entry)
-        for company in self.membership.roster.companies:
-            archives = [regions[node].archives.regions[number].of(company.number) for node in company.chain]
-            for archive in archives[1:]:
-                if archive.contents != archives[0].contents or (archive.stamps != archives[0].stamps).any():
-                    raise Violation(f"r{number}: the archives of company {company.number} differ")
+        for company in self.membership.group_config.companies:
+            backup_stores = [
+                regions[node].backup_stores.regions[number].of(company.number) for node in company.chain
+            ]
+            for backup_store in backup_stores[1:]:
+                if (
+                    backup_store.contents != backup_stores[0].contents
+                    or (backup_store.timestamps != backup_stores[0].timestamps).any()
+                ):
+                    raise Violation(f"r{number}: the backup stores of company {company.number} differ")
 
     def _check_saved(
         self, number: int, page: int, regions: dict, holders: int, entry: tuple[int, int] | None
     ) -> None:
-        """Check that the newest savepoint of a page is current, unless the page is dirty or lost."""
+        """Check that the newest backup batch of a page is current, unless the page is dirty or lost."""
         if entry is None or entry[0] >= LOST - 1 or (holders and self.membership.lost_companies):
             return
-        if holders and not regions[entry[0]].savepointer.is_safe(regions[entry[0]], page, 1):
+        if holders and not regions[entry[0]].batcher.is_safe(regions[entry[0]], page, 1):
             return
         if not self.losses.was_written(number, page):
             return
         fill = self.nodes[0].regions[number].fill
         saved = [
-            (archive.stamps[page], _PAGE.unpack(archive.contents[page]))
+            (backup_store.timestamps[page], _PAGE.unpack(backup_store.contents[page]))
             for region in regions.values()
-            for archive in region.archives.led(number).values()
-            if page in archive.contents
+            for backup_store in region.backup_stores.led(number).values()
+            if page in backup_store.contents
         ]
         for word, value in enumerate(max(saved)[1] if saved else [fill] * WORDS):
             self.losses.is_current((number, page, word), value, fill)
 
 
-class BoundedSavepointCluster(SavepointCluster, BoundedCluster):
+class BoundedBackupBatchCluster(BackupBatchCluster, BoundedCluster):
     """The same under bounded staleness."""
 
 
-SAVEPOINT_PARTS = Parts(
-    node=SavepointingNode,
+BACKUP_BATCH_PARTS = Parts(
+    node=BatchingNode,
     thread=NumberingThread,
     truth=SurvivingTruth,
-    shape=SavepointShape,
+    shape=BackupBatchShape,
     faults=FaultsAndReleases,
 )
-BOUNDED_SAVEPOINT_PARTS = replace(
+BOUNDED_BACKUP_BATCH_PARTS = replace(
     BOUNDED_PARTS,
-    node=SavepointingBoundedNode,
+    node=BatchingBoundedNode,
     thread=NumberingBoundedThread,
     truth=SurvivingBoundedTruth,
-    shape=BoundedSavepointShape,
+    shape=BoundedBackupBatchShape,
     faults=FaultsAndReleases,
 )
