@@ -19,7 +19,7 @@ from typing import NamedTuple
 from dsm._native import lib, node_control_block_bytes
 from dsm.base.limits import ADDRESS_LOW, BARRIER_FANOUT, BARRIER_STREAK
 from dsm.base.types import RegionInfo, RegionOptions, SyncObject
-from dsm.manager.sync.local_barriers import OP_GATHERED, Meetings
+from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync
 from dsm.protocol.coherence.release.intervals import Log
@@ -75,7 +75,7 @@ class MeetingNode(TimedNode):
         self.receivers[SyncBytes] = self._receive
         fd = os.memfd_create("control_block")
         os.ftruncate(fd, node_control_block_bytes())
-        self.sync.barriers.meetings = Meetings(fd)
+        self.sync.barriers.local_barriers = LocalBarriers(fd)
         os.close(fd)
 
     def _call_later(self, seconds, action) -> None:
@@ -97,7 +97,7 @@ class MeetingNode(TimedNode):
         if self.engine.fence.regions:
             self.clocks.arrives(self._round, what[0].clock)
         barriers = self.sync.barriers
-        if lib.dsm_meeting_arrive(barriers.meetings.shared, 0, _BARRIER, 0, 0, self.world.now) < 0:
+        if lib.dsm_meeting_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now) < 0:
             self.sync.call(Op.BARRIER_WAIT, _BARRIER, 0, 0, 0, 0, 0)
         else:
             barriers.gathered(OP_GATHERED, _BARRIER, 0, 0, 0, 0, 0)
