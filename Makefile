@@ -92,14 +92,14 @@ versions: setup  ## run the test suite with every version of Python: VERSIONS="3
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
 
 libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
-	@DSM_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
+	@DSM_TEST_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
 
 $(VENV)/.libraries: $(VENV)/.shim
 	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[libraries]'
 	@touch $@
 
 engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on simulated hosts (needs root)
-	@DSM_ENGINES=1 $(BIN)/python -m pytest tests/engines tests/docs/test_readme.py $(PYTEST_ARGS)
+	@DSM_TEST_ENGINES=1 $(BIN)/python -m pytest tests/engines tests/docs/test_readme.py $(PYTEST_ARGS)
 
 # MPICH gets its own prefix, because its programs have the same names as Open MPI's.
 # pip reads the extras from the installed dsm, so it does not rebuild the shim while tests are using it.
@@ -109,7 +109,7 @@ $(VENV)/.engines: $(VENV)/.packages
 	@touch $@
 
 matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
-	@DSM_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
+	@DSM_TEST_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
 
 lint: setup  ## check the style, the format, the types and the layers of the code
 	@$(BIN)/ruff check $(LINTED)
@@ -119,7 +119,7 @@ lint: setup  ## check the style, the format, the types and the layers of the cod
 
 scale: setup  ## measure 1,000 simulated nodes, and test 70 real ones
 	@PYTHONPATH=tests $(BIN)/python -m helpers.scale
-	@DSM_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/peers/test_sparse.py $(PYTEST_ARGS)
+	@DSM_TEST_LARGE=1 $(BIN)/python -m pytest -s --timeout 660 -o faulthandler_timeout=720 tests/simulator/test_sparse_joining.py tests/cluster/peers/test_sparse.py $(PYTEST_ARGS)
 
 simulate: setup  ## simulate many clusters: MODEL=release SEEDS=0:100 JOBS=2
 	@$(BIN)/python -m dsm.testing.simulation --model $(MODEL) --seeds $(SEEDS) --jobs $(JOBS)
@@ -132,7 +132,7 @@ histories: setup  ## check pages and transactions while processes are killed: HI
 	@PYTHONPATH=tests $(BIN)/python -m histories --runs $(HISTORY_RUNS) $(if $(HISTORY_SEED),--seed $(HISTORY_SEED))
 
 large: setup  ## run jobs that are larger than their cgroup (needs 2 GB of memory and 3 GB of disk space)
-	@DSM_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/system/spill $(PYTEST_ARGS)
+	@DSM_TEST_LARGE=1 $(BIN)/python -m pytest tests/large --timeout 660 -o faulthandler_timeout=720 tests/system/spill $(PYTEST_ARGS)
 
 nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (needs qemu)
 	@tests/nfs/run.sh

@@ -44,7 +44,7 @@ _IMPORTED = (
 MAX_BYTES = 1 << 17
 MAX_DESCRIPTORS = 16
 #: This variable pads the server's environment block, so that a fork can overwrite it with a larger one.
-_ROOM = "DSM_FORK_SERVER_ROOM"
+_ROOM = "DSM_TEST_FORK_SERVER_ROOM"
 _ROOM_BYTES = 1 << 15
 
 

@@ -24,7 +24,7 @@ from dsm.system.processes.manager_process import manager_environment, wait_ready
 from dsm.testing.network import Network
 
 #: Environment variable that marks all processes of a job, also those that its processes start.
-MARK = "DSM_CHAOS_MARK"
+MARK = "DSM_TEST_CHAOS_MARK"
 
 
 def marked(mark: str) -> list[int]:

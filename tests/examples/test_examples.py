@@ -1,6 +1,6 @@
 """Each example computes the right result on several nodes, with several workers and with all of its options.
 
-The suite chooses a few runs that together use every value of every option.  With DSM_MATRIX=1
+The suite chooses a few runs that together use every value of every option.  With DSM_TEST_MATRIX=1
 (`make matrix`), all combinations run, and the commands in the docstrings of the examples too.
 """
 

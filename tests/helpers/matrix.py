@@ -10,11 +10,11 @@ def _is_on(variable: str) -> bool:
 
 
 #: `make matrix`: more seeds, examples and combinations.
-EVERYTHING = _is_on("DSM_MATRIX")
+EVERYTHING = _is_on("DSM_TEST_MATRIX")
 #: `make large` and `make scale`: full-size arrays and clusters.
-IS_LARGE = _is_on("DSM_LARGE")
+IS_LARGE = _is_on("DSM_TEST_LARGE")
 #: `make engines`: all tests of launchers, Dask and Ray.
-ALL_ENGINES = _is_on("DSM_ENGINES")
+ALL_ENGINES = _is_on("DSM_TEST_ENGINES")
 
 
 def repeats(count: int) -> int:

@@ -13,7 +13,7 @@ from dsm.system.processes import proc
 #: Environment variable with the mark of the current test.
 TEST_MARK = "DSM_TEST_MARK"
 #: Environment variable with the mark of the whole run of pytest.
-SESSION_MARK = "DSM_SESSION_MARK"
+SESSION_MARK = "DSM_TEST_SESSION_MARK"
 #: Seconds that processes, sockets and files have to disappear after a test.
 END_S = 5.0
 

@@ -45,7 +45,7 @@ def run(tmp_path):
 
     def run(source, needs="", launcher=(sys.executable,), **environment):
         for package in needs.split():
-            if package not in DEV_PACKAGES and not os.environ.get("DSM_LIBRARIES"):
+            if package not in DEV_PACKAGES and not os.environ.get("DSM_TEST_LIBRARIES"):
                 pytest.skip("takes too long for the default suite; run `make libraries`")
             if importlib.util.find_spec(package) is None:
                 pytest.skip(f"{package} is not installed; run `make libraries`")

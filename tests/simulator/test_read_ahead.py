@@ -1,6 +1,6 @@
 """Memory stays coherent under every model, whichever pages are read ahead.
 
-``DSM_AHEAD_SEEDS=200 pytest tests/simulator/test_read_ahead.py`` runs more seeds.
+``DSM_TEST_AHEAD_SEEDS=200 pytest tests/simulator/test_read_ahead.py`` runs more seeds.
 """
 
 import os
@@ -14,7 +14,7 @@ from dsm.protocol.coherence.prefetch.strides import ONLY_FRESH
 from simulator.program import Style
 from simulator.runner import MODELS, report, run_seed
 
-SEEDS = range(int(os.environ.get("DSM_AHEAD_SEEDS", 3)))
+SEEDS = range(int(os.environ.get("DSM_TEST_AHEAD_SEEDS", 3)))
 
 
 class Walks(Style):

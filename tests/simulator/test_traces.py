@@ -1,6 +1,6 @@
 """Scripted traces: each file in traces/ is one interleaving and its effects.
 
-To record them again after a change of the protocol, run ``DSM_RECORD_TRACES=1 pytest
+To record them again after a change of the protocol, run ``DSM_TEST_RECORD_TRACES=1 pytest
 tests/simulator/test_traces.py`` and read the differences.
 """
 
@@ -19,7 +19,7 @@ TRACES = sorted(FOLDER.rglob("*.txt"))
 def test_trace(path):
     recorded = path.read_text()
     now = replay(recorded, Script() if path.parent == FOLDER else ReleaseScript())
-    if os.environ.get("DSM_RECORD_TRACES"):
+    if os.environ.get("DSM_TEST_RECORD_TRACES"):
         path.write_text(now)
     assert now == recorded
 

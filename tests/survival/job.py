@@ -18,7 +18,7 @@ from helpers.processes import END_S, processes_marked
 from helpers.waiting import wait_until, wait_value
 from survival.program import open_journal, work
 
-MARK = "DSM_SURVIVAL_MARK"
+MARK = "DSM_TEST_SURVIVAL_MARK"
 #: Nodes that may join during a job.
 SPARES = 2
 KILLS = ("kill manager", "kill host")

@@ -3,7 +3,7 @@
 CPython runs handlers at the start of functions, after calls, and when a loop repeats.  The test simulates the
 first two with a profile function in all of dsm, and the last with a trace function at each line of the heap's
 modules.  It repeats each call and interrupts it one step later each time, until no step is left.  A handler
-that uses the heap is slow, so it interrupts only every seventh step unless DSM_MATRIX is set.
+that uses the heap is slow, so it interrupts only every seventh step unless DSM_TEST_MATRIX is set.
 
 In all cases, no two live blocks have the same address, no block changes its contents, every block can be
 freed, and an interrupted call loses at most the blocks that it was allocating or freeing.

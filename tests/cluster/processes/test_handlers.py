@@ -1,7 +1,7 @@
 """Signal handlers that use dsm and interrupt other calls of dsm, at every step of each call.
 
 No combination may deadlock.  The steps of a call are divided into `STRIDE` interleaved sets.  The suite runs
-one set for each combination, and DSM_MATRIX=1 (`make matrix`) runs them all.
+one set for each combination, and DSM_TEST_MATRIX=1 (`make matrix`) runs them all.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from helpers.waiting import wait_until
 LINES = {module.__name__ for module in (callbacks, lease, held_leases, paging, regions, servers, session)}
 NBYTES = 5000
 STRIDE = 9
-EVERYTHING = os.environ.get("DSM_MATRIX", "") not in ("", "0")
+EVERYTHING = os.environ.get("DSM_TEST_MATRIX", "") not in ("", "0")
 
 pytestmark = pytest.mark.usefixtures("slow_managers")
 
