@@ -1,8 +1,13 @@
-"""Builds the C shim; everything else is in pyproject.toml, which has no place for `cffi_modules`."""
+"""Builds the C shim and adds the manual to the wheel; everything else is in pyproject.toml."""
 
 import sysconfig
+from pathlib import Path
 
 from setuptools import setup
+from setuptools.command.build_py import build_py
+
+#: Installed under dsm/share, in the layout of the clone, so that the links between them work.
+SHARED = ("*.md", "docs/**/*.md", "docs/*.png", "examples/**/*.py", "examples/**/*.sh", "examples/*.c")
 
 if sysconfig.get_config_var("Py_GIL_DISABLED"):
     raise SystemExit(
@@ -10,7 +15,23 @@ if sysconfig.get_config_var("Py_GIL_DISABLED"):
         "page errors and to share state between its threads. Use a standard build of Python"
     )
 
+
+class BuildWithManual(build_py):
+    """Copies the manual and the examples into the package.  An editable install uses those of the clone."""
+
+    def run(self):
+        super().run()
+        if self.editable_mode:
+            return
+        for pattern in SHARED:
+            for source in Path().glob(pattern):
+                target = Path(self.build_lib, "dsm", "share", source)
+                self.mkpath(str(target.parent))
+                self.copy_file(str(source), str(target))
+
+
 setup(
+    cmdclass={"build_py": BuildWithManual},
     cffi_modules=["dsm/_native/build_shim.py:ffibuilder"],
     # The shim uses the stable ABI, so one wheel serves this and every later CPython.
     options={"bdist_wheel": {"py_limited_api": "cp311"}},

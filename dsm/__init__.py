@@ -12,37 +12,36 @@ from __future__ import annotations
 
 import gc
 import importlib
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
 from dsm.base import version
 from dsm.base.public import MovedModules
-from dsm.errors import (
-    AddressRangeError,
-    AuthenticationError,
-    BrokenBarrierError,
-    ClosedError,
-    ConflictError,
-    DSMError,
-    FullError,
-    HeapCorruptionError,
-    InternalError,
-    LeaseExpiredError,
-    LimitError,
-    NodeLostError,
-    NotOwnerError,
-    NotPermittedError,
-    OwnerDiedError,
-    PageLostError,
-    PageTimeoutError,
-    PeerError,
-    TooLargeError,
-    UnknownLeaseError,
-    UnknownNameError,
-    UsageError,
-    WaitTimeoutError,
-    WireError,
-)
+from dsm.errors import AddressRangeError as AddressRangeError
+from dsm.errors import AuthenticationError as AuthenticationError
+from dsm.errors import BrokenBarrierError as BrokenBarrierError
+from dsm.errors import ClosedError as ClosedError
+from dsm.errors import ConflictError as ConflictError
+from dsm.errors import DSMError as DSMError
+from dsm.errors import FullError as FullError
+from dsm.errors import HeapCorruptionError as HeapCorruptionError
+from dsm.errors import InternalError as InternalError
+from dsm.errors import LeaseExpiredError as LeaseExpiredError
+from dsm.errors import LimitError as LimitError
+from dsm.errors import NodeLostError as NodeLostError
+from dsm.errors import NotOwnerError as NotOwnerError
+from dsm.errors import NotPermittedError as NotPermittedError
+from dsm.errors import OwnerDiedError as OwnerDiedError
+from dsm.errors import PageLostError as PageLostError
+from dsm.errors import PageTimeoutError as PageTimeoutError
+from dsm.errors import PeerError as PeerError
+from dsm.errors import TooLargeError as TooLargeError
+from dsm.errors import UnknownLeaseError as UnknownLeaseError
+from dsm.errors import UnknownNameError as UnknownNameError
+from dsm.errors import UsageError as UsageError
+from dsm.errors import WaitTimeoutError as WaitTimeoutError
+from dsm.errors import WireError as WireError
 from dsm.system import backports
 from dsm.system.processes import fork_hooks
 
@@ -50,152 +49,93 @@ sys.meta_path.append(MovedModules())
 backports.install()
 fork_hooks.install()
 
-if TYPE_CHECKING:
-    from dsm.client import (
-        AsyncLeaseClient,
-        AsyncRemoteLease,
-        LeaseClient,
-        RemoteLease,
-        connect,
-        connect_async,
-    )
-    from dsm.protocol.wire.monitoring.status import ObjectPoolInfo, ObjectTypeInfo
-    from dsm.server import Server
-    from dsm.store.objects.data_object import DataObject, ObjectDifference
-    from dsm.store.objects.handles import ObjectHandle
-    from dsm.store.objects.pools import ObjectPool
-    from dsm.store.pages.asynchronous import AsyncPageLock, AsyncTransaction, AsyncVersionedPages
-    from dsm.store.pages.blocking import PageLock, Transaction, VersionedPages
-    from dsm.store.pages.steps import TableInfo
-    from dsm.worker.arrays.info import ArrayInfo
-    from dsm.worker.arrays.paging import Pin
-    from dsm.worker.arrays.reference import ArrayRef, ref
-    from dsm.worker.arrays.regions import Region
-    from dsm.worker.attach import attach
-    from dsm.worker.heaps.block import Block, BlockRef
-    from dsm.worker.heaps.heap import Heap
-    from dsm.worker.heaps.statistics import HeapStatistics, PoolStatistics
-    from dsm.worker.leases.lease import Lease, LeaseInfo, LeaseRef
-    from dsm.worker.node import Node
-    from dsm.worker.statistics import Statistics
-    from dsm.worker.synchronization import Atomic, Condition, Event, Lock, RWLock, Semaphore
-
 __version__ = version.RELEASE
 
-_HOMES = {
-    "AsyncLeaseClient": "dsm.client",
-    "AsyncRemoteLease": "dsm.client",
-    "LeaseClient": "dsm.client",
-    "RemoteLease": "dsm.client",
-    "connect": "dsm.client",
-    "connect_async": "dsm.client",
-    "PageLock": "dsm.store.pages.blocking",
-    "Transaction": "dsm.store.pages.blocking",
-    "VersionedPages": "dsm.store.pages.blocking",
-    "AsyncPageLock": "dsm.store.pages.asynchronous",
-    "AsyncTransaction": "dsm.store.pages.asynchronous",
-    "AsyncVersionedPages": "dsm.store.pages.asynchronous",
-    "TableInfo": "dsm.store.pages.steps",
-    "DataObject": "dsm.store.objects.data_object",
-    "ObjectDifference": "dsm.store.objects.data_object",
-    "ObjectHandle": "dsm.store.objects.handles",
-    "ObjectPool": "dsm.store.objects.pools",
-    "ObjectPoolInfo": "dsm.protocol.wire.monitoring.status",
-    "ObjectTypeInfo": "dsm.protocol.wire.monitoring.status",
-    "Server": "dsm.server",
-    "attach": "dsm.worker.attach",
-    "ArrayInfo": "dsm.worker.arrays.info",
-    "Lease": "dsm.worker.leases.lease",
-    "LeaseInfo": "dsm.worker.leases.lease",
-    "LeaseRef": "dsm.worker.leases.lease",
-    "Block": "dsm.worker.heaps.block",
-    "BlockRef": "dsm.worker.heaps.block",
-    "Heap": "dsm.worker.heaps.heap",
-    "HeapStatistics": "dsm.worker.heaps.statistics",
-    "PoolStatistics": "dsm.worker.heaps.statistics",
-    "Node": "dsm.worker.node",
-    "Pin": "dsm.worker.arrays.paging",
-    "ArrayRef": "dsm.worker.arrays.reference",
-    "ref": "dsm.worker.arrays.reference",
-    "Region": "dsm.worker.arrays.regions",
-    "Statistics": "dsm.worker.statistics",
-    "Atomic": "dsm.worker.synchronization",
-    "Condition": "dsm.worker.synchronization",
-    "Event": "dsm.worker.synchronization",
-    "Lock": "dsm.worker.synchronization",
-    "RWLock": "dsm.worker.synchronization",
-    "Semaphore": "dsm.worker.synchronization",
-}
+#: The folder that has docs/ and examples/: share/ in an installed package, or else the root of the clone.
+_DATA_ROOT = os.path.join(__path__[0], "share")
+if not os.path.isdir(_DATA_ROOT):
+    _DATA_ROOT = os.path.dirname(__path__[0])
+_FURTHER_READING = f"Manual:   {_DATA_ROOT}/docs/tutorial.md\nExamples: {_DATA_ROOT}/examples"
+__doc__ = f"{__doc__ or ''}\n{_FURTHER_READING}\n"
 
-__all__ = [
-    "AddressRangeError",
-    "ArrayInfo",
-    "ArrayRef",
-    "AsyncLeaseClient",
-    "AsyncPageLock",
-    "AsyncRemoteLease",
-    "AsyncTransaction",
-    "AsyncVersionedPages",
-    "Atomic",
-    "AuthenticationError",
-    "Block",
-    "BlockRef",
-    "BrokenBarrierError",
-    "ClosedError",
-    "Condition",
-    "ConflictError",
-    "DSMError",
-    "DataObject",
-    "Event",
-    "FullError",
-    "Heap",
-    "HeapCorruptionError",
-    "HeapStatistics",
-    "InternalError",
-    "Lease",
-    "LeaseClient",
-    "LeaseExpiredError",
-    "LeaseInfo",
-    "LeaseRef",
-    "LimitError",
-    "Lock",
-    "Node",
-    "NodeLostError",
-    "NotOwnerError",
-    "NotPermittedError",
-    "ObjectDifference",
-    "ObjectHandle",
-    "ObjectPool",
-    "ObjectPoolInfo",
-    "ObjectTypeInfo",
-    "OwnerDiedError",
-    "PageLock",
-    "PageLostError",
-    "PageTimeoutError",
-    "PeerError",
-    "Pin",
-    "PoolStatistics",
-    "RWLock",
-    "Region",
-    "RemoteLease",
-    "Semaphore",
-    "Server",
-    "Statistics",
-    "TableInfo",
-    "TooLargeError",
-    "Transaction",
-    "UnknownLeaseError",
-    "UnknownNameError",
-    "UsageError",
-    "VersionedPages",
-    "WaitTimeoutError",
-    "WireError",
-    "__version__",
-    "attach",
-    "connect",
-    "connect_async",
-    "ref",
-]
+#: The names that are imported on first use, by module.  Type checkers read the imports below instead.
+_LAZY = {
+    "dsm.client": [
+        "AsyncLeaseClient",
+        "AsyncRemoteLease",
+        "LeaseClient",
+        "RemoteLease",
+        "connect",
+        "connect_async",
+    ],
+    "dsm.protocol.wire.monitoring.status": ["ObjectPoolInfo", "ObjectTypeInfo"],
+    "dsm.server": ["Server"],
+    "dsm.store.objects.data_object": ["DataObject", "ObjectDifference"],
+    "dsm.store.objects.handles": ["ObjectHandle"],
+    "dsm.store.objects.pools": ["ObjectPool"],
+    "dsm.store.pages.asynchronous": ["AsyncPageLock", "AsyncTransaction", "AsyncVersionedPages"],
+    "dsm.store.pages.blocking": ["PageLock", "Transaction", "VersionedPages"],
+    "dsm.store.pages.steps": ["TableInfo"],
+    "dsm.worker.arrays.info": ["ArrayInfo"],
+    "dsm.worker.arrays.paging": ["Pin"],
+    "dsm.worker.arrays.reference": ["ArrayRef", "ref"],
+    "dsm.worker.arrays.regions": ["Region"],
+    "dsm.worker.attach": ["attach"],
+    "dsm.worker.heaps.block": ["Block", "BlockRef"],
+    "dsm.worker.heaps.heap": ["Heap"],
+    "dsm.worker.heaps.statistics": ["HeapStatistics", "PoolStatistics"],
+    "dsm.worker.leases.lease": ["Lease", "LeaseInfo", "LeaseRef"],
+    "dsm.worker.node": ["Node"],
+    "dsm.worker.statistics": ["Statistics"],
+    "dsm.worker.synchronization": ["Atomic", "Condition", "Event", "Lock", "RWLock", "Semaphore"],
+}
+_HOMES = {name: module for module, names in _LAZY.items() for name in names}
+
+if TYPE_CHECKING:
+    from dsm.client import AsyncLeaseClient as AsyncLeaseClient
+    from dsm.client import AsyncRemoteLease as AsyncRemoteLease
+    from dsm.client import LeaseClient as LeaseClient
+    from dsm.client import RemoteLease as RemoteLease
+    from dsm.client import connect as connect
+    from dsm.client import connect_async as connect_async
+    from dsm.protocol.wire.monitoring.status import ObjectPoolInfo as ObjectPoolInfo
+    from dsm.protocol.wire.monitoring.status import ObjectTypeInfo as ObjectTypeInfo
+    from dsm.server import Server as Server
+    from dsm.store.objects.data_object import DataObject as DataObject
+    from dsm.store.objects.data_object import ObjectDifference as ObjectDifference
+    from dsm.store.objects.handles import ObjectHandle as ObjectHandle
+    from dsm.store.objects.pools import ObjectPool as ObjectPool
+    from dsm.store.pages.asynchronous import AsyncPageLock as AsyncPageLock
+    from dsm.store.pages.asynchronous import AsyncTransaction as AsyncTransaction
+    from dsm.store.pages.asynchronous import AsyncVersionedPages as AsyncVersionedPages
+    from dsm.store.pages.blocking import PageLock as PageLock
+    from dsm.store.pages.blocking import Transaction as Transaction
+    from dsm.store.pages.blocking import VersionedPages as VersionedPages
+    from dsm.store.pages.steps import TableInfo as TableInfo
+    from dsm.worker.arrays.info import ArrayInfo as ArrayInfo
+    from dsm.worker.arrays.paging import Pin as Pin
+    from dsm.worker.arrays.reference import ArrayRef as ArrayRef
+    from dsm.worker.arrays.reference import ref as ref
+    from dsm.worker.arrays.regions import Region as Region
+    from dsm.worker.attach import attach as attach
+    from dsm.worker.heaps.block import Block as Block
+    from dsm.worker.heaps.block import BlockRef as BlockRef
+    from dsm.worker.heaps.heap import Heap as Heap
+    from dsm.worker.heaps.statistics import HeapStatistics as HeapStatistics
+    from dsm.worker.heaps.statistics import PoolStatistics as PoolStatistics
+    from dsm.worker.leases.lease import Lease as Lease
+    from dsm.worker.leases.lease import LeaseInfo as LeaseInfo
+    from dsm.worker.leases.lease import LeaseRef as LeaseRef
+    from dsm.worker.node import Node as Node
+    from dsm.worker.statistics import Statistics as Statistics
+    from dsm.worker.synchronization import Atomic as Atomic
+    from dsm.worker.synchronization import Condition as Condition
+    from dsm.worker.synchronization import Event as Event
+    from dsm.worker.synchronization import Lock as Lock
+    from dsm.worker.synchronization import RWLock as RWLock
+    from dsm.worker.synchronization import Semaphore as Semaphore
+else:
+    __all__ = sorted(["__version__", *_HOMES, *(name for name in dir() if name.endswith("Error"))])
 
 
 def __getattr__(name: str) -> Any:
@@ -205,9 +145,8 @@ def __getattr__(name: str) -> Any:
     home = _HOMES.get(name)
     if home is None:
         raise AttributeError(f"module 'dsm' has no attribute {name!r}")
-    if "attach" in globals() and home.startswith(
-        "dsm.worker."
-    ):  # a signal handler may use the node meanwhile
+    # A signal handler may use the node during the import.
+    if "attach" in globals() and home.startswith("dsm.worker."):
         from dsm.worker.runtime.deferred import load
 
         load(home)
@@ -226,4 +165,4 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     """Return the public names."""
-    return sorted(__all__)
+    return list(globals()["__all__"])

@@ -1,4 +1,4 @@
-"""All exceptions that dsm raises, and the status codes that represent them in messages between processes.
+"""dsm's own exceptions, and the status codes that represent them in messages between processes.
 
 =====================  ==========================================================
 cause                  classes
@@ -22,7 +22,7 @@ from enum import IntEnum
 
 
 class DSMError(Exception):
-    """Base class of all dsm exceptions."""
+    """Base class of dsm's own exceptions.  Calls can also raise Python's, such as `OSError` for a file."""
 
 
 class UsageError(DSMError, ValueError):

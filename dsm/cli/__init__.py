@@ -17,6 +17,8 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from dsm import _FURTHER_READING
+
 #: Maps each verb to its location (a module, or ``module:object``) and its description.
 VERBS = {
     "run": ("dsm.cli.launch.run", "run a program with several workers, on this machine or over ssh"),
@@ -74,6 +76,8 @@ def _help() -> str:
         *(f"  {verb:<9} {about}" for verb, (_, about) in VERBS.items()),
         "",
         "`dsm VERB --help` explains a verb.  To begin:  dsm run -n 4 --nodes 2 program.py",
+        "",
+        _FURTHER_READING,
     ]
     return "\n".join(lines)
 

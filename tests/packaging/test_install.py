@@ -6,6 +6,7 @@ Each test builds from a copy of the repository and installs into a new environme
 
 import os
 import platform
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,18 +17,25 @@ from pathlib import Path
 
 import pytest
 
+from dsm._native import _shim
 from helpers.matrix import EVERYTHING
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 setuptools = pytest.importorskip("setuptools", minversion="77")  # installed by `make setup`
 
+#: CFLAGS cannot turn optimization off, because the shim's own flags follow them.
+UNOPTIMIZED = f'exec {os.environ.get("CC", "gcc")} "$@" -O0 -fno-lto -pipe'
+#: Outputs the shim that is already built, for tests of where an installation puts it.
+PREBUILT = f'while [ "$1" != -o ]; do shift || exit; done; exec cp {shlex.quote(_shim.__file__)} "$2"'
+
 _TRY = """
 import dsm, dsm._native
 import dsm._native._shim as shim
+from dsm.cli.bench.jobs.programs import find_example
 from importlib.metadata import version
 from pathlib import Path
-print(Path(dsm.__file__).parent, Path(shim.__file__).parent, version("dsm"))
+print(Path(dsm.__file__).parent, Path(shim.__file__).parent, version("dsm"), find_example("kmeans"))
 """
 
 
@@ -70,14 +78,18 @@ def python(tmp_path):
     return place / "bin" / "python"
 
 
-@pytest.fixture(autouse=True)
-def _unoptimized(tmp_path, monkeypatch):
-    """Compile with -O0, which is faster.  CFLAGS cannot do that, because the shim's own flags follow them."""
-    if not EVERYTHING:
-        compiler = tmp_path / "compiler"
-        compiler.write_text(f'#!/bin/sh\nexec {os.environ.get("CC", "gcc")} "$@" -O0\n')
-        compiler.chmod(0o755)
-        monkeypatch.setenv("CC", str(compiler))
+@pytest.fixture
+def use_compiler(tmp_path, monkeypatch):
+    """A function that replaces the C compiler with a shell command, except in the full matrix."""
+
+    def use(command):
+        if not EVERYTHING:
+            compiler = tmp_path / "compiler"
+            compiler.write_text(f"#!/bin/sh\n{command}\n")
+            compiler.chmod(0o755)
+            monkeypatch.setenv("CC", str(compiler))
+
+    return use
 
 
 def _pip(python, *arguments, cwd):
@@ -86,13 +98,17 @@ def _pip(python, *arguments, cwd):
 
 def _works(python, tmp_path):
     """Use the package and its shim once, and return their folders."""
-    package, shim, version = _run(python, "-c", _TRY, cwd=tmp_path).split()
-    assert "usage: dsm" in _run(python.parent / "dsm", "--help", cwd=tmp_path)
+    package, shim, version, example = _run(python, "-c", _TRY, cwd=tmp_path).split()
+    usage = _run(python.parent / "dsm", "--help", cwd=tmp_path)
+    assert "usage: dsm" in usage
+    manual, examples = (Path(line.split(maxsplit=1)[1]) for line in usage.splitlines()[-2:])
+    assert manual.is_file() and tmp_path in manual.parents
+    assert Path(example) == examples / "kmeans.py"
     assert f"dsm {version}" in _run(python.parent / "dsm", "version", cwd=tmp_path)
     return Path(package), Path(shim)
 
 
-@pytest.mark.skipif(not EVERYTHING, reason="builds the same wheel as the sdist; `make matrix` runs it")
+@pytest.mark.skipif(not EVERYTHING, reason="builds the same wheel as the sdist; the full matrix runs it")
 def test_install_from_the_sources(sources, python, tmp_path):
     _pip(python, "install", "--no-deps", "--no-compile", sources, cwd=tmp_path)
     package, shim = _works(python, tmp_path)
@@ -100,7 +116,8 @@ def test_install_from_the_sources(sources, python, tmp_path):
     assert shim == package / "_native"
 
 
-def test_editable_install_is_found_next_to_the_clone(sources, python, tmp_path):
+def test_editable_install_is_found_next_to_the_clone(sources, python, use_compiler, tmp_path):
+    use_compiler(PREBUILT)
     # Python searches tmp_path first, where the clone is a folder called dsm without an __init__.py.
     _pip(python, "install", "--no-deps", "--editable", sources, cwd=tmp_path)
     package, shim = _works(python, tmp_path)
@@ -110,7 +127,8 @@ def test_editable_install_is_found_next_to_the_clone(sources, python, tmp_path):
     assert _run(python, "-c", "import dsm.added; print(dsm.added.VALUE)", cwd=tmp_path) == "7\n"
 
 
-def test_a_wheel_builds_from_the_sdist_alone(sources, python, tmp_path):
+def test_a_wheel_builds_from_the_sdist_alone(sources, python, use_compiler, tmp_path):
+    use_compiler(UNOPTIMIZED)
     build = "from setuptools.build_meta import build_sdist; import sys; build_sdist(sys.argv[1])"
     (tmp_path / "dist").mkdir()
     _run(python, "-c", build, tmp_path / "dist", cwd=sources)
@@ -135,11 +153,14 @@ def test_a_wheel_builds_from_the_sdist_alone(sources, python, tmp_path):
     assert b".dynsym" in sections, "the names of sections were not found"
     assert not sections & {b".debug_info", b".symtab"}, "the shim contains debug data"
     assert "dsm/py.typed" in names
+    shipped = [sources / "README.md", *sources.glob("docs/**/*.md"), *sources.glob("examples/**/*.*")]
+    assert {f"dsm/share/{path.relative_to(sources)}" for path in shipped} <= set(names)
     assert {"dsm/cli/dashboard/static/index.html", "dsm/cli/dashboard/static/main.js"} <= set(names)
     assert not [
         name
         for name in names
-        if (name.endswith((".c", ".h")) and "/bench/" not in name) or name.startswith(("tests", "examples"))
+        if (name.endswith((".c", ".h")) and "/bench/" not in name and "/examples/" not in name)
+        or name.startswith(("tests", "examples"))
     ]
     _pip(python, "install", "--no-deps", "--no-compile", wheel, cwd=tmp_path)
     _works(python, tmp_path)
