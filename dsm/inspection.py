@@ -7,7 +7,7 @@ answer, so this module checks the state of its process in ``/proc`` first and do
 
 from __future__ import annotations
 
-import array
+import contextlib
 import itertools
 import os
 import socket
@@ -18,15 +18,15 @@ from typing import TypeVar
 
 import msgspec
 
-from dsm.base.limits import MAX_CONTROL_BYTES
-from dsm.errors import AuthenticationError, DSMError, NodeLostError, PageTimeoutError, error_for
+from dsm.errors import DSMError, NodeLostError, PageTimeoutError, WireError, error_for
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
+from dsm.system.network import control_socket
+from dsm.system.processes.manager_process import peer_of
 from dsm.system.processes.proc import descriptors, manager_sockets, process_state
 
 #: How many seconds a manager has to answer.  The manager uses a shorter timeout to query other nodes.
 ANSWER_S = 3.0
-_CREDENTIALS = struct.Struct("iII")
 R = TypeVar("R")
 _decode = msgspec.msgpack.Decoder(ClusterStatus).decode
 
@@ -193,30 +193,14 @@ class ManagerConnection:
 
     def __init__(self, address: str, timeout_s: float | None = None) -> None:
         self.address = address
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
-        self._socket.settimeout(ANSWER_S if timeout_s is None else timeout_s)
         try:
-            #: The manager's process id.
-            self.pid = self._connect()
-        except BaseException:
-            self._socket.close()
-            raise
-        self._numbers = itertools.count(1)
-
-    def _connect(self) -> int:
-        try:
-            self._socket.connect("\0" + self.address.removeprefix("@"))
+            self._socket = control_socket.connect(address, ANSWER_S if timeout_s is None else timeout_s)
         except BlockingIOError:
             # The listener's queue is full.  Without a connection, there is no way to find the process.
-            raise PageTimeoutError(f"the manager at {self.address} is not accepting connections") from None
-        credentials = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        pid, uid, _ = _CREDENTIALS.unpack(credentials)
-        if uid != os.geteuid():
-            raise AuthenticationError(
-                f"the manager at {self.address} belongs to user {uid}, but this process runs as user "
-                f"{os.geteuid()}"
-            )
-        return int(pid)
+            raise PageTimeoutError(f"the manager at {address} is not accepting connections") from None
+        #: The manager's process id.
+        self.pid, _ = peer_of(self._socket)
+        self._numbers = itertools.count(1)
 
     def __enter__(self) -> ManagerConnection:
         return self
@@ -230,8 +214,8 @@ class ManagerConnection:
 
     def call(self, body: control.Request) -> control.Reply:
         """Send a request whose answer has no descriptor.  Raises the same errors as `ask`."""
-        self._socket.send(control.encode(control.Call(next(self._numbers), body)))
-        return self._parse(self._socket.recv(MAX_CONTROL_BYTES))
+        with self._exchange(body) as (answer, _):
+            return answer
 
     def ask(self, body: control.Request, expect: type[R]) -> tuple[R, int]:
         """Send a request; return the answer and the descriptor sent with it, which the caller must close.
@@ -243,35 +227,28 @@ class ManagerConnection:
         DSMError
             The manager refused the request, or its answer is malformed.
         """
-        self._socket.send(control.encode(control.Call(next(self._numbers), body)))
-        received = array.array("i")
-        data, ancillary, _, _ = self._socket.recvmsg(
-            MAX_CONTROL_BYTES, socket.CMSG_SPACE(received.itemsize), socket.MSG_CMSG_CLOEXEC
-        )
-        for level, kind, carried in ancillary:
-            if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                received.frombytes(carried[: len(carried) - len(carried) % received.itemsize])
-        try:
-            answer = self._parse(data)
-            if isinstance(answer, expect) and received:
-                return answer, received.pop()
-            raise NodeLostError(
-                f"the manager at {self.address} unexpectedly answered {type(answer).__name__}"
-            )
-        finally:
-            for fd in received:
-                os.close(fd)
+        with self._exchange(body) as (answer, fds):
+            if isinstance(answer, expect) and fds:
+                return answer, fds.pop()
+        raise NodeLostError(f"the manager at {self.address} unexpectedly answered {type(answer).__name__}")
 
-    def _parse(self, data: bytes) -> control.Reply:
-        if not data:
-            raise NodeLostError(f"the manager at {self.address} closed the connection")
+    @contextlib.contextmanager
+    def _exchange(self, body: control.Request) -> Iterator[tuple[control.Reply, list[int]]]:
+        """Yield the answer to a request and its descriptors.  Close those that remain in the list."""
+        control_socket.send_call(self._socket, next(self._numbers), body)
         try:
-            body = control.decode_answer(data).body
-        except msgspec.MsgspecError as error:
-            raise NodeLostError(f"the manager at {self.address} sent a malformed answer: {error}") from None
-        if isinstance(body, control.Failed):
-            raise error_for(body.status, f"the manager at {self.address}: {body.message}")
-        return body
+            answer, fds, _ = control_socket.receive_answer(self._socket)
+        except EOFError:
+            raise NodeLostError(f"the manager at {self.address} closed the connection") from None
+        except WireError as error:
+            raise NodeLostError(f"the manager at {self.address} sent a {error}") from None
+        try:
+            if isinstance(answer.body, control.Failed):
+                raise error_for(answer.body.status, f"the manager at {self.address}: {answer.body.message}")
+            yield answer.body, fds
+        finally:
+            for fd in fds:
+                os.close(fd)
 
 
 # -- match silent nodes with silent processes ------------------------------------------------------------

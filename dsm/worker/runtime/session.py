@@ -15,31 +15,31 @@ threads compete for a step, a single dict operation (`popitem` or `setdefault`) 
 
 from __future__ import annotations
 
-import array
 import contextlib
 import itertools
 import os
 import select
 import socket
-import struct
 import sys
 import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-import msgspec
-
-from dsm.base import limits
-from dsm.errors import AuthenticationError, DSMError, InternalError, LimitError, NodeLostError, error_for
+from dsm.errors import (
+    AuthenticationError,
+    DSMError,
+    InternalError,
+    LimitError,
+    NodeLostError,
+    WireError,
+    error_for,
+)
 from dsm.protocol.wire import control
-from dsm.system.processes.manager_process import peer_of
+from dsm.system.network import control_socket
 from dsm.worker.runtime import os_limits
 from dsm.worker.runtime.threads import check_may_wait
 
 R = TypeVar("R")
-
-#: Maximum number of descriptors in an answer.
-MAX_DESCRIPTORS = 5
 
 #: If a signal arrives just before a thread blocks on a lock, Python runs its handler only after the wait.
 _SIGNAL_CHECK_S = 1.0
@@ -227,14 +227,8 @@ class ManagerSession:
         return True
 
     def _send(self, number: int, body: Any) -> None:
-        data = control.encode(control.Call(number, body))
-        if len(data) > limits.MAX_CONTROL_BYTES:
-            raise LimitError(
-                f"cannot send {type(body).__name__} to the manager: it has {len(data)} bytes, but "
-                f"only {limits.MAX_CONTROL_BYTES} are allowed. Use a shorter name, dtype or fill"
-            )
         try:
-            self._socket.send(data)
+            control_socket.send_call(self._socket, number, body)
         except OSError as error:
             self.lose(
                 NodeLostError(
@@ -262,29 +256,17 @@ class ManagerSession:
     def receive(self) -> bool:
         """Receive one datagram, if there is one; return False if the session has ended."""
         try:
-            data, ancillary, flags, _ = self._socket.recvmsg(
-                limits.MAX_CONTROL_BYTES,
-                socket.CMSG_SPACE(MAX_DESCRIPTORS * struct.calcsize("i")),
-                socket.MSG_CMSG_CLOEXEC | socket.MSG_DONTWAIT,
-            )
+            answer, fds, cut = control_socket.receive_answer(self._socket, socket.MSG_DONTWAIT)
         except BlockingIOError:
             return True
-        except OSError:
-            data, ancillary, flags = b"", [], 0
-        # If this process has too many open files, only this call fails; the session continues.
-        descriptors = Descriptors(_descriptors(ancillary), bool(flags & socket.MSG_CTRUNC))
-        if not data:
+        except WireError as error:
+            self.lose(InternalError(f"the manager sent a {error}"))
+            return False
+        except (OSError, EOFError):
             self.lose(NodeLostError(f"the manager of this node ({self.address}) has ended. {_AFTER_LOSS}"))
             return False
-        if flags & socket.MSG_TRUNC:
-            self.lose(InternalError(f"the manager sent more than {limits.MAX_CONTROL_BYTES} bytes at once"))
-            return False
-        try:
-            answer = control.decode_answer(data)
-        except msgspec.MsgspecError as error:
-            self.lose(InternalError(f"the manager sent a malformed answer: {error}"))
-            return False
-        self._accept(answer, descriptors)
+        # If this process has too many open files, only this call fails; the session continues.
+        self._accept(answer, Descriptors(fds, cut))
         return True
 
     def _accept(self, answer: control.Answer, descriptors: Descriptors) -> None:
@@ -345,39 +327,11 @@ def _again(error: Exception) -> Exception:
     return type(error)(*error.args) if isinstance(error, DSMError) else error
 
 
-def _descriptors(ancillary: list[tuple[int, int, bytes]]) -> list[int]:
-    found = array.array("i")
-    for level, kind, data in ancillary:
-        if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-            found.frombytes(data[: len(data) - len(data) % found.itemsize])
-    return list(found)
-
-
 def connect(address: str) -> ManagerSession:
-    """Connect to the manager that is listening at `address`.
-
-    Parameters
-    ----------
-    address
-        ``@dsm-<hex>``, a name in the abstract namespace of Unix sockets.
-
-    Raises
-    ------
-    OSError
-        No process is listening at `address`.
-    AuthenticationError
-        The process listening at `address` belongs to another user.
-    """
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC)
+    """Connect to the manager at `address`.  Raises the errors of `control_socket.connect`."""
     try:
-        connection.connect("\0" + address.removeprefix("@"))
-        _, uid = peer_of(connection)
-        if uid != os.geteuid():
-            raise AuthenticationError(
-                f"cannot attach: the manager at {address} belongs to user {uid}, but this process "
-                f"belongs to user {os.geteuid()}. Unset DSM_NODE, or run both as the same user"
-            )
-        return ManagerSession(connection, address)
-    except BaseException:
-        connection.close()
-        raise
+        return ManagerSession(control_socket.connect(address, None), address)
+    except AuthenticationError as error:
+        raise AuthenticationError(
+            f"cannot attach: {error}. Unset DSM_NODE, or run both as the same user"
+        ) from None
