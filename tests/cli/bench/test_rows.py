@@ -122,9 +122,9 @@ def test_the_options_of_a_measured_example_exist(name):
 
 
 def test_a_missing_example_is_explained(tmp_path, monkeypatch):
-    monkeypatch.setattr(programs, "PACKAGE_ROOT", str(tmp_path))
+    monkeypatch.setattr(programs, "_DATA_ROOT", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(UsageError, match="Run `dsm bench` in a clone"):
+    with pytest.raises(UsageError, match="is missing. Reinstall dsm"):
         programs.find_example("kmeans")
     (tmp_path / "examples").mkdir()
     (tmp_path / "examples" / "kmeans.py").touch()

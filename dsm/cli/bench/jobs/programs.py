@@ -15,10 +15,11 @@ from pathlib import Path
 
 import msgspec
 
+from dsm import _DATA_ROOT
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.cli.bench.harness.tally import Cost
 from dsm.errors import DSMError, UsageError
-from dsm.system.processes.interpreter import PACKAGE_ROOT, module_command, search_path
+from dsm.system.processes.interpreter import module_command, search_path
 
 #: The options with which an example is measured.
 OPTIONS: dict[str, tuple[str, ...]] = {
@@ -127,21 +128,18 @@ def _seconds(name: str, costs: list[Cost]) -> float:
 
 
 def find_example(name: str) -> str:
-    """Return the path of an example, searching next to this package and then in the current directory.
+    """Return the path of an example, searching in this installation and then in the current directory.
 
     Raises
     ------
     UsageError
-        The example does not exist: an installed package does not include the examples.
+        The example does not exist.
     """
-    for folder in (PACKAGE_ROOT, os.getcwd()):
+    for folder in (_DATA_ROOT, os.getcwd()):
         file = Path(folder, "examples", f"{name}.py")
         if file.exists():
             return str(file)
-    raise UsageError(
-        f"cannot measure the example {name}: an installed dsm does not include examples/{name}.py. Run "
-        "`dsm bench` in a clone or an unpacked source distribution of dsm"
-    )
+    raise UsageError(f"cannot measure the example {name}: examples/{name}.py is missing. Reinstall dsm")
 
 
 def _run(command: list[str]) -> list[Cost]:
