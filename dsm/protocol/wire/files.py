@@ -15,7 +15,8 @@ FILE_BLOCK_BYTES = 64 * 1024
 #: Maximum number of stripes that one question covers.
 MAX_STRIPES = 512
 #: A file that is being saved starts with this prefix and a random token.  Managers write to no other file.
-DRAFT_PREFIX = b"\x89DSM draft\n"
+TEMPORARY_PREFIX = b"\x89DSM draft\n"
+DRAFT_PREFIX = TEMPORARY_PREFIX
 
 
 class Stripe(IntEnum):
@@ -43,7 +44,7 @@ class FindStripes(msgspec.Struct, frozen=True, tag=True):
 
 
 class WriteStripes(msgspec.Struct, frozen=True, tag=True):
-    """Write the bytes `start` to `stop` of a region into a draft, at `offset`."""
+    """Write the bytes `start` to `stop` of a region into a temporary file, at `offset`."""
 
     region: int
     start: Offset

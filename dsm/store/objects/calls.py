@@ -134,7 +134,7 @@ class CommonObjectCalls(TransferCalls[F]):
         """Load an object that `DataObject.save` wrote.  Raise `UsageError` if the file is damaged."""
         from dsm.store.objects.data_object import ObjectPlan
 
-        with open(os.fspath(path), "rb") as stream:
+        with open(os.path.expanduser(path), "rb") as stream:
             file = ObjectFile(stream)
             plan = ObjectPlan(file.tag, file.metadata, file.is_json, file.schema, file.data_size)
             obj = yield from plan.allocate(self, pool)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import struct
 import zlib
@@ -13,6 +12,7 @@ from typing import BinaryIO, Final
 from dsm.base.limits import MAX_NAME_BYTES, MAX_OBJECT_SCHEMA_BYTES, OBJECT_PIECE_BYTES
 from dsm.errors import UsageError
 from dsm.store.objects.memory import HEADER
+from dsm.system.files.replacement import Replacement
 
 _MAGIC: Final = b"\x89DSMOBJ\n"
 _VERSION: Final = 1
@@ -28,30 +28,16 @@ def pieces(view: memoryview) -> Iterator[memoryview]:
 
 def write_file(path: str | os.PathLike[str], tag: str, schema: bytes, sections: Iterable[memoryview]) -> None:
     """Write an object.  An existing file is replaced only once the new file is on disk."""
-    target = os.path.realpath(path)
-    if os.path.exists(target) and not os.path.isfile(target):
-        raise UsageError(f"cannot save to {str(path)!r}: it is not a regular file. Choose another path")
-    temporary = os.path.join(os.path.dirname(target), f".dsm-{os.urandom(8).hex()}")
     start = _PREFIX.pack(_MAGIC, _VERSION, len(tag.encode()), len(schema)) + tag.encode() + schema
-    mode = os.stat(target).st_mode & 0o777 if os.path.exists(target) else None
-    try:
-        with open(
-            temporary, "xb", opener=functools.partial(os.open, mode=0o666 if mode is None else mode)
-        ) as file:
-            if mode is not None:
-                os.fchmod(file.fileno(), mode)  # the umask may have removed some bits
+    with contextlib.closing(Replacement(os.path.realpath(os.path.expanduser(path)))) as temporary:
+        with open(temporary.fd, "wb", closefd=False) as file:
             crc = 0
             for section in (memoryview(start), *sections):
                 for data in map(bytes, pieces(section)):  # a copy, because other processes may be writing
                     file.write(data)
                     crc = zlib.crc32(data, crc)
             file.write(crc.to_bytes(_CRC_BYTES, "little"))
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, target)
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(temporary)
+        temporary.commit()
 
 
 class ObjectFile:

@@ -173,7 +173,7 @@ class LockSteps:
         self._connection: Any = None
         self._number = 0
         self._pid = 0
-        self._draft = bytearray()
+        self._edited = bytearray()
         #: The version of the page while it is locked; after an edit, the version that was written.
         self.version = 0
 
@@ -190,8 +190,8 @@ class LockSteps:
         self._connection, self._pid = connection, os.getpid()
         if self._shared:
             return data
-        self._draft = bytearray(data)
-        return self._draft
+        self._edited = bytearray(data)
+        return self._edited
 
     def _held(self) -> Any:
         if self._connection is None:
@@ -209,8 +209,8 @@ class LockSteps:
         if not failed:
             _check_process(self._pid)
         key, cache = self._key, self._table._cache
-        if not failed and not self._shared and len(self._draft) == cache.page_length:
-            writes = {key: bytes(self._draft)}
+        if not failed and not self._shared and len(self._edited) == cache.page_length:
+            writes = {key: bytes(self._edited)}
             [self.version] = yield from commit(
                 {key[0]: cache}, {key: self.version}, writes, 0, 0.0, self._number
             )
@@ -227,7 +227,7 @@ class LockSteps:
         if not self._shared:
             raise UsageError(
                 f"cannot write page {key[1]}: the edit changed its length from {cache.page_length} to "
-                f"{len(self._draft)} bytes. Assign slices of the same length, as in page[:len(data)] = data"
+                f"{len(self._edited)} bytes. Assign slices of the same length, as in page[:len(data)] = data"
             )
 
 

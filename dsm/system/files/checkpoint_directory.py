@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dsm.errors import UsageError
 from dsm.system.files.checkpoint_manifest import FILE_NAME, Manifest, encode_manifest, read_manifest
+from dsm.system.files.replacement import sync_directory
 
 _LOCK = "dsm.lock"
 #: Errors of file systems without locks, such as Lustre with noflock, or NFS without its lock service.
@@ -96,10 +97,10 @@ class CheckpointDirectory:
             file.write(encode_manifest(manifest))
             file.flush()
             os.fsync(file.fileno())
-        _sync(partial)
+        sync_directory(partial)
         older = self._complete()
         partial.rename(self.path / f"dsm-{max(older, default=0) + 1:06}")
-        _sync(self.path)
+        sync_directory(self.path)
         for path in older.values():
             with contextlib.suppress(OSError, UsageError):  # the new checkpoint is valid regardless
                 is_ours = not path.is_symlink() and all(map(_OWN_FILE.fullmatch, os.listdir(path)))
@@ -135,14 +136,3 @@ class CheckpointDirectory:
 def data_path(checkpoint: Path, index: int) -> Path:
     """Return the data file of the region at this position in the manifest."""
     return checkpoint / f"region-{index}.npy"
-
-
-def _sync(directory: Path) -> None:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems cannot sync a directory
-            raise
-    finally:
-        os.close(fd)

@@ -15,6 +15,7 @@ import time
 
 from dsm.base.limits import MAX_RENDEZVOUS_S
 from dsm.errors import UsageError
+from dsm.system.files.replacement import Replacement
 from dsm.system.join_token import JoinToken
 
 _NAME = re.compile(r"\.dsm-job-[0-9a-f]{32}(\.[0-9a-f]{8})?")
@@ -42,16 +43,14 @@ def local_copy(job: str) -> str:
 
 def write(path: str, join_token: JoinToken) -> None:
     """Create or replace the file atomically."""
-    temporary = f"{path}.{os.urandom(4).hex()}"
     try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            _check_private(path, file.fileno())  # some file systems ignore the mode
-            file.write(join_token.encode().encode())
-        os.replace(temporary, path)
+        with contextlib.closing(Replacement(path, is_private=True)) as temporary:
+            _check_private(path, temporary.fd)  # some file systems ignore the mode
+            with open(temporary.fd, "wb", closefd=False) as file:
+                file.write(join_token.encode().encode())
+            temporary.commit()
     except OSError as error:
         raise UsageError(f"cannot write {path}: {error.strerror}. {ADVICE}") from None
-    finally:
-        remove([temporary])
     _remove_stale(os.path.dirname(path))
 
 

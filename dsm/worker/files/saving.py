@@ -1,9 +1,9 @@
 """Implements `Node.save`.
 
-The calling worker creates a draft and lets every node's manager write the stripes that it has, so no other
-worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes that
-are split among nodes, and the stripes of nodes that cannot open the draft.  Managers write only whole file
-blocks, so the caller also writes the blocks at their borders.  Managers send it these *edges*, because a
+The calling worker creates a temporary file and lets every node's manager write the stripes that it has, so no
+other worker takes part.  The caller writes the rest through ordinary memory accesses: strided views, stripes
+that are split among nodes, and the stripes of nodes that cannot open the file.  Managers write only whole
+file blocks, so the caller also writes the blocks at their borders.  Managers send it these *edges*, because a
 memory access would have to wait for pinned pages.
 """
 
@@ -24,7 +24,8 @@ from dsm.base import dtypes, masks
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.protocol.wire import files
 from dsm.protocol.wire.files import FILE_BLOCK_BYTES, Stripe
-from dsm.system.files.replacement import Draft
+from dsm.system.files.replacement import Replacement
+from dsm.system.files.spill import write_all
 from dsm.system.processes import proc
 from dsm.worker.arrays import paging
 from dsm.worker.arrays.regions import Region, RegionTable
@@ -49,7 +50,7 @@ Ranges = list[tuple[int, int]]
 
 
 class _SilentWriterError(Exception):
-    """A node did not answer.  It may still write to the draft, which must therefore be discarded."""
+    """A node did not answer.  It may still write to the temporary file, which must therefore be discarded."""
 
 
 def save(regions: RegionTable, path: str | os.PathLike[str], data: Any, release: Callable[[], None]) -> None:
@@ -85,27 +86,27 @@ def _write_file(path: str, array: Array, found: tuple[Region, int] | None) -> No
     header = npy.encode_header(array)
     items = array.view(np.dtype((np.void, array.itemsize))) if array.nbytes else np.empty(0, np.uint8)
     items = items.T if items.flags.fnc else items
-    with closing(Draft(path)) as draft, closing(ProgressBar("saving", path, array.nbytes)) as bar:
+    with closing(Replacement(path)) as file, closing(ProgressBar("saving", path, array.nbytes)) as bar:
 
         def write(part: Array, start: int) -> None:
             for piece in _pieces(part):
-                draft.write(piece, len(header) + start)
+                write_all(file.fd, memoryview(piece), len(header) + start)
                 start += len(piece)
                 bar.advance(len(piece))
 
-        os.ftruncate(draft.fd, len(header) + array.nbytes)
+        os.ftruncate(file.fd, len(header) + array.nbytes)
         if found is None:
             write(items, 0)
         else:
             flat = items.reshape(-1).view(np.uint8)
-            for start, stop in _delegate(*found, len(flat), draft, len(header), bar):
+            for start, stop in _delegate(*found, len(flat), file, len(header), bar):
                 for low in range(start, stop, _BUFFER_BYTES):
                     part = flat[low : min(low + _BUFFER_BYTES, stop)]
                     if found[0].options.consistency == "bounded":  # only the owner's copy is never stale
                         paging.prefetch(part, found[0]._table, True)
                     write(part, low)
-        draft.write(header, 0)
-        draft.commit()
+        write_all(file.fd, memoryview(header), 0)
+        file.commit()
 
 
 def _pieces(array: Array) -> Iterator[Array]:
@@ -120,11 +121,13 @@ def _pieces(array: Array) -> Iterator[Array]:
             yield from _pieces(array[row : row + step])
 
 
-def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int, bar: ProgressBar) -> Ranges:
+def _delegate(
+    region: Region, base: int, nbytes: int, file: Replacement, offset: int, bar: ProgressBar
+) -> Ranges:
     """Let the nodes write the `nbytes` at `base` in a region; return the remaining ranges, relative to it."""
-    token, host, path = os.urandom(16), proc.host_identity(), os.fsencode(draft.path)
-    draft.write(files.DRAFT_PREFIX + token, 0)
-    draft.share()
+    token, host, path = os.urandom(16), proc.host_identity(), os.fsencode(file.path)
+    write_all(file.fd, memoryview(files.TEMPORARY_PREFIX + token), 0)
+    file.share()
     plan = _plan(region, base, base + nbytes)
     remaining = plan.pop(_CALLER, [])
     bar.advance(sum(stop - start for start, stop in plan.pop(_HOLE, [])))
@@ -165,7 +168,7 @@ def _delegate(region: Region, base: int, nbytes: int, draft: Draft, offset: int,
         ended.set()
     for start, stop, data in _ask_for_edges(region, edges):
         if data:
-            draft.write(data, offset + start - base)
+            write_all(file.fd, memoryview(data), offset + start - base)
             bar.advance(len(data))
         else:
             remaining.append((start, stop))
