@@ -275,3 +275,13 @@ CHAIN_WINDOW_BYTES = 4 * 1024 * 1024
 FILL_STEP_BYTES = 1024 * 1024
 #: After saving this much that came from other nodes, a node tells them to free their older backup batches.
 SUPERSEDED_BYTES = 1024 * 1024
+
+#: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.
+MIN_MEMORY_BYTES = 16 << 20
+
+#: When a heap allocates its memory: when it is created, or when it is first used.
+HEAP_KINDS = ("eager", "lazy")
+#: How a heap allocates blocks: from the extents of a pool, or each in its own region.
+HEAP_MANAGERS = ("pooled", "direct")
+#: Consistency models that a heap can use.
+HEAP_CONSISTENCIES = ("sequential", "release")

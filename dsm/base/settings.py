@@ -1,380 +1,70 @@
-"""Settings that managers, launchers and workers read from environment variables.
+"""The table of all ``DSM_`` environment variables.
 
-===================================  =====================================================================
-``DSM_ADDRESS_LOW``, ``…_HIGH``      range of addresses for regions, in hexadecimal; set on the first node
-``DSM_LEASE_BYTES``                  maximum total size of all mapped leases; set on the first node
-``DSM_TABLE_BYTES``                  maximum total size of all versioned pages; set on the first node
-``DSM_MEMORY``                       memory limit of each node; 0: no limit
-``DSM_SPILL``                        directory for pages that do not fit in memory
-``DSM_PAGE_TIMEOUT``                 how many seconds a thread waits for a page; 0: no limit
-``DSM_JOIN_TIMEOUT``                 how many seconds a rank waits for the other hosts of its job
-``DSM_TORCHRUN``                     on or off: whether the ranks of torchrun form one cluster
-``DSM_REPLICAS``                     default number of backups of each page
-``DSM_FAST_PATH``                    on or off: whether C code handles common faults and calls
-``DSM_FAILURE_TIMEOUT``              with replicas: seconds of silence after which a node counts as dead
-``DSM_METADATA``                     embedded, etcd (a private one) or etcd://host:port,…
-``DSM_MESH_NODES``                   how many nodes connect to each other on joining; set on the first node
-``DSM_SYSCALLS``                     on or off: whether system calls fetch absent pages
-``DSM_ANNOUNCE``                     on or off: whether a fancy index moves its pages or rows in bulk
-``DSM_DIRECT_COPY``                  on or off: whether nodes on one host copy pages without TCP
-``DSM_HUGE_PAGES``                   on or off: whether scans that fill large arrays get huge pages
-``DSM_SINGLE_WRITER``                on or off: whether `release` arrays start with a single writer
-``DSM_CHECKPOINT``, ``…_EVERY``      directory for checkpoints, and the time between them
-``DSM_RESUME``                       on, off or force: whether to continue from the last checkpoint
-``DSM_DEADLOCK_TIMEOUT``             seconds until a deadlocked assignment of the step fails; 0: no limit
-``DSM_TLS``                          on or off: whether to encrypt the traffic between nodes
-``DSM_TLS_CERT``, ``…KEY``, ``…CA``  the site's certificate, private key and authorities
-``DSM_HINTS``                        on or off: whether a job that is slow because of sharing logs a hint
-``DSM_LOG``                          log level, or level:file
-===================================  =====================================================================
+Each `Variable` in `Settings` is a row.  Command-line flags, `dsm doctor`, the variables that other hosts
+receive and the tables in docs/configuration.md all come from these rows.
 
-Variables that connect a process to its node, such as DSM_NODE and DSM_SECRET, are read where they are used.
+Reading an attribute, such as ``settings.page_timeout``, parses the variable's current value.  A malformed
+variable therefore raises `UsageError` only in the processes that use it.  Hot paths should keep the result.
 """
 
 from __future__ import annotations
 
-import math
+import contextlib
 import os
-import re
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, NamedTuple, Self, TypeVar, overload
 
-from dsm.base.limits import (
-    ADDRESS_ALIGNMENT,
-    ADDRESS_HIGH,
-    ADDRESS_LOW,
-    DEADLOCK_TIMEOUT_S,
-    FAILURE_TIMEOUT_S,
-    MAX_NODES,
-    MAX_RENDEZVOUS_S,
-    MAX_REPLICAS,
-    MESH_NODES,
-    PAGE_TIMEOUT_S,
-    RENDEZVOUS_TIMEOUT_S,
-)
-from dsm.base.units import bytes_of, milliseconds_of
+from dsm.base import limits, parsers
+from dsm.base.limits import MIN_MEMORY_BYTES as MIN_MEMORY_BYTES
+from dsm.base.parsers import etcd_endpoints as etcd_endpoints
 from dsm.errors import UsageError
 
+T = TypeVar("T")
+D = TypeVar("D")
+
+#: How far dsm forwards a variable: not at all, over ssh, or also from a client of Dask or Ray to its workers.
+HOST, JOB, CLUSTER = range(3)
+#: Prefixes of the variables that dsm's own processes and tests pass to each other.
+_INTERNAL = ("DSM_SECRET_PEM", "DSM_FORK_SERVER_ROOM", "DSM_TEST_")
 #: The lowest address if DSM_ADDRESS_HIGH is below the default range and DSM_ADDRESS_LOW is not set.  This was
 #: the default in version 0.1.0, and programs that set only DSM_ADDRESS_HIGH rely on it.
 _LOW_BELOW_DEFAULT = 0x5800_0000_0000
-#: The lowest memory limit.  One instruction can need several of the largest pages, and their twins.
-MIN_MEMORY_BYTES = 16 << 20
-
-
-def address_range(environ: Mapping[str, str]) -> tuple[int, int]:
-    """Return the address range for regions: its first address and its end (exclusive).
-
-    Raises
-    ------
-    UsageError
-        A variable is not a multiple of 2 MiB, or the range is empty.
-    """
-    high = _address(environ, "DSM_ADDRESS_HIGH", ADDRESS_HIGH)
-    low = _address(environ, "DSM_ADDRESS_LOW", ADDRESS_LOW if high > ADDRESS_LOW else _LOW_BELOW_DEFAULT)
-    if low >= high:
-        raise UsageError(
-            f"the address range {low:#x} to {high:#x} is empty; unset DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH"
-        )
-    return low, high
-
-
-def page_timeout(environ: Mapping[str, str]) -> float:
-    """Return how many seconds a thread waits for a page; 0 means no limit.
-
-    Raises
-    ------
-    UsageError
-        DSM_PAGE_TIMEOUT is not a number of seconds.
-    """
-    return _seconds(environ, "DSM_PAGE_TIMEOUT", PAGE_TIMEOUT_S)
-
-
-def join_timeout(environ: Mapping[str, str]) -> float:
-    """Return how many seconds a rank waits for all hosts of its job to join.
-
-    Raises
-    ------
-    UsageError
-        DSM_JOIN_TIMEOUT is not a number of seconds.
-    """
-    return min(_seconds(environ, "DSM_JOIN_TIMEOUT", RENDEZVOUS_TIMEOUT_S) or math.inf, MAX_RENDEZVOUS_S)
-
-
-def torchrun(environ: Mapping[str, str]) -> bool:
-    """Return whether the ranks of torchrun form one cluster; by default, they do not.
-
-    Raises
-    ------
-    UsageError
-        DSM_TORCHRUN is neither on nor off.
-    """
-    return bool(environ.get("DSM_TORCHRUN")) and _switch(environ, "DSM_TORCHRUN")
-
-
-def host_failure_grace(environ: Mapping[str, str]) -> float:
-    """Return how many seconds to wait after a worker's death, in case its node is failing too."""
-    return (failure_timeout(environ) or FAILURE_TIMEOUT_S) + 1
-
-
-def failure_timeout(environ: Mapping[str, str]) -> float:
-    """Return after how many seconds of silence the backups of a node take over; 0 means no limit.
-
-    Raises
-    ------
-    UsageError
-        DSM_FAILURE_TIMEOUT is not a number of seconds, or is too short.
-    """
-    seconds = _seconds(environ, "DSM_FAILURE_TIMEOUT", FAILURE_TIMEOUT_S)
-    if 0 < seconds < 0.5:
-        raise UsageError(f"DSM_FAILURE_TIMEOUT is {seconds:g}; it must be at least 0.5, or 0 for no limit")
-    return seconds
-
-
-def _seconds(environ: Mapping[str, str], name: str, default: float) -> float:
-    text = environ.get(name)
-    if not text:
-        return default
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = math.nan
-    if not seconds >= 0:
-        raise UsageError(f"{name} is {text!r}; it must be a number of seconds, or 0 for no limit")
-    return 0.0 if seconds == math.inf else seconds
-
-
-def lease_bytes(environ: Mapping[str, str]) -> int | None:
-    """Return the maximum total size of all mapped leases in bytes; None means no limit.
-
-    Raises
-    ------
-    UsageError
-        DSM_LEASE_BYTES is not a size.
-    """
-    text = environ.get("DSM_LEASE_BYTES")
-    return bytes_of(text, "DSM_LEASE_BYTES") if text else None
-
-
-def table_bytes(environ: Mapping[str, str]) -> int:
-    """Return the maximum total size of all tables of versioned pages; by default, half of this host's memory.
-
-    Raises
-    ------
-    UsageError
-        DSM_TABLE_BYTES is not a size.
-    """
-    text = environ.get("DSM_TABLE_BYTES")
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return bytes_of(text, "DSM_TABLE_BYTES") if text else memory // 2
-
-
-def memory_limit(environ: Mapping[str, str]) -> int | None:
-    """Return the memory limit of a node in bytes; 0 means no limit, and None means the default.
-
-    Raises
-    ------
-    UsageError
-        DSM_MEMORY is not a size, or is too small.
-    """
-    text = environ.get("DSM_MEMORY")
-    if not text:
-        return None
-    size = bytes_of(text, "--memory or DSM_MEMORY", round_up=True)
-    if 0 < size < MIN_MEMORY_BYTES:
-        raise UsageError(
-            f"--memory or DSM_MEMORY is {text!r}, which is too little for a node; it must be at least "
-            f"{MIN_MEMORY_BYTES >> 20}M, or 0 for no limit"
-        )
-    return size
-
-
-def spill_directory(environ: Mapping[str, str]) -> str | None:
-    """Return the absolute path of the directory for pages that do not fit in memory; None if it is not set.
-
-    Raises
-    ------
-    UsageError
-        DSM_SPILL is not a writable directory.
-    """
-    text = environ.get("DSM_SPILL")
-    if not text:
-        return None
-    path = os.path.abspath(os.path.expanduser(text))
-    if not os.path.isdir(path) or not os.access(path, os.W_OK | os.X_OK):
-        raise UsageError(
-            f"--spill or DSM_SPILL is {text!r}, which is not a writable directory; create it, or name "
-            "another directory on a local disk"
-        )
-    return path
-
-
-def default_replicas(environ: Mapping[str, str]) -> int | None:
-    """Return the default number of backups; None if it is not set.
-
-    Raises
-    ------
-    UsageError
-        DSM_REPLICAS is not a valid number of backups.
-    """
-    text = environ.get("DSM_REPLICAS", "").strip()
-    if text and text not in map(str, range(MAX_REPLICAS + 1)):
-        raise UsageError(f"DSM_REPLICAS is {text!r}; it must be a number of backups from 0 to {MAX_REPLICAS}")
-    return int(text) if text else None
-
-
-def mesh_nodes(environ: Mapping[str, str]) -> int:
-    """Return how many nodes connect to each other when they join.
-
-    Raises
-    ------
-    UsageError
-        DSM_MESH_NODES is not a number of nodes.
-    """
-    text = environ.get("DSM_MESH_NODES", "").strip()
-    if text and text not in map(str, range(1, MAX_NODES + 1)):
-        raise UsageError(f"DSM_MESH_NODES is {text!r}; it must be a number of nodes from 1 to {MAX_NODES}")
-    return int(text) if text else MESH_NODES
-
-
-def metadata(environ: Mapping[str, str]) -> str:
-    """Return where to keep the metadata: ``embedded``, ``etcd`` for a private etcd, or etcd's URL.
-
-    Raises
-    ------
-    UsageError
-        DSM_METADATA has any other value.
-    """
-    text = environ.get("DSM_METADATA", "").strip() or "embedded"
-    if text not in ("embedded", "etcd"):
-        etcd_endpoints(text)
-    return text
-
-
-def uses_etcd(environ: Mapping[str, str]) -> bool:
-    """Return whether etcd keeps the metadata, so that the cluster can outlive node 0."""
-    return metadata(environ) != "embedded"
-
-
-def etcd_endpoints(url: str) -> list[tuple[str, int] | str]:
-    """Return the hosts and ports in ``etcd://host:port,…``, or the Unix socket in ``etcd:///path``.
-
-    Raises
-    ------
-    UsageError
-        The URL is malformed.
-    """
-    if url.startswith("etcd:///"):
-        return [url.removeprefix("etcd://")]
-    if "@" in url:
-        raise UsageError("--metadata or DSM_METADATA names a user, but dsm cannot log in to etcd; remove it")
-    endpoints: list[tuple[str, int] | str] = []
-    for part in url.split(","):
-        match = re.fullmatch(r"(?:etcd://)?([\w.-]+|\[[\w:.%]+\])(?::(\d{1,5}))?/?", part.strip(), re.ASCII)
-        if not url.startswith("etcd://") or not match or not 0 < (port := int(match[2] or 2379)) < 1 << 16:
-            raise UsageError(
-                f"--metadata or DSM_METADATA is {url!r}; it must be embedded, etcd, or "
-                "etcd://HOST:PORT with further endpoints after commas"
-            )
-        endpoints.append((match[1].strip("[]"), port))
-    return endpoints
-
-
-def direct_copy(environ: Mapping[str, str]) -> bool:
-    """Return whether nodes on one host may copy pages from each other's frames.
-
-    Raises
-    ------
-    UsageError
-        DSM_DIRECT_COPY is neither on nor off.
-    """
-    return _switch(environ, "DSM_DIRECT_COPY")
-
-
-def huge_pages(environ: Mapping[str, str]) -> bool:
-    """Return whether scans that fill a large region may ask for huge pages.
-
-    Raises
-    ------
-    UsageError
-        DSM_HUGE_PAGES is neither on nor off.
-    """
-    return _switch(environ, "DSM_HUGE_PAGES")
-
-
-def single_writer(environ: Mapping[str, str]) -> bool:
-    """Return whether new arrays with release consistency may start with the single-writer protocol.
-
-    Raises
-    ------
-    UsageError
-        DSM_SINGLE_WRITER is neither on nor off.
-    """
-    return _switch(environ, "DSM_SINGLE_WRITER")
-
-
-def syscalls(environ: Mapping[str, str]) -> bool:
-    """Return whether system calls on shared memory should fetch absent pages.
-
-    Raises
-    ------
-    UsageError
-        DSM_SYSCALLS is neither on nor off.
-    """
-    return _switch(environ, "DSM_SYSCALLS")
-
-
-def announce(environ: Mapping[str, str]) -> bool:
-    """Return whether a fancy index of a shared array should move its missing pages or rows in bulk.
-
-    Raises
-    ------
-    UsageError
-        DSM_ANNOUNCE is neither on nor off.
-    """
-    return _switch(environ, "DSM_ANNOUNCE")
-
-
-def hints(environ: Mapping[str, str]) -> bool:
-    """Return whether a job that spends its time on false sharing or thrashing should print a hint.
-
-    Raises
-    ------
-    UsageError
-        DSM_HINTS is neither on nor off.
-    """
-    return _switch(environ, "DSM_HINTS")
-
-
-def fast_path(environ: Mapping[str, str]) -> bool:
-    """Return whether C code may handle common faults and calls without running Python in the manager.
-
-    Raises
-    ------
-    UsageError
-        DSM_FAST_PATH is neither on nor off.
-    """
-    return _switch(environ, "DSM_FAST_PATH")
-
-
-def tls(environ: Mapping[str, str]) -> bool:
-    """Return whether to use TLS.  By default, naming one of its files turns it on.
-
-    Raises
-    ------
-    UsageError
-        DSM_TLS is neither on nor off.
-    """
-    return _switch(environ, "DSM_TLS") if environ.get("DSM_TLS") else bool(tls_files(environ))
-
-
-def tls_files(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the absolute paths of the TLS files that are set, by variable."""
-    names = filter(environ.get, ("DSM_TLS_CERT", "DSM_TLS_KEY", "DSM_TLS_CA"))
-    return {name: os.path.abspath(os.path.expanduser(environ[name])) for name in names}
-
-
-CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
+_BOUNDED_ADVICE = ". For bounded staleness, pass consistency= and max_staleness= to each array"
+
+
+class Variable(Generic[T, D]):
+    """A row of the table.  The first sentence of `meaning` is also the help of the `flag`."""
+
+    def __init__(
+        self,
+        name: str,
+        parse: Callable[[Any, str], T],
+        default: D,
+        meaning: str,
+        flag: str = "",
+        reach: int = CLUSTER,
+    ) -> None:
+        self.name = name
+        self.parse = parse
+        self.default = default
+        self.meaning = meaning
+        self.flag, _, self.metavar = flag.partition(" ")
+        self.reach = reach
+
+    def read(self, environ: Mapping[str, str]) -> T | D:
+        """Return the parsed value, or the default if the variable is unset or blank."""
+        text = environ.get(self.name, "")
+        if not text.strip():
+            return self.default
+        return self.parse(text, f"{self.flag} or {self.name}" if self.metavar else self.name)
+
+    @overload
+    def __get__(self, instance: None, owner: type) -> Self: ...
+    @overload
+    def __get__(self, instance: Settings, owner: type) -> T | D: ...
+    def __get__(self, instance: Settings | None, owner: type) -> Self | T | D:
+        """Return the row for the class, and the value for an instance."""
+        return self if instance is None else self.read(instance.environ)
 
 
 class CheckpointSettings(NamedTuple):
@@ -388,77 +78,354 @@ class CheckpointSettings(NamedTuple):
     deadlock_s: float
 
 
-def checkpoints(environ: Mapping[str, str]) -> CheckpointSettings | None:
-    """Return the settings for checkpoints; None if the job has none.
+class Settings:
+    """A typed view of `environ`, or else of this process's environment.  Units are bytes and seconds."""
 
-    Raises
-    ------
-    UsageError
-        A variable is malformed, or the directory is missing.
-    """
-    directory, every, resume = (environ.get(name, "") for name in CHECKPOINT_VARIABLES)
-    resumes = resume == "force" or (bool(resume) and _switch(environ, "DSM_RESUME"))
-    if not directory:
-        if every or resumes:
-            option = "--resume (DSM_RESUME)" if resumes else "--every (DSM_CHECKPOINT_EVERY)"
+    # Placement of a process
+    node = Variable(
+        "DSM_NODE",
+        parsers.text,
+        "",
+        "The node to attach to, such as `@dsm-a0`. By default, dsm finds one.",
+        reach=JOB,
+    )
+    rank = Variable("DSM_RANK", parsers.text, "", "This worker's number. `dsm run` sets it.", reach=JOB)
+    size = Variable("DSM_SIZE", parsers.text, "", "The number of workers. `dsm run` sets it.", reach=JOB)
+    node_scope = Variable(
+        "DSM_NODE_SCOPE",
+        parsers.text,
+        "",
+        "Set by dsm: the Slurm job and step to which the three variables above apply.",
+    )
+    private = Variable(
+        "DSM_PRIVATE",
+        parsers.switch,
+        False,
+        "Start a private cluster, and ignore `DSM_NODE` and the launcher.",
+        reach=JOB,
+    )
+    torchrun = Variable("DSM_TORCHRUN", parsers.switch, False, "Form one cluster from torchrun's ranks.")
+    rendezvous = Variable(
+        "DSM_RENDEZVOUS",
+        parsers.path,
+        None,
+        "A shared directory where the hosts of a launcher's job meet; by default, `~`. With `launcher`, "
+        "they use `sbcast`, PMI or PMIx.",
+    )
+    join_timeout = Variable(
+        "DSM_JOIN_TIMEOUT",
+        parsers.join_timeout,
+        limits.RENDEZVOUS_TIMEOUT_S,
+        "How long `dsm.attach()` waits for all hosts; 0 means the maximum of one day.",
+    )
+
+    # Network and security
+    interface = Variable(
+        "DSM_INTERFACE",
+        parsers.text,
+        "",
+        "The network between hosts: `ib0`, `en*`, `10.1.0.0/16`, or a comma-separated list in order of "
+        "preference. By default, the fastest that reaches the first node.",
+    )
+    ssh = Variable("DSM_SSH", parsers.text, "ssh", "The command with which `dsm run --hosts` logs in.")
+    python = Variable("DSM_PYTHON", parsers.text, "", "The Python on the hosts; by default, the same path.")
+    server = Variable("DSM_SERVER", parsers.text, "", "The lease server; by default, `127.0.0.1:7412`.")
+    secret = Variable("DSM_SECRET", parsers.text, "", "The secret of a cluster or lease server.", reach=HOST)
+    secret_file = Variable(
+        "DSM_SECRET_FILE", parsers.path, None, "A file with the secret (mode 0600).", reach=HOST
+    )
+    tls_switch = Variable(
+        "DSM_TLS",
+        parsers.switch,
+        None,
+        "Encrypt the traffic between nodes. Setting a TLS file turns this on by default.",
+        flag="--tls",
+        reach=JOB,
+    )
+    tls_cert = Variable(
+        "DSM_TLS_CERT",
+        parsers.path,
+        None,
+        "This host's PEM certificate; by default, a new one for each job.",
+        reach=JOB,
+    )
+    tls_key = Variable("DSM_TLS_KEY", parsers.path, None, "Its private key, if in another file.", reach=JOB)
+    tls_ca = Variable("DSM_TLS_CA", parsers.path, None, "Trusted authorities, if in another file.", reach=JOB)
+
+    # Nodes
+    page_timeout = Variable(
+        "DSM_PAGE_TIMEOUT",
+        parsers.timeout,
+        limits.PAGE_TIMEOUT_S,
+        "How long a thread waits for a page; 0 means no limit. It then gets `PageTimeoutError`.",
+        flag="--page-timeout T",
+    )
+    memory_limit = Variable(
+        "DSM_MEMORY",
+        parsers.memory_size,
+        None,
+        "The memory limit of each node, at least `16M`, or 0 for no limit; by default, a share of the "
+        "machine or cgroup.",
+        flag="--memory SIZE",
+    )
+    spill_directory = Variable(
+        "DSM_SPILL",
+        parsers.directory,
+        None,
+        "A directory for pages that do not fit in memory.",
+        flag="--spill DIR",
+    )
+    failure_timeout = Variable(
+        "DSM_FAILURE_TIMEOUT",
+        parsers.failure_timeout,
+        limits.FAILURE_TIMEOUT_S,
+        "With replicas, the silence after which a node counts as dead: at least 0.5 s, or 0 for no limit.",
+    )
+    metadata = Variable(
+        "DSM_METADATA",
+        parsers.metadata,
+        "embedded",
+        "Where to keep members and names: `embedded` (in node 0), `etcd` (a private one) or "
+        "`etcd://HOST:PORT,...`. Nodes that join default to the cluster's etcd.",
+        flag="--metadata STORE",
+    )
+    direct_copy = Variable("DSM_DIRECT_COPY", parsers.switch, True, "Copy pages within a host without TCP.")
+    huge_pages = Variable("DSM_HUGE_PAGES", parsers.switch, True, "Fill large arrays with huge pages.")
+    fast_path = Variable("DSM_FAST_PATH", parsers.switch, True, "Handle common faults and calls in C.")
+    hints = Variable("DSM_HINTS", parsers.switch, True, "Print a hint if false sharing slows a job down.")
+    log_options = Variable(
+        "DSM_LOG",
+        parsers.log_options,
+        (parsers.LOG_LEVELS["warning"], ""),
+        "The log level: `debug`, `info`, `warning` (the default), `error` or `critical`. "
+        "`info:/tmp/dsm-{pid}.log` logs to a file.",
+    )
+
+    # The first node
+    default_replicas = Variable(
+        "DSM_REPLICAS",
+        parsers.count_of("backups", 0, limits.MAX_REPLICAS),
+        None,
+        "The number of backups of each page, from 0 (the default) to 7. In a worker, it applies to the "
+        "arrays that the worker creates.",
+        flag="--replicas R",
+    )
+    mesh_nodes = Variable(
+        "DSM_MESH_NODES",
+        parsers.count_of("nodes", 1, limits.MAX_NODES),
+        limits.MESH_NODES,
+        "How many nodes connect to each other when they join. Without replicas or etcd, later nodes connect"
+        " on first use.",
+    )
+    lease_bytes = Variable("DSM_LEASE_BYTES", parsers.size, None, "The maximum total size of mapped leases.")
+    table_limit = Variable(
+        "DSM_TABLE_BYTES",
+        parsers.size,
+        None,
+        "The maximum total size of versioned pages; by default, half of the host's memory.",
+    )
+    address_low = Variable(
+        "DSM_ADDRESS_LOW",
+        parsers.address,
+        None,
+        f"The lowest address for arrays; by default, {limits.ADDRESS_LOW:#x}.",
+    )
+    address_high = Variable(
+        "DSM_ADDRESS_HIGH",
+        parsers.address,
+        None,
+        f"The end of that range; by default, {limits.ADDRESS_HIGH:#x}.",
+    )
+
+    # Workers
+    consistency = Variable(
+        "DSM_CONSISTENCY",
+        parsers.one_of(("sequential", "release"), _BOUNDED_ADVICE),
+        "sequential",
+        "The default for arrays and regions: `sequential` or `release`. Use the same value in all workers.",
+    )
+    single_writer = Variable(
+        "DSM_SINGLE_WRITER", parsers.switch, True, "Start `release` arrays with a single writer."
+    )
+    syscalls = Variable("DSM_SYSCALLS", parsers.switch, True, "Let system calls fetch absent pages.")
+    announce = Variable("DSM_ANNOUNCE", parsers.switch, True, "Fetch the pages of a fancy index in bulk.")
+    progress = Variable(
+        "DSM_PROGRESS",
+        parsers.lenient_switch,
+        None,
+        "Show a progress bar in `node.save` and `node.load`; by default, only on a terminal.",
+    )
+
+    # Checkpoints
+    checkpoint = Variable(
+        "DSM_CHECKPOINT",
+        parsers.path,
+        None,
+        "Save the shared state in this directory when the program assigns `node.step`.",
+        flag="--checkpoint DIR",
+        reach=JOB,
+    )
+    checkpoint_every = Variable(
+        "DSM_CHECKPOINT_EVERY",
+        parsers.duration,
+        600.0,
+        "The minimum time between checkpoints; 0 means every step.",
+        flag="--every T",
+        reach=JOB,
+    )
+    resume = Variable(
+        "DSM_RESUME",
+        parsers.resume_switch,
+        False,
+        "Continue from the last checkpoint, if there is one. `force` accepts that of another program.",
+        flag="--resume",
+        reach=JOB,
+    )
+    deadlock_timeout = Variable(
+        "DSM_DEADLOCK_TIMEOUT",
+        parsers.timeout,
+        limits.DEADLOCK_TIMEOUT_S,
+        "How long all workers can be blocked before an assignment to `node.step` fails; 0 means no limit.",
+    )
+
+    # Defaults for new heaps
+    config = Variable("DSM_CONFIG", parsers.path, None, "A TOML file with these defaults under `[heap]`.")
+    heap_kind = Variable("DSM_HEAP_KIND", parsers.one_of(limits.HEAP_KINDS), "lazy", "`eager` or `lazy`.")
+    heap_eager_manager = Variable(
+        "DSM_HEAP_EAGER_MANAGER", parsers.one_of(limits.HEAP_MANAGERS), "pooled", "`pooled` or `direct`."
+    )
+    heap_lazy_manager = Variable(
+        "DSM_HEAP_LAZY_MANAGER", parsers.one_of(limits.HEAP_MANAGERS), "pooled", "`pooled` or `direct`."
+    )
+    heap_min_system_alloc = Variable(
+        "DSM_HEAP_MIN_SYSTEM_ALLOC", parsers.extent_size, 16 << 20, "The smallest size by which a heap grows."
+    )
+    heap_max_bytes = Variable("DSM_HEAP_MAX_BYTES", parsers.heap_size, 0, "The maximum size, or 0 for none.")
+    heap_page_size = Variable("DSM_HEAP_PAGE_SIZE", parsers.page_size, 4096, "The size of a page.")
+    heap_consistency = Variable(
+        "DSM_HEAP_CONSISTENCY",
+        parsers.one_of(limits.HEAP_CONSISTENCIES),
+        "sequential",
+        "`sequential` or `release`.",
+    )
+    heap_debug = Variable("DSM_HEAP_DEBUG", parsers.switch, False, "Check for misuse of blocks.")
+
+    def __init__(self, environ: Mapping[str, str] | None = None) -> None:
+        self._environ = environ
+
+    @property
+    def environ(self) -> Mapping[str, str]:
+        """The unparsed variables."""
+        return os.environ if self._environ is None else self._environ
+
+    @property
+    def address_range(self) -> tuple[int, int]:
+        """The first address for regions, and the end of their range."""
+        high = self.address_high or limits.ADDRESS_HIGH
+        low = self.address_low or (limits.ADDRESS_LOW if high > limits.ADDRESS_LOW else _LOW_BELOW_DEFAULT)
+        if low >= high:
+            raise UsageError(
+                f"the address range {low:#x} to {high:#x} is empty; "
+                "unset DSM_ADDRESS_LOW and DSM_ADDRESS_HIGH"
+            )
+        return low, high
+
+    @property
+    def host_failure_grace(self) -> float:
+        """How long to wait after a worker's death, in case its node is failing too."""
+        return (self.failure_timeout or limits.FAILURE_TIMEOUT_S) + 1
+
+    @property
+    def table_bytes(self) -> int:
+        """The maximum total size of all tables of versioned pages."""
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return memory // 2 if self.table_limit is None else self.table_limit
+
+    @property
+    def uses_etcd(self) -> bool:
+        """True if etcd keeps the metadata, so that the cluster can outlive node 0."""
+        return self.metadata != "embedded"
+
+    @property
+    def shows_progress(self) -> bool:
+        """True if saving and loading show a progress bar."""
+        return os.isatty(2) if self.progress is None else self.progress
+
+    @property
+    def tls(self) -> bool:
+        """True if the traffic between nodes is encrypted."""
+        return bool(self.tls_files) if self.tls_switch is None else self.tls_switch
+
+    @property
+    def tls_files(self) -> dict[str, str]:
+        """The absolute paths of the TLS files that are set, by variable."""
+        rows = Settings.tls_cert, Settings.tls_key, Settings.tls_ca
+        return {row.name: os.path.abspath(path) for row in rows if (path := row.read(self.environ))}
+
+    @property
+    def checkpoints(self) -> CheckpointSettings | None:
+        """The settings for checkpoints; None if the job has none."""
+        resume = self.resume
+        if self.checkpoint:
+            path = os.path.realpath(self.checkpoint)
+            return CheckpointSettings(
+                path, self.checkpoint_every, bool(resume), resume == "force", self.deadlock_timeout
+            )
+        if resume or self.environ.get(Settings.checkpoint_every.name):
+            option = "--resume (DSM_RESUME)" if resume else "--every (DSM_CHECKPOINT_EVERY)"
             raise UsageError(f"{option} needs a directory; add --checkpoint DIR (DSM_CHECKPOINT)")
         return None
-    every_ms = (
-        0 if every in ("0", "0s") else milliseconds_of(every or "10m", "--every or DSM_CHECKPOINT_EVERY")
-    )
-    path = os.path.realpath(os.path.expanduser(directory))
-    deadlock_s = _seconds(environ, "DSM_DEADLOCK_TIMEOUT", DEADLOCK_TIMEOUT_S)
-    return CheckpointSettings(path, every_ms / 1000, resumes, resume == "force", deadlock_s)
+
+    def forwarded(self, reach: int) -> dict[str, str]:
+        """Return the variables that travel at least as far as `reach`."""
+        return {name: text for name, text in self.environ.items() if _reach_of(name) >= reach}
+
+    def unknown(self) -> dict[str, str]:
+        """Return a warning for each ``DSM_`` variable that is not in the table."""
+        found = {}
+        for name in sorted(self.environ.keys() - VARIABLES.keys()):
+            if name.startswith("DSM_") and not name.startswith(_INTERNAL) and self.environ[name]:
+                from difflib import get_close_matches  # slow to import, and rarely needed
+
+                (nearest,) = get_close_matches(name.upper(), VARIABLES, n=1, cutoff=0)
+                found[name] = f"unknown variable {name}; the nearest known name is {nearest}"
+        return found
+
+    def warn_of_unknown(self) -> None:
+        """Print the warnings of `unknown`.  They bypass `warnings`, whose filters could fail the job."""
+        for warning in self.unknown().values():
+            with contextlib.suppress(OSError):
+                os.write(2, os.fsencode(f"dsm: warning: {warning}\n"))
 
 
-def _switch(environ: Mapping[str, str], name: str) -> bool:
-    text = environ.get(name) or "on"
-    enabled = {"on": True, "1": True, "off": False, "0": False}.get(text.strip().lower())
-    if enabled is None:
-        raise UsageError(f"{name} is {text!r}; it must be on or off")
-    return enabled
+def _reach_of(name: str) -> int:
+    if name in VARIABLES:
+        return VARIABLES[name].reach
+    if not name.startswith("DSM_") or name.startswith("DSM_SECRET"):
+        return HOST
+    return JOB if name.startswith("DSM_TLS") else CLUSTER  # programs may define variables of their own
 
 
-#: Log levels that DSM_LOG accepts, with their values in `logging`.
-LOG_LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
+#: The rows by name.
+VARIABLES = {row.name: row for row in vars(Settings).values() if isinstance(row, Variable)}
+CHECKPOINT_VARIABLES = ("DSM_CHECKPOINT", "DSM_CHECKPOINT_EVERY", "DSM_RESUME")
+#: The settings of this process.
+settings = Settings()
 
-
-def log_options(environ: Mapping[str, str]) -> tuple[int, str]:
-    """Return the log level and the path of the log file; the path is empty for standard error.
-
-    Raises
-    ------
-    UsageError
-        The level is unknown, the path is relative, or it has a placeholder other than ``{pid}``.
-    """
-    text = environ.get("DSM_LOG", "")
-    name, colon, path = text.partition(":")
-    level = LOG_LEVELS.get(name.strip().lower()) if text else LOG_LEVELS["warning"]
-    if level is None:
-        raise UsageError(
-            f"DSM_LOG is {text!r}; it must be one of {', '.join(LOG_LEVELS)}, "
-            "optionally followed by a colon and the absolute path of a file"
-        )
-    if colon and not path.startswith("/"):
-        raise UsageError(
-            f"DSM_LOG is {text!r}; the path after the colon must be absolute, as in info:/tmp/dsm.log"
-        )
-    if set("{}") & set(path.replace("{pid}", "")):
-        raise UsageError(f"DSM_LOG is {text!r}; the only placeholder allowed in the path is {{pid}}")
-    return level, path
-
-
-def _address(environ: Mapping[str, str], name: str, default: int) -> int:
-    text = environ.get(name)
-    if not text:
-        return default
-    try:
-        value = int(text, 16)
-    except ValueError:
-        value = -1
-    if value <= 0 or value % ADDRESS_ALIGNMENT or value >= 1 << 47:
-        raise UsageError(
-            f"{name} is {text!r}; "
-            f"it must be a hexadecimal multiple of {ADDRESS_ALIGNMENT:#x} below {1 << 47:#x}"
-        )
-    return value
+# Function forms, for callers that do not use `settings` yet.
+address_range: Callable[[Mapping[str, str]], tuple[int, int]] = lambda e: Settings(e).address_range  # noqa: E731
+page_timeout: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).page_timeout  # noqa: E731
+torchrun: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).torchrun  # noqa: E731
+host_failure_grace: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).host_failure_grace  # noqa: E731
+failure_timeout: Callable[[Mapping[str, str]], float] = lambda e: Settings(e).failure_timeout  # noqa: E731
+lease_bytes: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).lease_bytes  # noqa: E731
+table_bytes: Callable[[Mapping[str, str]], int] = lambda e: Settings(e).table_bytes  # noqa: E731
+memory_limit: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).memory_limit  # noqa: E731
+spill_directory: Callable[[Mapping[str, str]], str | None] = lambda e: Settings(e).spill_directory  # noqa: E731
+default_replicas: Callable[[Mapping[str, str]], int | None] = lambda e: Settings(e).default_replicas  # noqa: E731
+mesh_nodes: Callable[[Mapping[str, str]], int] = lambda e: Settings(e).mesh_nodes  # noqa: E731
+metadata: Callable[[Mapping[str, str]], str] = lambda e: Settings(e).metadata  # noqa: E731
+direct_copy: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).direct_copy  # noqa: E731
+huge_pages: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).huge_pages  # noqa: E731
+hints: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).hints  # noqa: E731
+fast_path: Callable[[Mapping[str, str]], bool] = lambda e: Settings(e).fast_path  # noqa: E731

@@ -4,6 +4,10 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from dsm.base.limits import HEAP_CONSISTENCIES as HEAP_CONSISTENCIES
+from dsm.base.limits import HEAP_KINDS as HEAP_KINDS
+from dsm.base.limits import HEAP_MANAGERS as HEAP_MANAGERS
+
 #: Consistency models that a region can use.
 CONSISTENCIES = ("sequential", "release", "bounded")
 #: Rules that assign a home to each page of a region.  `RegionOptions.home` can also be the number of a node.
@@ -11,12 +15,6 @@ PLACEMENTS = ("first-touch", "block", "cyclic")
 #: What a region holds: an array or raw memory that the program created, an extent of a heap's pool, a single
 #: block, or a lease.
 USES = ("array", "extent", "block", "lease")
-#: When a heap allocates its memory: when it is created, or when it is first used.
-HEAP_KINDS = ("eager", "lazy")
-#: How a heap allocates blocks: from the extents of a pool, or each in its own region.
-HEAP_MANAGERS = ("pooled", "direct")
-#: Consistency models that a heap can use.
-HEAP_CONSISTENCIES = ("sequential", "release")
 #: Maximum number of parties of a barrier.
 MAX_PARTIES = 2**31 - 1
 #: Maximum number of units of a semaphore.

@@ -5,11 +5,22 @@ from __future__ import annotations
 import math
 import operator
 import re
+from datetime import timedelta
+from typing import Any
 
 from dsm.errors import TooLargeError, UsageError
 
+#: Seconds, text such as ``"1h30m"``, or a `timedelta`.
+Duration = float | str | timedelta
+
 _SIZES = {"": 1, "B": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30, "T": 1 << 40}
-_DURATIONS_MS = {"ms": 1, "s": 1000, "": 1000, "m": 60_000, "h": 3_600_000}
+_DURATIONS_MS = {
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1000),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600_000),
+    **dict.fromkeys(("d", "day", "days"), 86_400_000),
+}
 _NUMBER = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?|\.[0-9]+)\s*([A-Za-z]*)\s*")
 #: Text longer than this cannot be a size or a duration.  Messages show only this many characters.
 _MAX_TEXT = 40
@@ -30,7 +41,7 @@ def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> 
     what
         What to call the size in messages.
     round_up
-        True to accept text such as ``"1.6G"``, which is not a whole number of bytes.
+        True to round up a fraction without a unit.  Text such as ``"1.6G"`` is always rounded up.
 
     Raises
     ------
@@ -40,6 +51,7 @@ def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> 
         `size` is too large for dsm's protocol.
     """
     if isinstance(size, str):
+        _refuse_comma(size, what)
         match = _NUMBER.fullmatch(size[:_MAX_TEXT])
         unit = match[2].upper() if match else "?"
         unit = unit if unit == "B" else unit.removesuffix("IB").removesuffix("B")
@@ -49,7 +61,7 @@ def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> 
                 "or T, as in 64K"
             )
         value = float(match[1]) * _SIZES[unit] if "." in match[1] else int(match[1]) * _SIZES[unit]
-        if round_up:
+        if round_up or _SIZES[unit] > 1:
             value = math.ceil(value)
         if value != int(value) or value > _MAX_BYTES:
             raise UsageError(f"{what} is {size!r}, which is not a whole number of bytes up to {_MAX_BYTES}")
@@ -60,8 +72,7 @@ def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> 
         value = operator.index(size)
     except TypeError:  # for example, an array of several numbers
         raise UsageError(
-            f"{what} is {repr(size)[:_MAX_TEXT]}; pass the number of bytes as an integer, or text such as "
-            "'64K'"
+            f"{what} is {_shown(size)}; pass the number of bytes as an integer, or text such as '64K'"
         ) from None
     bits = value.bit_length()
     if value < 0 or bits > _WIRE_BITS:
@@ -72,13 +83,47 @@ def bytes_of(size: int | str, what: str = "size", *, round_up: bool = False) -> 
     return value
 
 
-def milliseconds_of(duration: float | str, what: str = "duration") -> int:
+def seconds_of(duration: Any, what: str) -> float:
+    """Convert a `Duration` to seconds.  Return NaN if it is malformed, so that any check of its range fails.
+
+    Raises
+    ------
+    UsageError
+        `duration` is ambiguous text.  The message calls it `what`.
+    """
+    try:
+        return math.nan if isinstance(duration, bool) else float(duration)
+    except OverflowError:
+        return math.inf if duration > 0 else -math.inf
+    except (TypeError, ValueError):
+        if isinstance(duration, timedelta):
+            return duration.total_seconds()
+    if not isinstance(duration, str) or len(duration) > _MAX_TEXT:
+        return math.nan
+    _refuse_comma(duration, what)
+    text = duration.strip().lower()
+    if re.fullmatch(r"\d+:\d\d", text):
+        raise UsageError(
+            f"{what} is {duration!r}, which is ambiguous: it could start with hours or minutes. "
+            f"Write {text}:00 or 00:{text}"
+        )
+    if clock := re.fullmatch(r"(?:(\d+)-)?(\d+):(\d+):([0-5]\d(?:\.\d+)?)", text):
+        text = "{}d{}h{}m{}s".format(*clock.groups("0"))
+    parts = _NUMBER.findall(text)
+    if not parts or _NUMBER.sub("", text):
+        return math.nan
+    if not all(unit for _, unit in parts):
+        raise UsageError(f"{what} is {duration!r}, which is ambiguous: give each number a unit, as in 1h30m")
+    return sum(float(number) * _DURATIONS_MS.get(unit, math.nan) for number, unit in parts) / 1000
+
+
+def milliseconds_of(duration: Duration, what: str = "duration") -> int:
     """Convert a duration to whole milliseconds; the result is at least 1.
 
     Parameters
     ----------
     duration
-        A number of seconds, or text with a unit: ``"250ms"``, ``"60s"``, ``"5m"``, ``"1h"``.
+        A number of seconds, a `timedelta`, or text: ``"250ms"``, ``"1h30m"``, ``"01:30:00"``.
     what
         What to call the duration in messages.
 
@@ -87,28 +132,27 @@ def milliseconds_of(duration: float | str, what: str = "duration") -> int:
     UsageError
         `duration` is malformed, not positive, or longer than `MAX_DURATION_MS`.
     """
-    if isinstance(duration, str):
-        match = _NUMBER.fullmatch(duration[:_MAX_TEXT])
-        if match is None or match[2] not in _DURATIONS_MS or len(duration) > _MAX_TEXT:
-            raise UsageError(
-                f"{what} is {_shown(duration)}; give a number with the suffix ms, s, m or h, as in 60s"
-            )
-        value = float(match[1]) * _DURATIONS_MS[match[2]]
-    else:
-        try:
-            value = math.nan if isinstance(duration, bool) else float(duration) * 1000
-        except (TypeError, ValueError, OverflowError):
-            value = math.nan
+    value = seconds_of(duration, what) * 1000
     if not 0 < value <= MAX_DURATION_MS:
         raise UsageError(
-            f"{what} is {duration!r}; pass a positive number of seconds or text such as '60s', up to "
+            f"{what} is {_shown(duration)}; pass a positive number of seconds or text such as '60s', up to "
             f"{MAX_DURATION_MS} ms"
         )
     return max(1, round(value))
 
 
-def _shown(text: str) -> str:
-    return repr(text if len(text) <= _MAX_TEXT else f"{text[:_MAX_TEXT]}…")
+def _refuse_comma(text: str, what: str) -> None:
+    if "," in text and re.search(r"\d,\d", text):
+        raise UsageError(
+            f"{what} is {_shown(text)}, which is ambiguous: the comma could mark decimals or thousands. "
+            "Write the number without a comma, as in 1.5 or 1500"
+        )
+
+
+def _shown(value: object) -> str:
+    if isinstance(value, str):
+        return repr(value if len(value) <= _MAX_TEXT else f"{value[:_MAX_TEXT]}…")
+    return repr(value)[:_MAX_TEXT]
 
 
 def show_bytes(size: float) -> str:

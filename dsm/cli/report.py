@@ -18,7 +18,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.cli.doctor.command import examine
 from dsm.cli.doctor.machine import read, userfaultfd
@@ -121,7 +121,7 @@ def _pager() -> Iterator[str]:
     yield "pager signals"
     yield f"userfaultfd {userfaultfd()}"
     try:
-        low, high = settings.address_range(os.environ)
+        low, high = settings.address_range
         yield f"addresses {low:#x} to {high:#x}"
     except DSMError as error:
         yield f"addresses: {error}"

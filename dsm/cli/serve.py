@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.base.units import bytes_of, show_bytes
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import DEFAULT_PORT
@@ -120,7 +120,7 @@ def _as_json(server: Server) -> str:
 def _as_text(server: Server, options: argparse.Namespace) -> str:
     secret = f" --secret-file {options.secret_file}" if options.secret_file else ""
     node = os.environ.get("DSM_NODE", "")
-    files = settings.tls_files(os.environ) if settings.tls(os.environ) else {}
+    files = settings.tls_files if settings.tls else {}
     tls = "".join(f"{name}={shlex.quote(path)} " for name, path in files.items())
     return (
         f"leasing {show_bytes(server.size)} at {', '.join(server.addresses)}\n"

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.errors import UsageError
 from dsm.protocol.wire.address import parse_address, show_address
 from dsm.protocol.wire.secret import make_secret
@@ -80,7 +80,7 @@ class JoinToken(msgspec.Struct, frozen=True):
     def environment(self) -> dict[str, str]:
         """Return the environment for a manager of this cluster."""
         # A host may have a certificate of its own, but it cannot turn TLS off.
-        return manager_environment(self.secret) | dict(self.tls) | settings.tls_files(os.environ)
+        return manager_environment(self.secret) | dict(self.tls) | settings.tls_files
 
     def local_address(self) -> str:
         """Return the default local socket of this cluster's node on any host, as a value for DSM_NODE."""

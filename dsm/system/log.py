@@ -17,7 +17,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 
-from dsm.base.settings import log_options
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 
 logger = logging.getLogger("dsm")
@@ -90,7 +90,7 @@ def configure(environ: Mapping[str, str]) -> None:
     UsageError
         The variable is malformed, or the log file cannot be opened for writing.
     """
-    level, path = log_options(environ)
+    level, path = Settings(environ).log_options
     handler: logging.Handler
     if path:
         path = path.replace("{pid}", str(os.getpid()))

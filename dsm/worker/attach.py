@@ -11,8 +11,8 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from dsm.base import settings as config
 from dsm.base.public import public
+from dsm.base.settings import CHECKPOINT_VARIABLES, settings
 from dsm.errors import DSMError, LimitError, UsageError
 from dsm.worker.compat import exit_status, numpy_subscripts, picklers
 from dsm.worker.discovery import find_node, process_tree
@@ -116,16 +116,16 @@ def attach() -> Node:
 def _start_checkpoints(node: Node) -> None:
     """If this process is a rank of a job with checkpoints, take part in them."""
     global _on_step
-    settings = config.checkpoints(os.environ)
-    if settings and not process_tree.is_multiprocessing_child() and not node._attachment.place.guest:
+    checkpoints = settings.checkpoints
+    if checkpoints and not process_tree.is_multiprocessing_child() and not node._attachment.place.guest:
         from dsm.worker.checkpoints.schedule import CheckpointSchedule  # other jobs start faster without it
         from dsm.worker.checkpoints.team import Team
 
         size = 1 if node._attachment.place.private else node.size
         heaps = node._features.heaps
-        schedule = CheckpointSchedule(settings, Team(heaps._context, node._objects, heaps, size))
+        schedule = CheckpointSchedule(checkpoints, Team(heaps._context, node._objects, heaps, size))
         node._step, _on_step = schedule.start(), schedule.reach
-        for name in config.CHECKPOINT_VARIABLES:  # child processes are not ranks
+        for name in CHECKPOINT_VARIABLES:  # child processes are not ranks
             os.environ.pop(name, None)
     node._on_step = _on_step
 
@@ -147,7 +147,7 @@ def _prepare() -> None:
     global _prepared
     if _prepared:
         return
-    announces = config.announce(os.environ)
+    announces = settings.announce
     system_calls.install()  # first, because it raises an error for an invalid DSM_SYSCALLS
     _prepared = True
     if announces:

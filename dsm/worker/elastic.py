@@ -16,14 +16,13 @@ import functools
 import importlib
 import os
 import pkgutil
-import re
 import socket
 import threading
 import time
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from dsm.base import settings as config
+from dsm.base.settings import CLUSTER, settings
 from dsm.errors import ClosedError, DSMError, NodeLostError, PageTimeoutError, UsageError
 from dsm.inspection import ManagerConnection
 from dsm.protocol.wire import control
@@ -38,8 +37,6 @@ from dsm.worker.discovery.process_tree import Place
 from dsm.worker.runtime import current
 from dsm.worker.runtime.current import current_node
 
-#: The client's variables that the other processes use as defaults.  The join token covers TLS.
-_FORWARDED = re.compile(r"DSM_(?!SECRET|TLS|CHECKPOINT|(NODE|RANK|SIZE|PRIVATE|RESUME)$)")
 #: The share of DSM_JOIN_TIMEOUT within which the first node must accept a connection.
 _ROUTE_SHARE = 0.6
 #: Seconds between attempts while another process is starting this host's node.
@@ -85,7 +82,7 @@ class _Enrollment:
         reason, until = self._failure
         if time.monotonic() < until:
             raise NodeLostError(reason)
-        timeout_s = config.join_timeout(os.environ)
+        timeout_s = settings.join_timeout
         try:
             _ensure_node(self.address, self.client_token.join_token, self._node_options, timeout_s)
         except NodeLostError as error:
@@ -106,27 +103,27 @@ def found(role: str, loopback: bool = False) -> ClientJoinToken:
     global _enrollment
     with _lock:
         if _enrollment is None:
-            settings = {name: value for name, value in os.environ.items() if value and _FORWARDED.match(name)}
+            defaults = {name: value for name, value in settings.forwarded(CLUSTER).items() if value}
             node = current_node()
             if (node and not node.lost) or os.environ.get("DSM_NODE", "").startswith("@"):
-                _enrollment = _Enrollment(ClientJoinToken(attach().cluster, None, settings))
+                _enrollment = _Enrollment(ClientJoinToken(attach().cluster, None, defaults))
             else:
-                _enrollment = _start_cluster(settings, loopback)
+                _enrollment = _start_cluster(defaults, loopback)
         _enrollment.roles.add(role)
         return _enrollment.client_token
 
 
-def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
-    if config.checkpoints(os.environ):
+def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
+    if settings.checkpoints:
         raise UsageError(
             "cannot save checkpoints under Dask or Ray: they need a fixed set of ranks. Unset "
             "DSM_CHECKPOINT, and use node.save()"
         )
-    if config.metadata(os.environ) != "embedded":
+    if settings.uses_etcd:
         raise UsageError(
             "cannot use etcd under Dask or Ray: the cluster must end with its client. Unset DSM_METADATA"
         )
-    enrollment = _Enrollment(ClientJoinToken("", None, settings))
+    enrollment = _Enrollment(ClientJoinToken("", None, defaults))
     with enrollment.undo as undo, contextlib.ExitStack() as temporary:
         guard, lifeline = socket.socketpair()
         temporary.enter_context(guard)
@@ -135,11 +132,11 @@ def _start_cluster(settings: dict[str, str], loopback: bool) -> _Enrollment:
         if loopback:
             _set_defaults({"DSM_INTERFACE": "127.0.0.1"}, temporary)
         join_token = start_first(ManagerStart(["--guard-fd", str(guard.fileno())], None, [guard.fileno()]))
-        enrollment.client_token = ClientJoinToken("", join_token, settings)
+        enrollment.client_token = ClientJoinToken("", join_token, defaults)
         enrollment.direct_attach(None)
         node = attach()
         node.acquire()  # creates the fence while the only possible home is the first node, which never leaves
-        enrollment.client_token = ClientJoinToken(node.cluster, join_token, settings)
+        enrollment.client_token = ClientJoinToken(node.cluster, join_token, defaults)
         enrollment.undo = undo.pop_all()
     return enrollment
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dsm.base.limits import ADDRESS_HIGH, ADDRESS_LOW, PAGE_TIMEOUT_S
-from dsm.base.settings import address_range, lease_bytes, page_timeout
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 
 
@@ -11,26 +11,26 @@ from dsm.errors import UsageError
     ("text", "seconds"), [(None, PAGE_TIMEOUT_S), ("", PAGE_TIMEOUT_S), ("2.5", 2.5), ("0", 0), ("inf", 0)]
 )
 def test_page_timeout(text, seconds):
-    assert page_timeout({} if text is None else {"DSM_PAGE_TIMEOUT": text}) == seconds
+    assert Settings({} if text is None else {"DSM_PAGE_TIMEOUT": text}).page_timeout == seconds
 
 
 @pytest.mark.parametrize("text", ["soon", "-1", "nan"])
 def test_a_page_timeout_that_is_no_time(text):
     with pytest.raises(UsageError, match=f"DSM_PAGE_TIMEOUT is '{text}'"):
-        page_timeout({"DSM_PAGE_TIMEOUT": text})
+        _ = Settings({"DSM_PAGE_TIMEOUT": text}).page_timeout
 
 
 @pytest.mark.parametrize(
     ("text", "size"), [(None, None), ("", None), ("2G", 2 << 30), ("4096", 4096), ("0", 0)]
 )
 def test_lease_bytes(text, size):
-    assert lease_bytes({} if text is None else {"DSM_LEASE_BYTES": text}) == size
+    assert Settings({} if text is None else {"DSM_LEASE_BYTES": text}).lease_bytes == size
 
 
 @pytest.mark.parametrize("text", ["much", "-1", "1.5", "2X"])
 def test_lease_bytes_that_are_no_size(text):
     with pytest.raises(UsageError, match=f"DSM_LEASE_BYTES is '{text}'"):
-        lease_bytes({"DSM_LEASE_BYTES": text})
+        _ = Settings({"DSM_LEASE_BYTES": text}).lease_bytes
 
 
 @pytest.mark.parametrize(
@@ -43,9 +43,9 @@ def test_lease_bytes_that_are_no_size(text):
     ],
 )
 def test_one_end_of_the_address_range_is_enough(low, high, addresses):
-    assert address_range({"DSM_ADDRESS_LOW": low, "DSM_ADDRESS_HIGH": high}) == addresses
+    assert Settings({"DSM_ADDRESS_LOW": low, "DSM_ADDRESS_HIGH": high}).address_range == addresses
 
 
 def test_an_empty_address_range_is_refused():
     with pytest.raises(UsageError, match="is empty"):
-        address_range({"DSM_ADDRESS_LOW": "5c0000000000", "DSM_ADDRESS_HIGH": "5b0000000000"})
+        _ = Settings({"DSM_ADDRESS_LOW": "5c0000000000", "DSM_ADDRESS_HIGH": "5b0000000000"}).address_range

@@ -84,7 +84,7 @@ def test_durations(text, ms):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "s", "-1s", "1d", "0", 0, -1, float("nan"), float("inf"), None, True, 10**400]
+    "text", ["", "s", "-1s", "1y", "0", 0, -1, float("nan"), float("inf"), None, True, 10**400]
 )
 def test_what_is_no_duration(text):
     with pytest.raises(UsageError, match="duration"):

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from dsm.base import settings
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.system.files.checkpoint_directory import CheckpointDirectory, data_path
 from dsm.system.files.checkpoint_manifest import Manifest, read_manifest
@@ -100,9 +100,9 @@ def test_a_bad_manifest_is_refused(directory, old, new, message):
 @pytest.mark.parametrize("name", ["DSM_RESUME", "DSM_CHECKPOINT_EVERY"])
 def test_settings_must_be_valid_and_need_a_directory(name):
     with pytest.raises(UsageError, match="needs a directory"):
-        settings.checkpoints({name: "1"})
+        _ = Settings({name: "1"}).checkpoints
     with pytest.raises(UsageError, match=f"{name} is 'soon'"):
-        settings.checkpoints({name: "soon", "DSM_CHECKPOINT": "saved"})
+        _ = Settings({name: "soon", "DSM_CHECKPOINT": "saved"}).checkpoints
 
 
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.ENOLCK, errno.EOPNOTSUPP])

@@ -12,7 +12,7 @@ import sys
 import pytest
 
 import dsm
-from dsm.base.settings import log_options
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.manager.manager import Manager
 from dsm.protocol.coherence.messages import Send
@@ -57,7 +57,7 @@ def lines():
     ],
 )
 def test_valid_values_of_dsm_log(text, options):
-    assert log_options({"DSM_LOG": text}) == options
+    assert Settings({"DSM_LOG": text}).log_options == options
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_valid_values_of_dsm_log(text, options):
 )
 def test_invalid_values_of_dsm_log(text):
     with pytest.raises(UsageError, match=re.escape(repr(text))):
-        log_options({"DSM_LOG": text})
+        _ = Settings({"DSM_LOG": text}).log_options
 
 
 def test_without_the_variable_warnings_are_brief(lines):

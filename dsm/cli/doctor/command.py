@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from dsm import inspection
-from dsm.base import limits, settings
+from dsm.base import limits
+from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.cli.doctor import internals, machine
 from dsm.cli.doctor.machine import BAD, NOTE, OK, Finding
@@ -126,7 +127,7 @@ def command_in(message: str) -> str:
 def log() -> Iterator[Finding]:
     """Check DSM_LOG."""
     try:
-        _, path = settings.log_options(os.environ)
+        _, path = settings.log_options
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_LOG")
         return
@@ -140,7 +141,7 @@ def log() -> Iterator[Finding]:
 def page_timeout() -> Iterator[Finding]:
     """Check DSM_PAGE_TIMEOUT."""
     try:
-        limit = settings.page_timeout(os.environ)
+        limit = settings.page_timeout
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_PAGE_TIMEOUT")
         return
@@ -151,7 +152,7 @@ def page_timeout() -> Iterator[Finding]:
 def memory_limit() -> Iterator[Finding]:
     """Check DSM_MEMORY."""
     try:
-        limit = settings.memory_limit(os.environ)
+        limit = settings.memory_limit
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_MEMORY")
         return
@@ -168,7 +169,7 @@ def memory_limit() -> Iterator[Finding]:
 def spill() -> Iterator[Finding]:
     """Check DSM_SPILL."""
     try:
-        if directory := settings.spill_directory(os.environ):
+        if directory := settings.spill_directory:
             check_directory(directory)
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_SPILL")
@@ -183,7 +184,7 @@ def spill() -> Iterator[Finding]:
 def lease_bytes() -> Iterator[Finding]:
     """Check DSM_LEASE_BYTES."""
     try:
-        limit = settings.lease_bytes(os.environ)
+        limit = settings.lease_bytes
     except UsageError as error:
         yield Finding(BAD, str(error), "unset DSM_LEASE_BYTES")
         return
@@ -194,7 +195,7 @@ def lease_bytes() -> Iterator[Finding]:
 def metadata() -> Iterator[Finding]:
     """Check DSM_METADATA, and that the etcd that it asks for is installed or answers."""
     try:
-        store = settings.metadata(os.environ)
+        store = settings.metadata
         if "://" in store:
             with closing(EtcdClient(store)) as client:
                 client.check()
@@ -343,7 +344,7 @@ def _system_call(array: Any) -> Finding:
         except OSError as error:
             reason = obstacle() or error.strerror
             text = f"system calls cannot fetch absent pages: {reason}. Use node.pin() for file and socket I/O"
-            return Finding(NOTE, text, "" if settings.syscalls(os.environ) else "unset DSM_SYSCALLS")
+            return Finding(NOTE, text, "" if settings.syscalls else "unset DSM_SYSCALLS")
     return Finding(
         OK, "system calls fetch absent pages; sudo does not work in a worker's children (DSM_SYSCALLS is on)"
     )

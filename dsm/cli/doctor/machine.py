@@ -21,7 +21,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from dsm.base import limits, settings
+from dsm.base import limits
+from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.system.capacity import find_capacity
 from dsm.system.processes import proc
@@ -201,7 +202,7 @@ def files() -> Iterator[Finding]:
 
 def addresses() -> Iterator[Finding]:
     """Check that the range of addresses for regions is free."""
-    low, high = settings.address_range(os.environ)
+    low, high = settings.address_range
     soft, _ = resource.getrlimit(resource.RLIMIT_AS)
     if soft != resource.RLIM_INFINITY:
         yield Finding(

@@ -41,7 +41,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from dsm.base.settings import host_failure_grace
+from dsm.base.settings import settings
 from dsm.cli.launch import tracebacks
 from dsm.cli.launch.hosts.remote import HostGroup, RemoteNode, RemoteWorker
 from dsm.cli.launch.losses import NodeLosses
@@ -347,7 +347,7 @@ class _ProgramRun:
         if worker.node not in self._losses.lost:
             self._doubtful.append(worker)
             is_victim = worker.killed_by or tracebacks.blames_a_peer(bytes(self._errors[worker.rank].tail))
-            delay = host_failure_grace(os.environ) if is_victim else BLAME_S
+            delay = settings.host_failure_grace if is_victim else BLAME_S
             self._loop.call_later(delay, partial(self._settle, worker))
 
     def _settle(self, worker: _AnyWorker) -> None:

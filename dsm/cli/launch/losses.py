@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.system.processes.manager_process import GroupConfigReport
 
 #: The exit status of a job that lost a node, but whose other ranks succeeded.
@@ -17,7 +17,7 @@ class NodeLosses:
 
     def __init__(self, ranks: Sequence[range]) -> None:
         self.ranks = ranks
-        self._has_etcd = settings.uses_etcd(os.environ)
+        self._has_etcd = settings.uses_etcd
         #: The newest report from any manager.  Its epoch is 0 until the cluster has replicas.
         self.report = GroupConfigReport()
         #: Nodes that an administrator has asked to leave.

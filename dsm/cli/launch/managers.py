@@ -14,8 +14,8 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from dsm.base import settings
 from dsm.base.limits import MESH_NODES
+from dsm.base.settings import settings
 from dsm.cli.launch.stdio import Relay, Sink
 from dsm.errors import DSMError
 from dsm.protocol.wire.secret import make_secret
@@ -44,7 +44,7 @@ def shutdown_order(nodes: Sequence[_Node]) -> tuple[Sequence[_Node], Sequence[_N
     The coordinator normally comes last.  In a large cluster, every node would then recover from the departure
     of every other.  There it comes first, which ends the whole cluster unless etcd provides a successor.
     """
-    if len(nodes) > MESH_NODES and not settings.uses_etcd(os.environ):
+    if len(nodes) > MESH_NODES and not settings.uses_etcd:
         return nodes[:1], nodes[1:]
     return nodes[1:], nodes[:1]
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.cli.launch.managers import END_S, READY_S, LaunchedManager
 from dsm.cli.launch.options import add_shared_options, apply_shared_options
@@ -182,7 +182,7 @@ def instructions(manager: LaunchedManager, secret: Path | None, first: str | Non
         f"node {manager.node} listens on {manager.listen}"
         + (f"; the secret is in {secret}" if secret else "")
     ]
-    if settings.tls(os.environ):
+    if settings.tls:
         option += " --tls"
         lines[0] += f"; the TLS certificate is in {os.environ['DSM_TLS_CERT']}"
     lines.append(f"attach a program on this host:  DSM_NODE={manager.socket} python program.py")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import argparse
 import os
 
-from dsm.base import limits, settings
+from dsm.base import limits
+from dsm.base.settings import settings
 from dsm.errors import UsageError
 from dsm.system.files.spill import check_directory
 
@@ -67,10 +68,10 @@ def apply_shared_options(
     texts = {"DSM_METADATA": options.metadata, "DSM_MEMORY": options.memory, "DSM_SPILL": options.spill}
     os.environ.update({name: text for name, text in texts.items() if text is not None})
     try:
-        settings.metadata(os.environ)
-        settings.tls(os.environ)
-        settings.memory_limit(os.environ)
-        if is_local and (directory := settings.spill_directory(os.environ)):
+        _ = settings.metadata
+        _ = settings.tls
+        _ = settings.memory_limit
+        if is_local and (directory := settings.spill_directory):
             check_directory(directory)
     except UsageError as error:
         parser.error(str(error))

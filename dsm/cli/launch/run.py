@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 
 from dsm.base import limits
-from dsm.base import settings as config
+from dsm.base.settings import settings
 from dsm.cli.launch import job
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.options import add_shared_options, apply_shared_options
@@ -144,7 +144,7 @@ def _apply_hosts(options: argparse.Namespace) -> None:
     options.hosts = _place_ranks(options.hosts, options.ranks)
     options.nodes, options.ranks = len(options.hosts), sum(map(len, options.hosts.values()))
     ssh.remote_shell()  # refuse a malformed command before anything starts
-    if options.nodes > 1 and (options.metadata or config.metadata(os.environ)) == "etcd":
+    if options.nodes > 1 and (options.metadata or settings.metadata) == "etcd":
         raise UsageError(
             "cannot use a private etcd with --hosts: other hosts cannot reach it. "
             "Pass --metadata etcd://HOST:PORT"
@@ -183,7 +183,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
 def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     source = "DSM_REPLICAS" if options.replicas is None else "--replicas"
     try:
-        options.replicas = config.default_replicas(os.environ) or 0
+        options.replicas = settings.default_replicas or 0
     except UsageError as error:
         parser.error(str(error))
     if options.hosts and options.replicas >= options.nodes:
@@ -228,15 +228,15 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
         os.environ["DSM_CHECKPOINT_EVERY"] = options.every
     if options.resume and os.environ.get("DSM_RESUME") != "force":
         os.environ["DSM_RESUME"] = "1"
-    if settings := config.checkpoints(os.environ):
+    if checkpoints := settings.checkpoints:
         from dsm.system.files.checkpoint_directory import (
             CheckpointDirectory,  # other jobs start faster without it
         )
 
-        os.environ["DSM_CHECKPOINT"] = settings.directory
-        directory = CheckpointDirectory(settings.directory)
+        os.environ["DSM_CHECKPOINT"] = checkpoints.directory
+        directory = CheckpointDirectory(checkpoints.directory)
         try:
-            directory.open(settings.resume)
+            directory.open(checkpoints.resume)
         finally:
             directory.unlock()
 

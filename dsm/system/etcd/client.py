@@ -10,7 +10,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from typing import Any
 
-from dsm.base.settings import etcd_endpoints
+from dsm.base.parsers import etcd_endpoints
 from dsm.errors import NodeLostError
 
 #: The timeout starts short, to get past a dead endpoint quickly, and doubles whenever all have timed out.

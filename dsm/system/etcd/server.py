@@ -17,7 +17,7 @@ import sys
 import time
 from functools import partial
 
-from dsm.base.settings import metadata
+from dsm.base.settings import Settings
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.processes.interpreter import module_command
 from dsm.system.processes.manager_process import START_TIMEOUT_S, manager_environment
@@ -115,7 +115,7 @@ class PrivateEtcd:
 
 def provide_etcd(environment: dict[str, str]) -> PrivateEtcd | None:
     """Start a private etcd if the managers' environment asks for one, and put its URL there."""
-    if metadata(environment) != "etcd":
+    if Settings(environment).metadata != "etcd":
         return None
     etcd = PrivateEtcd()
     environment["DSM_METADATA"] = etcd.url

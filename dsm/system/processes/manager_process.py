@@ -33,7 +33,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dsm.base.settings import tls_files
+from dsm.base.settings import Settings
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
 from dsm.system.processes.interpreter import PACKAGE_ROOT
 
@@ -163,7 +163,7 @@ def manager_environment(secret: str | None = None) -> dict[str, str]:
         environment["DSM_SECRET"] = secret
     if spill := environment.get("DSM_SPILL"):  # a private manager runs in another working directory
         environment["DSM_SPILL"] = os.path.abspath(os.path.expanduser(spill))
-    environment.update(tls_files(environment))
+    environment.update(Settings(environment).tls_files)
     if PACKAGE_ROOT not in (sysconfig.get_path("purelib"), sysconfig.get_path("platlib")):
         known = environment.get("PYTHONPATH")
         environment["PYTHONPATH"] = f"{known}{os.pathsep}{PACKAGE_ROOT}" if known else PACKAGE_ROOT

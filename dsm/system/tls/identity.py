@@ -42,7 +42,7 @@ class TlsIdentity:
 
     @classmethod
     def from_files(cls, files: Mapping[str, str], is_server: bool) -> TlsIdentity:
-        """Load the files that `dsm.base.settings.tls_files` names, or raise `UsageError`."""
+        """Load the files that `Settings.tls_files` names, or raise `UsageError`."""
         if "DSM_TLS_CERT" not in files:
             raise UsageError(f"{' and '.join(files)} cannot be used without a certificate. Set DSM_TLS_CERT")
         certificate = files["DSM_TLS_CERT"]

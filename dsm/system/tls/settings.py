@@ -9,7 +9,8 @@ import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from dsm.base import settings
+from dsm.base.parsers import etcd_endpoints
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.protocol.wire.address import is_loopback
 from dsm.protocol.wire.secret import create_secret_file
@@ -23,9 +24,9 @@ _JOB_PEM = "DSM_SECRET_PEM"
 
 def job_variables(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the TLS variables for all managers of a new cluster.  They may contain a new private key."""
-    if not settings.tls(environ):
+    if not Settings(environ).tls:
         return {}
-    if files := settings.tls_files(environ):
+    if files := Settings(environ).tls_files:
         return {"DSM_TLS": "on", **files}
     from dsm.system.tls.certificates import make_certificate
 
@@ -34,7 +35,7 @@ def job_variables(environ: Mapping[str, str]) -> dict[str, str]:
 
 def file_variables(environ: Mapping[str, str], secret_file: str | None, create: bool) -> dict[str, str]:
     """Return the TLS variables for a command whose default certificate is next to its secret file."""
-    if not settings.tls(environ) or settings.tls_files(environ):
+    if not Settings(environ).tls or Settings(environ).tls_files:
         return {}
     if secret_file is None:
         raise UsageError("TLS needs a certificate. Pass --secret-file F to use F.pem, or set DSM_TLS_CERT")
@@ -52,13 +53,13 @@ def file_variables(environ: Mapping[str, str], secret_file: str | None, create: 
 
 def node_identity(environ: Mapping[str, str]) -> TlsIdentity | None:
     """Return the checked identity of a manager; None without TLS."""
-    if not settings.tls(environ):
+    if not Settings(environ).tls:
         return None
     from dsm.system.tls.native import NodeIdentity
 
     if pem := environ.get(_JOB_PEM):
         return NodeIdentity.from_text(pem)
-    if files := settings.tls_files(environ):
+    if files := Settings(environ).tls_files:
         return NodeIdentity.from_files(files, is_server=True)
     raise UsageError(
         "DSM_TLS is on, but this node has no certificate, because the first node does not use TLS. Set "
@@ -73,9 +74,9 @@ def lease_identity(
 
     Clients are not part of a job, so they need files.  `is_required` acts like DSM_TLS=on.
     """
-    if not settings.tls(environ) and not is_required:
+    if not Settings(environ).tls and not is_required:
         return None
-    if files := settings.tls_files(environ):
+    if files := Settings(environ).tls_files:
         from dsm.system.tls.identity import TlsIdentity
 
         return TlsIdentity.from_files(files, is_server)
@@ -89,7 +90,7 @@ def lease_identity(
 
 def check_etcd(url: str) -> None:
     """Refuse an etcd that a node with TLS would have to reach over the network."""
-    for endpoint in settings.etcd_endpoints(url):
+    for endpoint in etcd_endpoints(url):
         if not isinstance(endpoint, str) and not is_loopback(endpoint[0]):
             raise UsageError(
                 f"cannot use TLS with etcd at {endpoint[0]}: dsm does not encrypt its connections to etcd. "

@@ -19,7 +19,7 @@ from dsm.base.arguments import as_integer, check_name, short_repr
 from dsm.base.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.base.limits import MAX_DIMENSIONS, MAX_RANK
 from dsm.base.masks import check_unmasked
-from dsm.base.settings import default_replicas
+from dsm.base.settings import settings
 from dsm.base.types import CONSISTENCIES, PLACEMENTS, ArrayLayout, RegionOptions
 from dsm.errors import LimitError, UsageError
 
@@ -65,7 +65,7 @@ def check_options(page_size: int, consistency: str, home: str | int, nbytes: int
 def check_replicas(replicas: int | None) -> int | None:
     """Return the number of backups of a new region; None leaves the choice to the cluster."""
     if replicas is None:
-        return default_replicas(os.environ)
+        return settings.default_replicas
     advice = f"Pass a number of backups from 0 to {limits.MAX_REPLICAS}"
     count = as_integer(replicas, "replicas", advice)
     if not 0 <= count <= limits.MAX_REPLICAS:

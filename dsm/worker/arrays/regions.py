@@ -27,7 +27,7 @@ from dsm import _native
 from dsm.base import dtypes, types
 from dsm.base.limits import EXPIRY_GUARD_PART
 from dsm.base.public import public
-from dsm.base.settings import single_writer
+from dsm.base.settings import settings
 from dsm.base.types import RegionOptions
 from dsm.errors import (
     AddressRangeError,
@@ -312,7 +312,7 @@ class RegionTable:
         """
         self._check_writer(requested.writer)
         if requested.consistency == "release":
-            requested = replace(requested, starts_single=single_writer(os.environ))
+            requested = replace(requested, starts_single=settings.single_writer)
         try:
             undo = None if ready else self._undo_create
             opened = self._ask(

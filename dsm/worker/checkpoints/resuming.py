@@ -8,13 +8,12 @@ store the addresses of blocks.
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
-from dsm.base.settings import default_replicas
+from dsm.base.settings import settings
 from dsm.base.types import HeapOptions, RegionOptions
 from dsm.errors import UsageError
 from dsm.protocol.wire.memory import heaps
@@ -118,7 +117,7 @@ class _Resumption:
         nodes = sorted(set(self._nodes)) if saved.heap else live  # a pool needs a worker on its node
         if isinstance(home, int) and home not in nodes:
             home = nodes[home % len(nodes)]
-        if default := default_replicas(os.environ):
+        if default := settings.default_replicas:
             replicas = max(replicas or 0, default)
         options = msgspec.convert(saved, RegionOptions, from_attributes=True)
         return msgspec.structs.replace(options, home=home, replicas=replicas, origin="checkpoint")

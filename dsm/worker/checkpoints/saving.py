@@ -6,12 +6,11 @@ read back the borders between them.  Finally, the lowest rank commits the checkp
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import msgspec
 
-from dsm.base.settings import default_replicas
+from dsm.base.settings import settings
 from dsm.base.types import FENCE, RegionInfo
 from dsm.errors import PageTimeoutError
 from dsm.protocol.wire.memory import heaps
@@ -87,7 +86,7 @@ def _describe(team: Team, manifest: Manifest) -> list[int]:
                     continue
         elif saved.use != "array" or saved.name is None or saved.name.startswith(REGION_PREFIX):
             continue
-        if saved.heap or saved.replicas == (default_replicas(os.environ) or 0):
+        if saved.heap or saved.replicas == (settings.default_replicas or 0):
             saved.replicas = None
         saved.on_demand = region.options.source is not None
         manifest.regions.append(saved)

@@ -24,7 +24,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import (
@@ -52,7 +52,7 @@ def join(raiser: Raiser) -> Attachment:
     """Attach this process to its node."""
     if locate and (place := locate()):
         return Attachment(place, raiser)
-    wants_tls = bool(os.environ.get("DSM_TLS")) and settings.tls(os.environ)
+    wants_tls = bool(os.environ.get("DSM_TLS")) and settings.tls
     found = _NodeSearch(raiser).run()
     # Outside a job, DSM_TLS may be meant only for a lease server or client.
     if wants_tls and found.place.rank is not None and not found.attached.tls and len(found.nodes()) > 1:

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from dsm import _native
-from dsm.base import settings
 from dsm.base.limits import MAX_CONTROL_BYTES
+from dsm.base.settings import settings
 from dsm.errors import DSMError, NodeLostError, UsageError, error_for, status_of
 from dsm.protocol.wire import control
 from dsm.system.processes.manager_process import HostPlan, ManagerStart, claim_address, peer_of
@@ -60,7 +60,7 @@ class Rendezvous:
     def __init__(self, job: launchers.LaunchedJob, place: Place) -> None:
         self._job = job
         self._place = place
-        self._began, timeout_s = time.monotonic(), settings.join_timeout(os.environ)
+        self._began, timeout_s = time.monotonic(), settings.join_timeout
         self._deadline = self._began + timeout_s
         self._reach_deadline = self._began + timeout_s * _REACH_SHARE
         channel = os.environ.get("DSM_RENDEZVOUS")
@@ -89,7 +89,7 @@ class Rendezvous:
         """Attach to this host's node, once all hosts have joined."""
         job = self._job
         try:
-            if settings.metadata(os.environ) == "etcd":
+            if settings.metadata == "etcd":
                 raise UsageError(
                     "DSM_METADATA=etcd asks for a private etcd, which other hosts cannot reach. Set it to "
                     "etcd://HOST:PORT, or unset it"

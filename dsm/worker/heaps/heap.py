@@ -22,9 +22,9 @@ import numpy.typing as npt
 
 from dsm import _native
 from dsm.base import arguments, dtypes
-from dsm.base.limits import ADDRESS_ALIGNMENT, MAX_REGION_BYTES
+from dsm.base.limits import ADDRESS_ALIGNMENT, HEAP_MANAGERS, MAX_REGION_BYTES
 from dsm.base.public import public
-from dsm.base.types import HEAP_MANAGERS, HeapOptions
+from dsm.base.types import HeapOptions
 from dsm.base.units import bytes_of
 from dsm.errors import (
     ClosedError,

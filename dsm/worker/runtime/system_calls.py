@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from dsm import _native
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.worker.compat import discarded_errors
 
 #: The error message of `ndarray.tofile` and `numpy.save` after a short write.  The exception has no errno.
@@ -26,7 +26,7 @@ _SHORT_WRITE = re.compile(r"^\d+ requested and \d+ written$")
 
 def install() -> None:
     """Apply DSM_SYSCALLS and install the exception hooks.  Call this once per process."""
-    _native.syscalls_enable(settings.syscalls(os.environ))
+    _native.syscalls_enable(settings.syscalls)
     sys.excepthook = _explaining(sys.excepthook)
     threading.excepthook = _explaining_thread(threading.excepthook)
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from dsm.base.settings import etcd_endpoints
+from dsm.base.parsers import etcd_endpoints
 from dsm.errors import NodeLostError, UsageError
 from dsm.system.etcd.server import PrivateEtcd
 from dsm.testing import Cluster

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
@@ -50,7 +50,7 @@ def _has_steps(node, name, steps, page_size=4096):
     return (_matrix(node, name, page_size) == np.uint64(int(STEP) * steps % 2**64)).all()
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="needs the fast path")
+@pytest.mark.skipif(not settings.fast_path, reason="needs the fast path")
 def test_steady_steps_run_in_c_and_send_only_the_pages_with_two_writers(cluster):
     steps = WARM_UP
     while max(events for events, _, _ in cluster.all(_add_to_rows, "steady", WARM_UP)) >= WARM_UP:
@@ -103,7 +103,7 @@ def _disturbed_steps(node, name, rank):
         steps.result()
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="needs the fast path")
+@pytest.mark.skipif(not settings.fast_path, reason="needs the fast path")
 @pytest.mark.parametrize("rank", [0, 1])
 def test_partners_return_to_c_together_after_a_pause(cluster, rank):
     name = f"paused {rank}"

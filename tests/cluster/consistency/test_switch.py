@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import dsm
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.testing import Cluster
 from dsm.testing.cluster import Worker
 from helpers.companies import kill_node
@@ -121,7 +121,7 @@ def has_several_writers(two):
     return two.workers[0].call(writers, "table") == 2
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path serves announcements")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path serves announcements")
 @pytest.mark.parametrize(("workers", "shared", "switches"), [(1, 0, False), (2, 100, False), (2, 1000, True)])
 def test_fancy_indices_switch_the_array_only_if_most_pages_conflict(two, pair, workers, shared, switches):
     random = np.random.default_rng(0)
@@ -140,7 +140,7 @@ def add_while_python_runs(node, rows):
         added.result()
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path serves announcements")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path serves announcements")
 def test_announced_pages_keep_the_single_writer_if_the_engine_receives_them(two, pair):
     two.all(create_rows, 40_000)
     pair[0].call(add_while_python_runs, np.random.default_rng(0).choice(19_000, 3000, replace=False) * 2)
@@ -153,7 +153,7 @@ def test_scattered_write_faults_switch_the_array(two, pair):
     assert switches_after(two, [[rows]], is_fancy=False)
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path marks its guesses")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path marks its guesses")
 def test_a_walk_down_a_column_keeps_the_single_writer(two, pair):
     assert not switches_after(two, [[np.arange(0, 39_000, 40)]], is_fancy=False)
 
@@ -172,7 +172,7 @@ def may_write(node, pages):
 WINDOW_PAGES = [470, 310, 440, 345, 495, 400]
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path inspects pages")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path inspects pages")
 @pytest.mark.parametrize(
     ("offsets", "switches"), [([], False), ([-1, 0], False), ([0, 1], False), ([-1, 0, 1], True)]
 )

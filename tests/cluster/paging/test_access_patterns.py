@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from itertools import pairwise
 
 import numpy as np
 import pytest
 
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.testing import Cluster
 from helpers.access_patterns import PAGE, PATTERNS, Program, draw_program, expect, run
 
@@ -47,7 +46,7 @@ def check(cluster, program):
     sums, received = zip(*cluster.all(run, program, timeout=120), strict=True)
     expected, needed = expect(program, len(sums))
     assert list(sums) == expected, program
-    if fast_path(os.environ):
+    if settings.fast_path:
         # A heartbeat can interrupt a relay in any one step, and the run then moves once more.
         assert np.median(sum(received) - 3 * needed) <= BARRIER_BYTES * len(sums), program
 
@@ -72,7 +71,7 @@ def _eliminate(node, row_pages):
     return total, received
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path distinguishes steps")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path distinguishes steps")
 @pytest.mark.parametrize("row_pages", [1, 2, 8])
 def test_a_moving_row_is_fetched_without_the_rows_ahead(cluster, row_pages):
     totals, received = zip(*cluster.all(_eliminate, row_pages), strict=True)
@@ -111,7 +110,7 @@ def _exchange_columns(node, consistency):
     return history
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="only the fast path runs plans")
+@pytest.mark.skipif(not settings.fast_path, reason="only the fast path runs plans")
 @pytest.mark.parametrize("consistency", ["sequential", "release"])
 def test_thousands_of_planned_single_pages_need_few_signals(consistency):
     with Cluster(nodes=2, direct_copy=False) as cluster:

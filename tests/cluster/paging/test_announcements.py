@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -10,13 +9,13 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.errors import PageTimeoutError, UsageError
 from dsm.testing import Cluster
 from dsm.worker.arrays import indices
 from dsm.worker.compat import numpy_subscripts
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
+pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 SHAPE = 12_000, 512  # each row is one page
 

@@ -1,15 +1,14 @@
 """Workers change their access in advance, and write-ahead stays within a worker's share."""
 
-import os
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.testing import Cluster
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
+pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 PAGES = 1024
 SPARSE = np.random.default_rng(0).permutation(range(0, PAGES, 16)).tolist()

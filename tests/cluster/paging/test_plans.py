@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.cli.bench.kernels.programs import KERNELS
 from dsm.cli.bench.kernels.running import run_shared
 from dsm.testing import Cluster
@@ -30,7 +30,7 @@ from helpers.planned_programs import (
 from helpers.sequential_programs import ITEMS
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
+pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 
 @pytest.fixture(scope="module", params=[(2, 1), (3, 2), (4, 2)], ids=lambda shape: f"{shape[0]}x{shape[1]}")

@@ -12,13 +12,13 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.errors import ClosedError, OwnerDiedError, PageLostError, PageTimeoutError
 from dsm.testing import Cluster
 from dsm.worker.arrays import indices
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
+pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 SHAPE = 40_000, 64
 #: One row in each of 300 pages.

@@ -11,7 +11,7 @@ import pytest
 
 import dsm
 from dsm.base.limits import MAX_HALF_OPEN
-from dsm.base.settings import mesh_nodes
+from dsm.base.settings import Settings
 from dsm.inspection import ask_status
 from dsm.protocol.wire.header import Family
 from dsm.protocol.wire.membership import MetaKind
@@ -208,4 +208,4 @@ def test_seventy_nodes_compute_lose_a_node_and_end(mesh, monkeypatch):
 @pytest.mark.parametrize("text", ["0", "-1", "many", "100000"])
 def test_a_bad_threshold_is_refused(text):
     with pytest.raises(dsm.UsageError, match="DSM_MESH_NODES"):
-        mesh_nodes({"DSM_MESH_NODES": text})
+        _ = Settings({"DSM_MESH_NODES": text}).mesh_nodes

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import dsm
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.protocol.sync.lock import LOAN_STREAK
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
@@ -38,7 +38,7 @@ def use(node, name, times):
             pass
 
 
-@pytest.mark.skipif(not fast_path(os.environ), reason="cells are switched off")
+@pytest.mark.skipif(not settings.fast_path, reason="cells are switched off")
 @pytest.mark.parametrize("place", [0, 1])
 def test_workers_share_a_lock_while_their_manager_is_stopped(four, place):
     name, workers = "stopped", four.workers[2 * place : 2 * place + 2]

@@ -13,14 +13,14 @@ import pytest
 import dsm
 from dsm._native import lib
 from dsm.base.limits import SLOTS_PER_WORKER
-from dsm.base.settings import fast_path
+from dsm.base.settings import settings
 from dsm.inspection import ask_status
 from dsm.protocol.sync.lock import LOAN_STREAK
 from dsm.protocol.wire.calls import Op
 from dsm.testing import Cluster
 from helpers.waiting import wait_until
 
-pytestmark = pytest.mark.skipif(not fast_path(os.environ), reason="the fast path is switched off")
+pytestmark = pytest.mark.skipif(not settings.fast_path, reason="the fast path is switched off")
 
 STEPS = 200
 #: An item that arrives together with other work for Python, such as a heartbeat, goes to Python too.

@@ -27,7 +27,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.cli.launch.hosts.tunnel import GREETING, INPUT, SILENCE_S, Tunnel, output_streams
 from dsm.cli.launch.managers import END_S, LaunchedManager, ManagerGroup
 from dsm.cli.launch.signals import Signals
@@ -139,7 +139,7 @@ class _HostAgent:
         try:
             log.configure(os.environ)
             log.identify("run")
-            if spill := settings.spill_directory(os.environ):
+            if spill := settings.spill_directory:
                 check_directory(spill)
             options = self._choose_network(secret, join_token) if nodes > 1 else []
         except DSMError as error:
