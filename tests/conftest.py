@@ -21,6 +21,7 @@ import pytest
 from dsm.system.processes import proc
 from dsm.testing.starting import ForkServer
 from helpers import processes
+from helpers.forked import CommandServer
 from helpers.matrix import repeats
 from helpers.waiting import wait_until
 
@@ -50,7 +51,9 @@ def pytest_configure(config):
 
 
 def pytest_sessionstart():
-    """Restore the keyboard's signals, which a shell script ignores in its background jobs."""
+    """Restore the signals that nohup and a shell script's background jobs ignore; children inherit that."""
+    if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # pytest still survives it, but exec resets a handler
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
@@ -87,9 +90,22 @@ def _clean_session(tmp_path_factory):
     # Child processes import the package under test, whatever their working directory is.
     root = str(Path(__file__).parents[1])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))
-    with ForkServer(["pytest", "helpers.processes"]):
+    with ForkServer(["pytest", "helpers.processes", "numpy.random"]):
         yield
     _fail_if_processes_remain(processes.SESSION_MARK, mark, "after the last test")
+
+
+@pytest.fixture(scope="session")
+def command_server(_clean_session):
+    with contextlib.closing(CommandServer()) as server:
+        yield server
+
+
+@pytest.fixture
+def forked_commands(command_server):
+    """Fork the test's ``python -m dsm`` commands instead of starting interpreters; see `helpers.forked`."""
+    with command_server.forking():
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -105,17 +121,19 @@ def _clean_test(_clean_session):
     mark = uuid.uuid4().hex
     os.environ[processes.TEST_MARK] = mark
     running = set(proc.processes())
-    sockets = set(proc.manager_sockets())
+    descriptors = proc.descriptors("self")
     files = processes.shared_memory_files()
     yield
     os.environ.pop(processes.TEST_MARK, None)
-    if not running.issuperset(proc.processes()):  # reading every environment takes longer than most tests
+    # Reading every environment takes longer than most tests.  A new process that is gone may have forked.
+    new_environments = map(proc.environment, set(proc.processes()) - running)
+    if any(not each or each.get(processes.TEST_MARK) == mark for each in new_environments):
         _fail_if_processes_remain(processes.TEST_MARK, mark, "after this test")
 
     def sockets_left() -> set[str]:
-        new = {f"socket:[{inode}]" for name, inode in proc.manager_sockets().items() if name not in sockets}
         # Sockets of tests that pytest-xdist runs at the same time belong to other processes.
-        return new & proc.descriptors("self") if new else new
+        new = proc.descriptors("self") - descriptors
+        return new and new & {f"socket:[{inode}]" for inode in proc.manager_sockets().values()}
 
     wait_until(lambda: not sockets_left(), processes.END_S, "managers' sockets are closed")
     wait_until(

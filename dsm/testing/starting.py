@@ -31,6 +31,7 @@ from dsm.system.processes.interpreter import module_command, search_path
 _IMPORTED = (
     "dsm.manager.__main__",
     "dsm.testing.serving",
+    "dsm.worker.arrays.indices",
     "dsm.worker.arrays.info",
     "dsm.worker.attach",
     "dsm.worker.features",
@@ -39,6 +40,7 @@ _IMPORTED = (
     "dsm.worker.arrays.reference",
     "dsm.worker.files.saving",
     "dsm.worker.statistics",
+    "encodings.idna",
 )
 #: Maximum size of a request, which consists mostly of environment variables.
 MAX_BYTES = 1 << 17

@@ -41,11 +41,13 @@ def test_everything_is_restored_on_fewer_nodes_with_only_variables(python):
     assert python(EVERYTHING, DSM_CHECKPOINT="saved", DSM_RESUME="1").stdout == "checked step 7\n"
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_a_stored_checkpoint_of_version_1_is_restored(python, tmp_path):
     shutil.copytree(STORED, tmp_path / "saved")
     assert python(*TWO_NODES, "--replicas", "1", EVERYTHING).stdout == "checked step 7\n"
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_a_second_job_cannot_use_the_directory(python, tmp_path):
     directory = CheckpointDirectory(str(tmp_path / "saved"))
     directory.open(resume=False)
@@ -55,6 +57,7 @@ def test_a_second_job_cannot_use_the_directory(python, tmp_path):
         directory.unlock()
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_foreign_and_damaged_checkpoints_are_refused(python, tmp_path):
     shutil.copytree(STORED, tmp_path / "saved")
     program = """
@@ -79,6 +82,7 @@ def test_foreign_and_damaged_checkpoints_are_refused(python, tmp_path):
     assert repaired == "7"
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_failed_steps_leave_the_previous_checkpoint(python, tmp_path):
     program = """
         import resource
@@ -158,6 +162,7 @@ def test_missing_and_overlapping_assignments_are_reported_while_the_job_runs(pyt
     assert "another assignment is in progress" in output
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_an_assignment_fails_once_all_other_ranks_are_blocked_elsewhere(python):
     program = """
         from dsm.worker.checkpoints import deadlock
@@ -201,6 +206,7 @@ def test_the_example_is_killed_and_resumed_on_more_nodes(python, tmp_path):
     assert read_manifest(max(tmp_path.glob("saved/dsm-0*"))).step == step
 
 
+@pytest.mark.usefixtures("forked_commands")
 def test_an_array_keeps_its_writer(python):
     program = """
         node = dsm.attach()

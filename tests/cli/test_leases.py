@@ -25,7 +25,7 @@ def server():
 
 
 @pytest.fixture
-def dsm(server):
+def dsm(server, forked_commands):
     def run(*words, status=0, feed=b"", environment=None):
         done = subprocess.run(
             [*DSM, *words], input=feed, capture_output=True, timeout=60,

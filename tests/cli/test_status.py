@@ -77,7 +77,7 @@ def _open(node, name):
 
 
 @pytest.fixture
-def stuck():
+def stuck(forked_commands):
     """Return a function that starts a cluster; its workers are killed at the end, because they are stuck."""
     started = []
 

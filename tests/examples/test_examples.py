@@ -2,6 +2,8 @@
 
 The suite chooses a few runs that together use every value of every option.  With DSM_TEST_MATRIX=1
 (`make matrix`), all combinations run, and the commands in the docstrings of the examples too.
+
+The combinations run as forks (`helpers.forked`).  The other tests start new interpreters, as a user does.
 """
 
 import importlib.util
@@ -18,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from helpers.etcd import needs_etcd
+from helpers.forked import CommandServer
 from helpers.matrix import EVERYTHING
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -30,6 +33,11 @@ NEEDS = {
     "terrain": "matplotlib",
     "kmeans": "sklearn",
     "lease_cache": "sklearn",
+}
+#: The slow imports of each of these libraries.
+PRELOADED = {
+    "matplotlib": ("matplotlib.figure", "matplotlib.backends.backend_agg"),
+    "sklearn": ("sklearn.cluster", "sklearn.datasets"),
 }
 #: A program without data races gives the same result under both.
 MODELS = ("sequential", "release")
@@ -157,6 +165,21 @@ def _skip_without_module(request):
         pytest.skip(f"{name}.py needs {NEEDS[name]}")
 
 
+@pytest.fixture(scope="module")
+def servers():
+    """A fork server for each library."""
+    servers = {library: CommandServer(*modules) for library, modules in PRELOADED.items()}
+    yield servers
+    for server in servers.values():
+        server.close()
+
+
+@pytest.fixture
+def forked(name, servers, command_server):
+    with servers.get(NEEDS.get(name), command_server).forking():
+        yield
+
+
 def test_every_example_has_options_here():
     assert sorted(OPTIONS) == NAMES
 
@@ -174,6 +197,7 @@ def test_the_chosen_runs_have_every_value():
 
 
 @pytest.mark.parametrize(("name", "row"), list(cases()))
+@pytest.mark.usefixtures("forked")
 def test_the_result_is_right(name, row, tmp_path):
     nodes, workers = row["nodes"], row["nodes"] + row["more"]
     options = {key: value for key, value in row.items() if key.startswith("--")}
@@ -207,6 +231,7 @@ if EVERYTHING:  # this takes some minutes
     @pytest.mark.parametrize("each", [1, 2, 3])
     @pytest.mark.parametrize("nodes", [1, 2, 3, 4])
     @pytest.mark.parametrize("name", NAMES)
+    @pytest.mark.usefixtures("forked")
     def test_the_result_is_right_everywhere(name, nodes, each, model, tmp_path):
         if name == "bounded_queue" and nodes * each < 2:
             pytest.skip("the queue needs a producer and a consumer")

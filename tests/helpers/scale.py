@@ -60,7 +60,7 @@ class LazyLinks:
         self._node.network.send(self._node.number, peer, SyncBytes(header, payload or b""))
 
 
-class MeetingNode(TimedNode):
+class BarrierNode(TimedNode):
     """A node whose only thread waits at a barrier of the manager's `Sync`."""
 
     def __init__(self, *arguments) -> None:
@@ -97,7 +97,7 @@ class MeetingNode(TimedNode):
         if self.engine.fence.regions:
             self.clocks.arrives(self._round, what[0].clock)
         barriers = self.sync.barriers
-        if lib.dsm_meeting_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now) < 0:
+        if lib.dsm_local_barrier_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now) < 0:
             self.sync.call(Op.BARRIER_WAIT, _BARRIER, 0, 0, 0, 0, 0)
         else:
             barriers.gathered(OP_GATHERED, _BARRIER, 0, 0, 0, 0, 0)
@@ -144,7 +144,7 @@ def size_of(*roots) -> int:
     seen, todo = {}, list(roots)
     while todo:
         each = todo.pop()
-        if id(each) not in seen and not isinstance(each, type | ModuleType | FunctionType | MeetingNode):
+        if id(each) not in seen and not isinstance(each, type | ModuleType | FunctionType | BarrierNode):
             seen[id(each)] = each
             todo += gc.get_referents(each)
     return sum(map(sys.getsizeof, seen.values()))
@@ -154,7 +154,7 @@ def run_sweeps(count: int, consistency: str) -> Costs:
     """Run the program on `count` nodes."""
     options = RegionOptions(count << 20, page_size=1 << 20, home="block", consistency=consistency)
     shape = Shape(count, 1, 1, [RegionInfo(_REGION, options, ADDRESS_LOW, tuple(range(count)))])
-    cluster = ReleaseCluster(0, shape, replace(RELEASE_PARTS, node=MeetingNode, faults=NoFaults))
+    cluster = ReleaseCluster(0, shape, replace(RELEASE_PARTS, node=BarrierNode, faults=NoFaults))
     nodes, barrier = cluster.nodes, SyncObject(_BARRIER, "barrier", "all", home=0, value=count)
     nodes[0].sync.create(barrier)
     for node in nodes:

@@ -75,7 +75,7 @@ KNOWN_SEEDS = {
     ("bounded", "ended-by-the-manager"): 41,
     ("bounded", "expired-mapped"): 5,
     ("savepoints", "released-before-saved"): 21,
-    ("savepoints", "half-a-savepoint"): 18,
+    ("savepoints", "half-a-backup-batch"): 18,
     ("savepoints", "pinned-page-counts-as-clean"): 4,
     ("savepoints", "stale-message-is-handled"): 5,
     ("bounded_savepoints", "copied-before-saved"): 17,
