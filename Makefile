@@ -43,7 +43,7 @@ endif
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo test newer versions libraries engines matrix lint scale simulate chaos histories large nfs dashboard fuzz bench compare clean stale
+.PHONY: help setup demo test slow docs newer versions libraries engines matrix lint scale simulate chaos histories large nfs dashboard fuzz bench compare clean stale
 
 help:  ## list these commands
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' Makefile | expand -t 18
@@ -59,12 +59,12 @@ $(VENV)/.identity: $(STALE)
 # What the system lacks.  Make evaluates this only while it creates .venv or builds.
 lacking = $(shell sh .ci/prerequisites.sh '$(PYTHON)')
 
-# An editable install also builds the shim, in place.
+# An editable install also builds the shim, in place.  The demo needs only this step.
 $(VENV)/.packages: $(VENV)/.identity pyproject.toml setup.py
 	$(if $(lacking),$(error $(lacking)))
-	@echo "installing into $(VENV) (the first time this takes a minute or two) ..."
+	@echo "building dsm and installing it into $(VENV) ..."
 	@$(BIN)/python -m pip install -qq 'setuptools>=77' 'cffi>=1.16' wheel
-	@$(BIN)/python -m pip install -qq --no-build-isolation --editable '.[dev]'
+	@$(BIN)/python -m pip install -qq --no-build-isolation --editable . 'matplotlib>=3.8'
 	@touch $@ $(VENV)/.fresh
 
 $(VENV)/.shim: $(VENV)/.packages $(SHIM_SOURCES)
@@ -72,16 +72,31 @@ $(VENV)/.shim: $(VENV)/.packages $(SHIM_SOURCES)
 	@rm $(VENV)/.fresh 2>/dev/null || { echo "building the shim ..."; $(BIN)/python setup.py --quiet build_ext --inplace --force; }
 	@touch $@
 
+# pip reads the extras from the installed dsm, so it does not build the shim again.
+$(VENV)/.tools: $(VENV)/.packages
+	@echo "installing the tools into $(VENV) (the first time this takes a minute or two) ..."
+	@$(BIN)/python -m pip show -q dsm && $(BIN)/python -m pip install -qq 'dsm[dev]'
+	@touch $@
+
 # An editable install has no bytecode.  With PYTHONDONTWRITEBYTECODE, every manager would compile its modules again.
-setup: $(VENV)/.shim  ## create .venv, install dsm and its tools there, and build the shim
+setup: $(VENV)/.shim $(VENV)/.tools  ## create .venv, install dsm and its tools there, and build the shim
 	@$(BIN)/python -m compileall -q dsm
 
-demo: setup  ## smooth a terrain on two nodes with four workers, and write terrain.png
+demo: $(VENV)/.shim  ## smooth a terrain on two nodes with four workers, and write terrain.png
+	@$(BIN)/python -m compileall -q dsm
 	@$(BIN)/dsm run -n 4 --nodes 2 examples/terrain.py --check --size $(SIZE)
 
 # Many tests wait for timeouts, so two more processes keep the processors busy.
-test: setup  ## run the test suite, or a part of it: PYTEST_ARGS="-k name"
-	@$(BIN)/python -m pytest -n $$(($(JOBS) + 2)) --dist worksteal $(PYTEST_ARGS)
+PARALLEL_PYTEST = $(BIN)/python -m pytest -n $$(($(JOBS) + 2)) --dist worksteal
+
+test: setup  ## run the quick tests, or some of them: PYTEST_ARGS="-k name"
+	@$(PARALLEL_PYTEST) -m 'not slow' $(PYTEST_ARGS)
+
+slow: setup  ## run the tests that `make test` leaves out
+	@$(PARALLEL_PYTEST) -m slow $(PYTEST_ARGS)
+
+docs: setup  ## build the manual as a website in site/
+	@$(BIN)/mkdocs build --strict
 
 newer: setup  ## run the tests that depend on the interpreter with a Python newer than 3.11
 	@.ci/with-python '$(filter-out 3.11,$(VERSIONS))' test -q $(VERSION_SENSITIVE) $(PYTEST_ARGS)
@@ -91,7 +106,7 @@ versions: setup  ## run the test suite with every version of Python: VERSIONS="3
 		.ci/with-python $$version 'test examples bench dashboard' $(PYTEST_ARGS) || failed="$$failed $$version"; \
 	done; [ -z "$$failed" ] || { echo "failed with Python$$failed"; exit 1; }
 
-libraries: $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
+libraries: setup $(VENV)/.libraries  ## test dsm with PyTorch, Ray, Dask and others (installs several GB)
 	@DSM_TEST_LIBRARIES=1 $(BIN)/python -m pytest tests/libraries $(PYTEST_ARGS)
 
 $(VENV)/.libraries: $(VENV)/.shim
@@ -103,12 +118,12 @@ engines: setup $(VENV)/.engines  ## test jobs of Slurm, MPI and other engines on
 
 # MPICH gets its own prefix, because its programs have the same names as Open MPI's.
 # pip reads the extras from the installed dsm, so it does not rebuild the shim while tests are using it.
-$(VENV)/.engines: $(VENV)/.packages
+$(VENV)/.engines: $(VENV)/.tools
 	@$(BIN)/python -m pip install -qq --prefix $(VENV)/mpich mpich
 	@$(BIN)/python -m pip show -q dsm && $(BIN)/python -m pip install -qq --no-compile 'dsm[dask,ray,mpi,tls]'
 	@touch $@
 
-matrix: setup  ## run the test suite with all seeds, generated inputs and combinations of options
+matrix: setup  ## run the quick and slow tests with all seeds, generated inputs and combinations of options
 	@DSM_TEST_MATRIX=1 $(BIN)/python -m pytest -n auto --dist worksteal $(PYTEST_ARGS)
 
 lint: setup  ## check the style, the format, the types and the layers of the code
@@ -140,7 +155,7 @@ nfs: setup  ## save files and checkpoints on NFS 3 and 4.2 with two clients (nee
 dashboard: setup  ## test the dashboard in Chromium, with 10 nodes and 10 million pages
 	@DASHBOARD_LARGE=1 $(BIN)/python -m pytest -s tests/cli/dashboard/test_browser.py $(PYTEST_ARGS)
 
-fuzz: $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
+fuzz: setup $(VENV)/.fuzzer  ## fuzz every decoder of messages: FUZZ_SECONDS=60
 	@FUZZ_SECONDS=$(FUZZ_SECONDS) $(BIN)/python tests/fuzz/run.py
 
 $(VENV)/.fuzzer: $(VENV)/.shim
@@ -154,6 +169,6 @@ compare: setup  ## compare benchmarks with those of another commit: REVISION=HEA
 	@PYTHONPATH=tests $(BIN)/python -m helpers.side_by_side $(REVISION) $(BENCH_ARGS)
 
 clean:  ## remove everything that these commands have created
-	@rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png
+	@rm -rf $(VENV) build dist site *.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis terrain.png gene_pool.png
 	@rm -f dsm/_native/*.so dsm/_native/*.o dsm/_native/_shim.c
 	@find dsm tests examples -name __pycache__ -type d -prune -exec rm -rf {} +

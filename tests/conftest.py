@@ -20,7 +20,7 @@ import pytest
 
 from dsm.system.processes import proc
 from dsm.testing.starting import ForkServer
-from helpers import processes
+from helpers import processes, tiers
 from helpers.forked import CommandServer
 from helpers.matrix import repeats
 from helpers.waiting import wait_until
@@ -56,6 +56,14 @@ def pytest_sessionstart():
         signal.signal(signal.SIGHUP, lambda *_: None)  # pytest still survives it, but exec resets a handler
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m selects tests
+def pytest_collection_modifyitems(items):
+    """Mark the tests that `slow.toml` lists."""
+    for item in items:
+        if tiers.is_slow(str(item.path).removeprefix(f"{tiers.TESTS}/"), item.name):
+            item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_finish():

@@ -97,7 +97,10 @@ class BarrierNode(TimedNode):
         if self.engine.fence.regions:
             self.clocks.arrives(self._round, what[0].clock)
         barriers = self.sync.barriers
-        if lib.dsm_local_barrier_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now) < 0:
+        if (
+            lib.dsm_local_barrier_arrive(barriers.local_barriers.shared, 0, _BARRIER, 0, 0, self.world.now)
+            < 0
+        ):
             self.sync.call(Op.BARRIER_WAIT, _BARRIER, 0, 0, 0, 0, 0)
         else:
             barriers.gathered(OP_GATHERED, _BARRIER, 0, 0, 0, 0, 0)
