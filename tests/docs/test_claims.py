@@ -13,13 +13,6 @@ from dsm.cli import VERBS
 from helpers import documentation
 
 SOURCE = documentation.ROOT / "dsm"
-#: Quoted messages that do not appear literally in the source, and where each one comes from.
-FOREIGN = {
-    "Bad address": "the kernel (EFAULT)",
-    "Killed": "a shell",
-    "signal 9 (SIGKILL)": "`dsm run`, signal and name filled in",
-    "signal 11 (SIGSEGV)": "`dsm run`, signal and name filled in",
-}
 #: Options of other programs.
 FOREIGN_OPTIONS = {"--shm-size", "--pid", "--kill", "--check", "--host"}
 #: These errors need no example program, because they are base classes or indicate a bug in dsm.
@@ -47,7 +40,7 @@ def _strings():
                 yield "".join(map(str, parts))
             elif isinstance(node, ast.Constant) and isinstance(node.value, str):
                 yield re.sub(r"\{\w+\}|%[sdg]", "\0", node.value)
-    for path in sorted((SOURCE / "_native").glob("*.[ch]")):
+    for path in sorted((SOURCE / "_native").rglob("*.[ch]")):
         yield from re.findall(r'"((?:[^"\\\n]|\\.)*)"', path.read_text())
 
 
@@ -80,7 +73,7 @@ def test_a_message_missing_from_the_source_is_detected(source):
 def test_quoted_messages_are_in_the_source(path, source):
     text = path.read_text()
     quoted = [quote for heading in documentation.headings(text) for quote in re.findall(r'"(.+?)"', heading)]
-    assert [part for quote in quoted if quote not in FOREIGN for part in _missing(quote, source)] == []
+    assert [part for quote in quoted for part in _missing(quote, source)] == []
     assert [part for quote in documentation.quotes(text) for part in _missing(quote, source)] == []
 
 
@@ -91,24 +84,17 @@ def test_messages_in_tables_are_in_the_source(path, source):
     assert [part for quote in quoted for part in _missing(quote, source)] == []
 
 
-def _sections(text):
-    """Return the text of each section, keyed by its heading without backquotes."""
-    parts = re.split(r"^#+ +(.*)$", text, flags=re.MULTILINE)
-    return {heading.strip("`"): body for heading, body in zip(parts[1::2], parts[2::2], strict=True)}
-
-
-def test_every_exception_has_a_section_and_a_program_that_raises_it():
-    # Remove the space after a leading #, so that comments in programs are not mistaken for headings.
+def test_every_exception_is_explained_and_has_a_program_that_raises_it():
     text = (documentation.ROOT / "docs" / "errors.md").read_text()
-    sections = _sections(re.sub(r"^# ", "#", text, flags=re.MULTILINE))
+    programs = (documentation.ROOT / "tests" / "docs" / "programs" / "errors.md").read_text()
     classes = {
         name
-        for name in dsm.__all__
-        if isinstance(getattr(dsm, name), type) and issubclass(getattr(dsm, name), dsm.DSMError)
+        for name, value in vars(dsm.errors).items()
+        if isinstance(value, type) and issubclass(value, dsm.DSMError)
     }
-    assert classes <= sections.keys()
-    for name in classes - WITHOUT_PROGRAM:
-        assert f"except dsm.{name}" in sections[name], name
+    assert classes <= set(dsm.__all__)
+    assert {name for name in classes if f"`{name}`" not in text} == set()
+    assert {name for name in classes - WITHOUT_PROGRAM if f"except dsm.{name}" not in programs} == set()
 
 
 @every_text
@@ -120,7 +106,9 @@ def test_link_targets_exist(path):
         name, _, part = target.partition("#")
         file = path.parent / name if name else path
         assert file.exists(), target
-        if part:
+        if part.startswith("dsm."):  # an anchor of the generated reference
+            assert pkgutil.resolve_name(part)
+        elif part:
             assert part in {
                 documentation.anchor(heading) for heading in documentation.headings(file.read_text())
             }, target
@@ -162,12 +150,9 @@ def test_methods_and_counters_exist(path):
 
 def test_the_reference_has_every_public_name():
     text = (documentation.ROOT / "docs" / "api.md").read_text()
-    classes = {name for name in dsm.__all__ if isinstance(getattr(dsm, name), type)}
-    errors = {name for name in classes if issubclass(getattr(dsm, name), BaseException)}
-    methods = {f"node.{name}" for name in vars(dsm.Node) if not name.startswith("_")}
-    functions = {f"dsm.{name}" for name in set(dsm.__all__) - classes if not name.startswith("_")}
-    assert {name for name in methods | functions if f"`{name}" not in text} == set()
-    assert {name for name in classes - errors if name not in text} == set()
+    assert set(dsm.__all__) - set(re.findall(r"^::: dsm\.(\w+)$", text, re.MULTILINE)) == {"__version__"}
+    # The reference leaves out members that have no docstring.
+    assert [name for name in vars(dsm.Node) if name[0] != "_" and not getattr(dsm.Node, name).__doc__] == []
 
 
 def test_every_page_is_linked_from_the_readme_and_included_in_the_source_distribution():

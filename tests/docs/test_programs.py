@@ -12,7 +12,9 @@ import pytest
 from helpers import documentation
 from helpers.matrix import EVERYTHING
 
-PROGRAMS = [program for path in documentation.PAGES for program in documentation.read(path)[0]]
+#: programs/ has further programs in the same format, which check statements that a page makes in prose.
+PAGES = documentation.PAGES + sorted((documentation.ROOT / "tests" / "docs" / "programs").glob("*.md"))
+PROGRAMS = [program for path in PAGES for program in documentation.read(path)[0]]
 #: The output of the jobs whose result depends on the number of workers.
 OUTPUTS = {
     "share.py": lambda n: "[" + " ".join(f"{rank}. {rank}." for rank in range(n)) + "]",
@@ -72,7 +74,7 @@ def test_program(program, tmp_path):
         assert documentation.is_shown(program.prints, done.stdout, done.stderr), said
 
 
-@pytest.mark.parametrize("path", documentation.PAGES, ids=lambda path: path.name)
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
 def test_every_block_of_python_belongs_to_a_program(path):
     _, left = documentation.read(path)
     assert left == []

@@ -1,0 +1,47 @@
+site_name: dsm
+strict: true
+use_directory_urls: false  # the site also works without a server
+theme:
+  name: readthedocs
+  highlightjs: false  # it would load from another host
+hooks: [docs/mkdocs_hooks.py]
+exclude_docs: |
+  *.py
+  __pycache__/
+not_in_nav: |
+  /internals/
+  /examples/
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+markdown_extensions:
+  - pymdownx.superfences
+  - pymdownx.highlight:
+      noclasses: true
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            docstring_style: numpy
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            inherited_members: true
+            members_order: source
+            show_root_heading: true
+            show_source: false
+nav:
+  - index.md
+  - Getting started: [tutorial.md, works-with.md]
+  - Running on hosts: [clusters.md, dask-and-ray.md, discovery.md, security.md]
+  - Sharing data: [consistency.md, synchronization.md, read-only.md]
+  - Large and long jobs: [large-arrays.md, failures.md]
+  - Diagnosis: [troubleshooting.md, page-table.md, dashboard.md]
+  - Memory services: [heaps.md, leases.md, pages.md, objects.md]
+  - Reference: [api.md, command-line.md, configuration.md, errors.md, limits.md, edge-cases.md, heuristics.md,
+                benchmarks.md, CHANGELOG.md]
+  - Internals: [ARCHITECTURE.md, PROTOCOL.md, internals/index.md]
