@@ -28,6 +28,7 @@ plugins:
           options:
             docstring_style: numpy
             docstring_section_style: list
+            extensions: [docs/griffe_extension.py]
             filters: ["!^_"]
             heading_level: 3
             inherited_members: true
