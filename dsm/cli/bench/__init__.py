@@ -1,7 +1,6 @@
 """``dsm bench``: measure dsm on this machine and compare it with the best possible result.
 
-Absolute times mean little on shared machines, so every row has a baseline (its *baseline*) that is measured
-in the same run.
+Absolute times mean little on shared machines, so every row has a baseline that is measured in the same run.
 """
 
 from __future__ import annotations
@@ -30,10 +29,12 @@ _KERNELS = [
 ]
 #: Each row, and the module that has it in its ``ROWS``.
 ROWS = {
-    **dict.fromkeys(("hit", "scan", "contended", "barrier", "atomic", "metadata"), "basic"),
-    **dict.fromkeys(("lock", "local"), "locks"),
+    **dict.fromkeys(("hit", "scan"), "basic"),
+    **dict.fromkeys(("contended", "barrier", "atomic"), "synchronization"),
+    "metadata": "basic",
+    **dict.fromkeys(("lock", "local"), "synchronization"),
     **dict.fromkeys(("fault", "fault --write", "busy"), "faults.latency"),
-    "local-barrier": "barriers",
+    "local-barrier": "synchronization",
     "steps": "faults.steps",
     "topology": "faults.topology",
     **dict.fromkeys(("strides", "random"), "arrays.access"),
@@ -47,14 +48,14 @@ ROWS = {
     "replicas": "jobs.replicas",
     "watched": "arrays.watched",
     "dashboard": "jobs.dashboard",
-    "pages": "services.pages",
-    "get": "services.objects",
-    "direct": "faults.direct_copy",
-    "tls": "faults.encryption",
+    "pages": "services.store",
+    "get": "services.store",
+    "direct": "faults.transports",
+    "tls": "faults.transports",
     "limit": "arrays.memory_limit",
     "spill": "arrays.spill",
     "start": "jobs.starting",
-    "start-hosts": "jobs.hosts",
+    "start-hosts": "jobs.starting",
     **dict.fromkeys(("blocks", "leases", "clients"), "services.memory"),
     **dict.fromkeys(("kmeans", "tsp", "matmul", "sort", "placement"), "jobs.programs"),
 }

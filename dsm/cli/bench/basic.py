@@ -1,4 +1,4 @@
-"""Benchmarks of single operations: scans, locks, barriers, atomics, local access, metadata.
+"""Benchmarks of single operations: scans, local access, metadata.
 
 Each benchmark starts a cluster of two nodes.  The functions that run in the workers are at the end.
 """
@@ -8,8 +8,7 @@ from __future__ import annotations
 import mmap
 import os
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,54 +16,34 @@ import numpy as np
 
 import dsm
 from dsm.cli.bench.harness import baselines
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, placements, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.testing import Cluster
 
 _SCAN_BYTES = 256 << 20
 _METADATA_PAGES = 1 << 20
-_OPERATIONS = 1000
 
 
 def _scan(progress: Progress) -> Iterator[BenchRow]:
     """Compare reading a remote array with receiving the same number of bytes over TCP."""
     values, bases = [], []
-    with baselines.Stream(_SCAN_BYTES, None) as stream, Cluster(nodes=2) as cluster:
+    with baselines.stream(_SCAN_BYTES, None) as stream_ms, Cluster(nodes=2) as cluster:
         reader, owner = cluster.workers
         for number in rounds("scan", progress):
             name = f"scan {number}"
             owner.call(fill, name, _SCAN_BYTES)
             values.append(reader.call(scan_seconds, name, _SCAN_BYTES) * 1000)
-            bases.append(stream.seconds() * 1000)
+            bases.append(stream_ms())
             reader.call(destroy, name)
     yield combine("scan", "ms", values, bases, target=2.5)
 
 
-def _synchronization(
-    name: str, operation_us: Callable[[Cluster], float], target: float | None, progress: Progress
-) -> Iterator[BenchRow]:
-    """Compare an operation that involves both nodes with a TCP round trip."""
-    for placement, cpus in placements():
-        values, bases = [], []
-        with baselines.Pair(64, 64, cpus) as pair, Cluster(nodes=2, cpus=cpus) as cluster:
-            for _ in rounds(f"{name}, {placement}", progress):
-                values.append(operation_us(cluster))
-                bases.append(pair.p50_us())
-        yield combine(name, "us", values, bases, target=target, placement=placement)
-
-
-def _lock_us(cluster: Cluster) -> float:
-    seconds = max(cluster.all(_compete_for_lock, "lock", _OPERATIONS))
-    return float(seconds) / (2 * _OPERATIONS) * 1e6
-
-
-def _barrier_us(cluster: Cluster) -> float:
-    return float(max(cluster.all(_barriers, _OPERATIONS))) / _OPERATIONS * 1e6
-
-
-def _atomic_us(cluster: Cluster) -> float:
-    # One of the two nodes is the home of the atomic: only the other one sends messages.
-    seconds = [worker.call(_atomics, "cell", _OPERATIONS) for worker in cluster.workers]
-    return float(max(seconds)) / _OPERATIONS * 1e6
+def scan_ms(cluster: Cluster, nbytes: int) -> float:
+    """Return how long node 0 takes to read an array that node 1 has written."""
+    reader, owner = cluster.workers
+    owner.call(fill, "scan", nbytes)
+    seconds: float = reader.call(scan_seconds, "scan", nbytes)
+    reader.call(destroy, "scan")
+    return seconds * 1000
 
 
 def _hit(progress: Progress) -> Iterator[BenchRow]:
@@ -99,14 +78,7 @@ def _anonymous_bytes(pid: int) -> int:
     raise OSError(f"/proc/{pid}/status has no RssAnon")
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
-    "hit": _hit,
-    "scan": _scan,
-    "contended": partial(_synchronization, "lock, two nodes compete", _lock_us, 3.0),
-    "barrier": partial(_synchronization, "barrier", _barrier_us, 2.5),
-    "atomic": partial(_synchronization, "atomic", _atomic_us, None),
-    "metadata": _metadata,
-}
+ROWS = {"hit": _hit, "scan": _scan, "metadata": _metadata}
 
 
 # -- in the workers --------------------------------------------------------------------------------------
@@ -134,34 +106,6 @@ def scan_seconds(node: Any, name: str, nbytes: int) -> float:
     if total != nbytes // 8:
         raise AssertionError(f"the sum is {total}, not {nbytes // 8}")
     return elapsed
-
-
-def _compete_for_lock(node: Any, name: str, count: int) -> float:
-    lock = node.lock(name)
-    node.barrier()
-    start = time.perf_counter()
-    for _ in range(count):
-        lock.acquire()
-        lock.release()
-    elapsed = time.perf_counter() - start
-    node.barrier()
-    return elapsed
-
-
-def _barriers(node: Any, count: int) -> float:
-    node.barrier()
-    start = time.perf_counter()
-    for _ in range(count):
-        node.barrier()
-    return time.perf_counter() - start
-
-
-def _atomics(node: Any, name: str, count: int) -> float:
-    cell = node.atomic(name)
-    start = time.perf_counter()
-    for _ in range(count):
-        cell.fetch_add(1)
-    return time.perf_counter() - start
 
 
 def _hits(node: Any, nbytes: int, items: int) -> dict[tuple[str, str], list[float]]:

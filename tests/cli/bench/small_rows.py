@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 def shrink():
-    from dsm.cli.bench import barriers, basic, locks
+    from dsm.cli.bench import basic, synchronization
     from dsm.cli.bench.arrays import (
         access,
         columns,
@@ -23,18 +23,18 @@ def shrink():
         turns,
         watched,
     )
-    from dsm.cli.bench.faults import direct_copy, latency, steps, topology
+    from dsm.cli.bench.faults import latency, steps, topology, transports
     from dsm.cli.bench.harness import rows
-    from dsm.cli.bench.jobs import dashboard, hosts, programs, replicas
+    from dsm.cli.bench.jobs import dashboard, programs, replicas, starting
     from dsm.cli.bench.kernels.programs import KERNELS
-    from dsm.cli.bench.services import memory, objects, pages
+    from dsm.cli.bench.services import memory, store
     from helpers.kernels import SMALL
 
     rows.ROUNDS, replicas._RELEASES = 1, 2
     latency._FAULTS, topology._OPERATIONS, basic._SCAN_BYTES = 20, 10, 8 << 20
     steps._CASES = {"mapped": (True, "1")}
-    locks._HANDOVERS, locks._LOCAL_OPERATIONS = 20, 100
-    basic._METADATA_PAGES, basic._OPERATIONS = 1 << 14, 50
+    synchronization._HANDOVERS, synchronization._LOCAL_OPERATIONS = 20, 100
+    basic._METADATA_PAGES, synchronization._OPERATIONS = 1 << 14, 50
     system_calls._SAVE_BYTES, system_calls._CALLS = 1 << 20, 10
     replicas._GRID = 64, 3
     for name, (size, count) in SMALL.items():
@@ -42,14 +42,14 @@ def shrink():
     columns._SHAPE, columns._PASSES = (40, 40), 2
     turns._SHAPE, turns._STEPS = (600, 4), 8
     release._BARRIERS, release._PAUSE_S, release._PAGES, release._FILL_BYTES = 1, 0.0001, 64, 1 << 20
-    pages._SAMPLES, objects._GET_BYTES = 5, 5 << 20
-    direct_copy._BYTES = 4 << 20
+    store._SAMPLES, store._GET_BYTES = 5, 5 << 20
+    transports._BYTES = 4 << 20
     memory_limit._BYTES = 4 << 20
     spill._LIMIT_BYTES, spill._UPDATES = 16 << 20, 20
-    hosts._WORKERS = 2
+    starting._WORKERS = 2
     access._ROW_COUNT = 16
     watched._SECONDS = 0.05
-    barriers._BARRIERS = 20
+    synchronization._BARRIERS = 20
     dashboard._SIZE, dashboard._INTERVAL_S = 64, 0.05
     memory._BLOCKS, memory._SINGLES, memory._BATCHES, memory._LARGES, memory._LARGE = 100, 20, 2, 1, 1 << 20
     memory._FEW, memory._MANY, memory._CLIENT_S = 2, 4, 0.1

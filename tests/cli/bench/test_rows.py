@@ -16,7 +16,7 @@ from dsm.cli.bench import GROUPS, ROWS
 from dsm.cli.bench.faults.steps import Activity, Moment, divide
 from dsm.cli.bench.harness import noise
 from dsm.cli.bench.harness.rows import BenchRow, combine, format_table
-from dsm.cli.bench.jobs import hosts, programs
+from dsm.cli.bench.jobs import programs, starting
 from dsm.cli.bench.kernels.rows import find_mpi
 from dsm.errors import UsageError
 from helpers.matrix import EVERYTHING
@@ -124,7 +124,7 @@ def test_the_options_of_a_measured_example_exist(name):
 def test_a_missing_example_is_explained(tmp_path, monkeypatch):
     monkeypatch.setattr(programs, "_DATA_ROOT", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(UsageError, match="is missing. Reinstall dsm"):
+    with pytest.raises(UsageError, match="Reinstall dsm"):
         programs.find_example("kmeans")
     (tmp_path / "examples").mkdir()
     (tmp_path / "examples" / "kmeans.py").touch()
@@ -173,8 +173,8 @@ def small_rows(unbuilt_clone):
 def test_every_row_can_be_measured_in_an_unbuilt_clone(name, small_rows):
     if name == "dashboard":
         pytest.importorskip("aiohttp")
-    if name == "start-hosts" and hosts.missing():
-        pytest.skip(hosts.missing())
+    if name == "start-hosts" and starting.missing_hosts():
+        pytest.skip(starting.missing_hosts())
     print(name, file=small_rows.stdin, flush=True)
     rows = json.loads(small_rows.stdout.readline())
     assert isinstance(rows, list), rows

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -69,9 +69,7 @@ def _run(cluster: Cluster, pattern: _Pattern) -> Any:
     return user.call(_access, shape, pattern)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
-    name: partial(_measure, patterns) for name, patterns in _PATTERNS.items()
-}
+ROWS = {name: partial(_measure, patterns) for name, patterns in _PATTERNS.items()}
 
 
 # -- in the workers --------------------------------------------------------------------------------------

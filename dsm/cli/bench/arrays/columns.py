@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -37,7 +37,7 @@ def _run(cluster: Cluster) -> list[float]:
     return [float(seconds) * 1000 for seconds in np.diff(times)]
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"columns": _columns}
+ROWS = {"columns": _columns}
 
 
 # -- in the workers --------------------------------------------------------------------------------------

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, alternate, combine
 from dsm.errors import DSMError
 from dsm.testing import Cluster
 
@@ -21,9 +22,8 @@ _ALTERNATING_PAGES = 160_000
 def _indices(progress: Progress) -> Iterator[BenchRow]:
     """Time reads of random rows."""
     with Cluster(nodes=2) as cluster:
-        runs = [(_run(cluster, True), _run(cluster, False)) for _ in rounds("indices", progress)]
-    values, baselines = zip(*runs, strict=True)
-    yield combine("fancy index, per remote row, against numpy.take", "us", values, baselines)
+        times = alternate("indices", progress, partial(_run, cluster, True), partial(_run, cluster, False))
+    yield combine("fancy index, per remote row, against numpy.take", "us", *times)
 
 
 def _run(cluster: Cluster, is_subscript: bool) -> float:
@@ -33,15 +33,15 @@ def _run(cluster: Cluster, is_subscript: bool) -> float:
 def _maps(progress: Progress) -> Iterator[BenchRow]:
     """Time random stores to present pages that alternate with absent ones."""
     with Cluster(nodes=2) as two, Cluster(nodes=1, workers=2) as one:
-        runs = [
-            [max(cluster.all(_store, _ALTERNATING_PAGES, timeout=120)) for cluster in (two, one)]
-            for _ in rounds("maps", progress)
-        ]
-    values, baselines = zip(*runs, strict=True)
-    yield combine("store to alternating pages: two nodes against one", "us", values, baselines)
+        times = alternate("maps", progress, partial(_store_us, two), partial(_store_us, one))
+    yield combine("store to alternating pages: two nodes against one", "us", *times)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"indices": _indices, "maps": _maps}
+def _store_us(cluster: Cluster) -> float:
+    return float(max(cluster.all(_store, _ALTERNATING_PAGES, timeout=120)))
+
+
+ROWS = {"indices": _indices, "maps": _maps}
 
 
 # -- in the workers --------------------------------------------------------------------------------------

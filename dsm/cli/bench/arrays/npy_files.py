@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import os
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
 
 from dsm.cli.bench.basic import destroy
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, mean_us, rounds
 from dsm.testing import Cluster
 
 _ITEMS = 1 << 25
@@ -27,9 +26,9 @@ def _save(progress: Progress) -> Iterator[BenchRow]:
         for worker in cluster.workers:
             worker.call(_fill_part)
         for _ in rounds("npy-save", progress):
-            values.append(_milliseconds(lambda: cluster.workers[0].call(_save_shared, path)))
+            values.append(mean_us(lambda: cluster.workers[0].call(_save_shared, path), 1) / 1000)
             os.unlink(path)
-            baselines.append(_milliseconds(lambda: _save_private(path, private)))
+            baselines.append(mean_us(lambda: _save_private(path, private), 1) / 1000)
             os.unlink(path)
     yield combine("npy-save", "ms", values, baselines, target=1.2)
 
@@ -39,25 +38,14 @@ def _load(progress: Progress) -> Iterator[BenchRow]:
     with tempfile.TemporaryDirectory(prefix="dsm-bench-") as directory, Cluster(nodes=2) as cluster:
         path = os.path.join(directory, "array.npy")
         _save_private(path, np.ones(_ITEMS))
-
-        def load() -> None:
-            for future in [worker.start(_sum_part, path) for worker in cluster.workers]:
-                future.result()
-
         for _ in rounds("npy-load", progress):
-            baselines.append(_milliseconds(lambda: np.load(path).sum()))
-            values.append(_milliseconds(load))
+            baselines.append(mean_us(lambda: np.load(path).sum(), 1) / 1000)
+            values.append(mean_us(lambda: cluster.all(_sum_part, path), 1) / 1000)
             cluster.workers[0].call(destroy, "array")
     yield combine("npy-load", "ms", values, baselines, target=1.2)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"npy-save": _save, "npy-load": _load}
-
-
-def _milliseconds(action: Callable[[], object]) -> float:
-    start = time.perf_counter()
-    action()
-    return 1000 * (time.perf_counter() - start)
+ROWS = {"npy-save": _save, "npy-load": _load}
 
 
 def _fill_part(node: Any) -> None:

@@ -102,7 +102,7 @@ def _dirty(progress: Progress) -> Iterator[BenchRow]:
         values: dict[str, list[float]] = {pattern: [] for pattern in _PATTERNS}
         copies: list[float] = []
         streams: list[float] = []
-        with baselines.Stream(_PAGES * _PAGE, cpus) as stream, Cluster(nodes=2, cpus=cpus) as cluster:
+        with baselines.stream(_PAGES * _PAGE, cpus) as stream_ms, Cluster(nodes=2, cpus=cpus) as cluster:
             home, writer = cluster.workers
             for number in rounds(f"dirty, {placement}", progress):
                 for pattern in _PATTERNS:
@@ -112,7 +112,7 @@ def _dirty(progress: Progress) -> Iterator[BenchRow]:
                     home.call(_check_pages, name, _PAGES, pattern)
                     values[pattern].append(seconds * 1000)
                 copies.append(writer.call(_copy_twice, _PAGES) * 1000)
-                streams.append(stream.seconds() * 1000)
+                streams.append(stream_ms())
         for pattern in _PATTERNS:
             name = f"dirty: release of {_PAGES} pages, {pattern}"
             yield combine(name, "ms", values[pattern], copies, target=8.0, placement=placement)
@@ -171,7 +171,7 @@ _FILL_VALUE = np.pi
 def _fill(progress: Progress) -> Iterator[BenchRow]:
     """Compare filling a remote array with a TCP stream, for both untouched and previously written pages."""
     cases = [(model, touched) for touched in (False, True) for model in ("release", "sequential")]
-    with baselines.Stream(_FILL_BYTES, None) as stream, Cluster(nodes=2) as cluster:
+    with baselines.stream(_FILL_BYTES, None) as stream_ms, Cluster(nodes=2) as cluster:
         for model, touched in cases:
             label = f"fill, {model}, {'written by its home before' if touched else 'never touched'}"
             values, bases = [], []
@@ -180,7 +180,7 @@ def _fill(progress: Progress) -> Iterator[BenchRow]:
                 cluster.all(_prepare_array, name, model, _FILL_BYTES, touched)
                 seconds = cluster.all(_fill_seconds, name, model, _FILL_BYTES, timeout=_TIMEOUT_S)
                 values.append(seconds[1] * 1000)
-                bases.append(stream.seconds() * 1000)
+                bases.append(stream_ms())
                 cluster.workers[0].call(_check_array, name, model, _FILL_BYTES)
             yield combine(label, "ms", values, bases, target=4.0 if model == "release" else None)
 
@@ -213,8 +213,4 @@ def _check_array(node: Any, name: str, model: str, nbytes: int) -> None:
     node.destroy(name)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
-    "sharing": _sharing,
-    "dirty": _dirty,
-    "fill": _fill,
-}
+ROWS = {"sharing": _sharing, "dirty": _dirty, "fill": _fill}

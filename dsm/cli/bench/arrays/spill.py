@@ -10,7 +10,7 @@ import contextlib
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -55,7 +55,7 @@ def _spill(progress: Progress) -> Iterator[BenchRow]:
         yield replace(row, note=note)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"spill": _spill}
+ROWS = {"spill": _spill}
 
 
 def _shared_ms(node: Any, words: int) -> list[float]:

@@ -7,12 +7,13 @@ import tempfile
 import time
 import timeit
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from dsm.cli.bench.basic import destroy, fill, scan_seconds
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, alternate, combine, rounds
 from dsm.testing import Cluster
 
 _SAVE_BYTES = 1 << 30
@@ -43,14 +44,12 @@ def _syscalls(progress: Progress) -> Iterator[BenchRow]:
         for call in ("write", "writev"):
             for memory in ("ordinary", "shared"):
                 name = f"syscalls: {call}, {memory} memory"
-                values, baselines = [], []
-                for _ in rounds(name, progress):
-                    values.append(cluster.workers[0].call(_call_us, call, memory, _CALLS))
-                    baselines.append(_call_us(None, call, "ordinary", _CALLS))
-                yield combine(name, "us", values, baselines, fabric="none")
+                ours = partial(cluster.workers[0].call, _call_us, call, memory, _CALLS)
+                times = alternate(name, progress, ours, partial(_call_us, None, call, "ordinary", _CALLS))
+                yield combine(name, "us", *times, fabric="none")
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"save": _save, "syscalls": _syscalls}
+ROWS = {"save": _save, "syscalls": _syscalls}
 
 
 def _save_seconds(node: Any, name: str | None, nbytes: int) -> float:

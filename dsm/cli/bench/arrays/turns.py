@@ -6,7 +6,7 @@ Each worker has its own columns, so the result is exact.  The two nodes must tak
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -37,7 +37,7 @@ def _run(cluster: Cluster, pattern: str) -> float:
     return float(max(seconds)) * 1000
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"turns": _turns}
+ROWS = {"turns": _turns}
 
 
 # -- in the workers --------------------------------------------------------------------------------------

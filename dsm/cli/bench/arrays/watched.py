@@ -7,7 +7,7 @@ would hide the cost of the few steps that overlap with a read.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
@@ -33,7 +33,7 @@ def _watched(progress: Progress) -> Iterator[BenchRow]:
             yield combine(f"watched, {model}", "ms", watched, alone, target=target)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"watched": _watched}
+ROWS = {"watched": _watched}
 
 
 # -- in the workers --------------------------------------------------------------------------------------

@@ -53,14 +53,14 @@ def _fault(write: bool, progress: Progress) -> Iterator[BenchRow]:
     """Compare faults on random remote pages with a TCP round trip plus a bare fault."""
     kind = "fault --write" if write else "fault"
     for placement, cpus in placements():
-        with baselines.Pair(64, 4096, cpus) as pair, Cluster(nodes=2, cpus=cpus) as cluster:
+        with baselines.round_trips(4096, cpus) as round_trip_us, Cluster(nodes=2, cpus=cpus) as cluster:
             # Mapped pages come first, because the owner's worker detaches to unmap its pages.
             for name, target in ((f"{kind}, {MAPPED}", 3.0), (kind, 2.2 if write else 2.0)):
                 values, bases = [], []
                 for _ in rounds(f"{name}, {placement}", progress):
                     with remote_pages(cluster, mapped=name != kind) as touch:
                         values.append(statistics.median(_microseconds(touch(write))))
-                        bases.append(pair.p50_us() + baselines.bare_fault_us())
+                        bases.append(round_trip_us() + baselines.bare_fault_us())
                 yield combine(name, "us", values, bases, target=target, placement=placement)
 
 
@@ -118,7 +118,7 @@ def _queued_us(pid: int) -> float:
         return 0.0
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
+ROWS = {
     "fault": partial(_fault, False),
     "fault --write": partial(_fault, True),
     "busy": _busy,

@@ -13,14 +13,14 @@ import os
 import struct
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
 from dsm.cli.bench.faults.latency import remote_pages
-from dsm.cli.bench.harness.compiler import compiled
+from dsm.cli.bench.harness.processes import compiled
 from dsm.cli.bench.harness.rows import BenchRow, Progress, rounds
 from dsm.errors import DSMError
 from dsm.testing import Cluster
@@ -138,4 +138,4 @@ def _record(cluster: Cluster, mapped: bool, log: mmap.mmap) -> dict[str, list[fl
     return divide(sorted(map(Moment._make, records)), accesses, roles)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"steps": _steps}
+ROWS = {"steps": _steps}

@@ -6,15 +6,14 @@ The baselines are those of the rows `fault`, `lock` and `barrier`, so the ratios
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from dsm.base.limits import SPIN_NS
 from dsm.cli.bench.faults.latency import MAPPED
 from dsm.cli.bench.harness import baselines
-from dsm.cli.bench.harness.compiler import compiled
+from dsm.cli.bench.harness.processes import compiled, on_processors
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, placements, rounds
-from dsm.cli.bench.harness.servers import on_processors
 from dsm.errors import DSMError
 
 _OPERATIONS = 1000
@@ -31,11 +30,11 @@ def _topology(progress: Progress) -> Iterator[BenchRow]:
                     (op, wait): [] for op in names for wait in _POLL_NS
                 }
                 bases = []
-                with baselines.Pair(64, reply, cpus) as pair:
+                with baselines.round_trips(reply, cpus) as round_trip_us:
                     for _ in rounds(f"topology: {' and '.join(names)}, {placement}", progress):
                         for (operation, wait), times in values.items():
                             times.append(_run(program, operation, _POLL_NS[wait], cpus))
-                        bases.append(pair.p50_us() + (baselines.bare_fault_us() if "fault" in names else 0))
+                        bases.append(round_trip_us() + (baselines.bare_fault_us() if "fault" in names else 0))
                 for (operation, wait), times in values.items():
                     yield combine(
                         f"topology: {names[operation]}, {wait}", "us", times, bases, placement=placement
@@ -51,4 +50,4 @@ def _run(program: Path, operation: str, poll_ns: int, cpus: set[int] | None) -> 
         raise DSMError(f"cannot measure {operation} with topology.c: {error}") from None
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"topology": _topology}
+ROWS = {"topology": _topology}

@@ -6,153 +6,114 @@ with `mprotect`, and one TCP stream into untouched memory.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import multiprocessing
 import os
 import socket
 import statistics
 import time
+from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
-from types import TracebackType
-from typing import Self
 
 from dsm import _native
 
 _CONTEXT = multiprocessing.get_context("spawn")
+_REQUEST_BYTES = 64
+_SAMPLES = 2000
 
 
-def listen() -> socket.socket:
-    """Return a socket that listens on loopback."""
-    listener = socket.socket()
-    listener.bind(("127.0.0.1", 0))
-    listener.listen(4)
-    return listener
+@contextlib.contextmanager
+def round_trips(reply: int, cpus: set[int] | None) -> Iterator[Callable[[], float]]:
+    """Yield a function that measures the median round trip in µs, with replies of `reply` bytes."""
+    with _child(cpus, _answer, reply) as answerer, _child(cpus, _ask, answerer.recv(), reply) as asker:
+
+        def median_us() -> float:
+            asker.send(_SAMPLES)
+            return _median_us(asker.recv())
+
+        try:
+            yield median_us
+        finally:
+            asker.send(0)
 
 
-def connect(port: int) -> socket.socket:
-    """Return a connection to `port` on loopback."""
+def bare_fault_us() -> float:
+    """Return the median time in µs to handle a SIGSEGV with mprotect, measured in a new process."""
+    with _child(None, _fault) as pipe:
+        return _median_us(pipe.recv())
+
+
+@contextlib.contextmanager
+def stream(nbytes: int, cpus: set[int] | None) -> Iterator[Callable[[], float]]:
+    """Yield a function that measures the milliseconds to receive `nbytes` into untouched memory."""
+    with _child(cpus, _send, nbytes) as sender, _connect(sender.recv()) as sock:
+
+        def milliseconds() -> float:
+            view = memoryview(mmap.mmap(-1, nbytes))
+            start = time.perf_counter()
+            sock.sendall(b"g")
+            at = 0
+            while at < nbytes:
+                at += sock.recv_into(view[at : at + (1 << 20)])
+            return (time.perf_counter() - start) * 1000
+
+        yield milliseconds
+
+
+def _median_us(nanoseconds: list[int]) -> float:
+    return statistics.median(nanoseconds) / 1000
+
+
+@contextlib.contextmanager
+def _child(cpus: set[int] | None, function: Callable[..., None], *arguments: int) -> Iterator[Connection]:
+    """Call ``function(pipe, *arguments)`` in a new process on `cpus`, and yield the pipe's other end."""
+    ours, theirs = _CONTEXT.Pipe()
+    process = _CONTEXT.Process(target=_run, args=(cpus, function, theirs, *arguments), daemon=True)
+    with theirs:
+        process.start()
+    try:
+        yield ours
+    finally:
+        process.join(5)
+
+
+def _run(cpus: set[int] | None, function: Callable[..., None], *arguments: object) -> None:
+    if cpus is not None:
+        os.sched_setaffinity(0, cpus)
+    function(*arguments)
+
+
+def _accept(pipe: Connection) -> socket.socket:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        pipe.send(listener.getsockname()[1])
+        return listener.accept()[0]
+
+
+def _connect(port: int) -> socket.socket:
     sock = socket.create_connection(("127.0.0.1", port))
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
 
 
-class Pair:
-    """Two processes that exchange requests and replies in C; a context manager.
-
-    Parameters
-    ----------
-    request, reply : int
-        Sizes of a request and its reply, in bytes.
-    cpus : set of int or None
-        Processors that the two processes may use.
-    """
-
-    def __init__(self, request: int, reply: int, cpus: set[int] | None) -> None:
-        self._pipe, asker = _CONTEXT.Pipe()
-        port_pipe, answerer = _CONTEXT.Pipe()
-        self._answerer = _CONTEXT.Process(target=_answer, args=(answerer, request, reply, cpus), daemon=True)
-        self._answerer.start()
-        answerer.close()
-        port: int = port_pipe.recv()
-        self._asker = _CONTEXT.Process(target=_ask, args=(asker, port, request, reply, cpus), daemon=True)
-        self._asker.start()
-        asker.close()
-
-    def samples(self, count: int) -> list[int]:
-        """Time `count` round trips; return their durations in nanoseconds."""
-        self._pipe.send(count)
-        samples: list[int] = self._pipe.recv()
-        return samples
-
-    def p50_us(self, count: int = 2000) -> float:
-        """Return the median round-trip time in microseconds."""
-        return statistics.median(self.samples(count)) / 1000
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._pipe.send(0)
-        self._asker.join(5)
-        self._answerer.join(5)
-
-
-def _place(cpus: set[int] | None) -> None:
-    if cpus is not None:
-        os.sched_setaffinity(0, cpus)
-
-
-def _answer(pipe: Connection, request: int, reply: int, cpus: set[int] | None) -> None:
-    _place(cpus)
-    listener = listen()
-    pipe.send(listener.getsockname()[1])
-    sock, _ = listener.accept()
+def _answer(pipe: Connection, reply: int) -> None:
+    sock = _accept(pipe)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    _native.probe_answer(sock.fileno(), request, reply)
+    _native.probe_answer(sock.fileno(), _REQUEST_BYTES, reply)
 
 
-def _ask(pipe: Connection, port: int, request: int, reply: int, cpus: set[int] | None) -> None:
-    _place(cpus)
-    sock = connect(port)
+def _ask(pipe: Connection, port: int, reply: int) -> None:
+    sock = _connect(port)
     while count := pipe.recv():
-        pipe.send(_native.probe_ask(sock.fileno(), count, request, reply))
+        pipe.send(_native.probe_ask(sock.fileno(), count, _REQUEST_BYTES, reply))
 
 
-def bare_fault_us(count: int = 2000) -> float:
-    """Return the median time in µs to handle a SIGSEGV with mprotect, measured in a new process."""
-    pipe, theirs = _CONTEXT.Pipe()
-    process = _CONTEXT.Process(target=_fault, args=(theirs, count), daemon=True)
-    process.start()
-    samples: list[int] = pipe.recv()
-    process.join(5)
-    return statistics.median(samples) / 1000
+def _fault(pipe: Connection) -> None:
+    pipe.send(_native.probe_fault(_SAMPLES))
 
 
-def _fault(pipe: Connection, count: int) -> None:
-    pipe.send(_native.probe_fault(count))
-
-
-class Stream:
-    """A process that sends `nbytes` over TCP on request; a context manager."""
-
-    def __init__(self, nbytes: int, cpus: set[int] | None) -> None:
-        self._nbytes = nbytes
-        pipe, theirs = _CONTEXT.Pipe()
-        self._process = _CONTEXT.Process(target=_stream, args=(theirs, nbytes, cpus), daemon=True)
-        self._process.start()
-        self._sock = connect(pipe.recv())
-
-    def seconds(self) -> float:
-        """Return how many seconds it takes to receive `nbytes` into untouched memory."""
-        memory = mmap.mmap(-1, self._nbytes)
-        view = memoryview(memory)
-        start = time.perf_counter()
-        self._sock.sendall(b"g")
-        at = 0
-        while at < self._nbytes:
-            at += self._sock.recv_into(view[at : at + (1 << 20)])
-        elapsed = time.perf_counter() - start
-        view.release()
-        memory.close()
-        return elapsed
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._sock.close()
-        self._process.join(5)
-
-
-def _stream(pipe: Connection, nbytes: int, cpus: set[int] | None) -> None:
-    _place(cpus)
-    listener = listen()
-    pipe.send(listener.getsockname()[1])
-    sock, _ = listener.accept()
+def _send(pipe: Connection, nbytes: int) -> None:
+    sock = _accept(pipe)
     data = memoryview(bytearray(b"\1") * nbytes)
     while sock.recv(1):
         sock.sendall(data)

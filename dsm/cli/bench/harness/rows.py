@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import os
 import statistics
+import time
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
+
+from dsm.cli.text import table
 
 #: Number of rounds in each measurement.
 ROUNDS = 5
@@ -28,7 +31,7 @@ class BenchRow(msgspec.Struct, frozen=True, rename={"baseline": "floor"}):
     row : str
         What was measured.
     value, baseline : float
-        The results with and without dsm, in `unit`.  `floor` is None if no baseline is available.
+        The results with and without dsm, in `unit`.  `baseline` may be None; its JSON key is ``floor``.
     ratio : float or None
         value / baseline.
     target : float or None
@@ -84,6 +87,26 @@ def rounds(label: str, progress: Progress, count: int | None = None) -> Iterator
         yield number
 
 
+def alternate(
+    label: str, progress: Progress, ours: Callable[[], float], baseline: Callable[[], float] | None
+) -> tuple[list[float], list[float]]:
+    """Measure dsm and then its baseline, if there is one, in each round.  Return the results of both."""
+    values, baselines = [], []
+    for _ in rounds(label, progress):
+        values.append(ours())
+        if baseline:
+            baselines.append(baseline())
+    return values, baselines
+
+
+def mean_us(operation: Callable[[], object], count: int) -> float:
+    """Repeat an operation, and return its mean duration in microseconds."""
+    start = time.perf_counter()
+    for _ in range(count):
+        operation()
+    return (time.perf_counter() - start) / count * 1e6
+
+
 def placements() -> list[tuple[str, set[int] | None]]:
     """Return the ways to place a benchmark's processes, as (name, allowed processors) pairs."""
     return [("one core", {min(os.sched_getaffinity(0))}), ("unpinned", None)]
@@ -125,29 +148,25 @@ def combine(
 
 def format_table(rows: Sequence[BenchRow]) -> str:
     """Return the rows as a table, without columns that are empty in all of them."""
-    head = ["row", "placement", "value", "baseline", "unit", "ratio", "range", "target", "spread"]
-    head += ["messages", "MiB", ""]
-    lines = [head]
-    for r in rows:
-        lines.append(
-            [
-                r.row,
-                r.placement,
-                f"{r.value:.4g}",
-                "" if r.baseline is None else f"{r.baseline:.4g}",
-                r.unit,
-                "" if r.ratio is None else f"{r.ratio:.2f}",
-                "" if r.ratio_range is None else "{:.2f}-{:.2f}".format(*r.ratio_range),
-                "" if r.target is None else f"{r.target:g}",
-                "" if r.spread is None else f"{r.spread:.0%}",
-                "" if r.messages is None else str(r.messages),
-                "" if r.bytes is None else f"{r.bytes / 2**20:.2f}",
-                "; ".join(
-                    filter(None, [{None: "", True: "reached", False: "NOT reached"}[r.reached], r.note])
-                ),
-            ]
-        )
-    shown = [i for i in range(len(head)) if any(line[i] for line in lines[1:])]
-    widths = {i: max(len(line[i]) for line in lines) for i in shown}
-    text = ["  ".join(line[i].ljust(widths[i]) for i in shown).rstrip() for line in lines]
-    return "\n".join([text[0], "-" * max(map(len, text)), *text[1:]])
+    cells = [_cells(row) for row in rows]
+    shown = [title for title in cells[0] if any(row[title] for row in cells)]
+    lines = table(shown, ([row[title] for title in shown] for row in cells)).splitlines()
+    return "\n".join([lines[0], "-" * max(map(len, lines)), *lines[1:]])
+
+
+def _cells(row: BenchRow) -> dict[str, str]:
+    verdict = {None: "", True: "reached", False: "NOT reached"}[row.reached]
+    return {
+        "row": row.row,
+        "placement": row.placement,
+        "value": f"{row.value:.4g}",
+        "baseline": "" if row.baseline is None else f"{row.baseline:.4g}",
+        "unit": row.unit,
+        "ratio": "" if row.ratio is None else f"{row.ratio:.2f}",
+        "range": "" if row.ratio_range is None else "{:.2f}-{:.2f}".format(*row.ratio_range),
+        "target": "" if row.target is None else f"{row.target:g}",
+        "spread": "" if row.spread is None else f"{row.spread:.0%}",
+        "messages": "" if row.messages is None else str(row.messages),
+        "MiB": "" if row.bytes is None else f"{row.bytes / 2**20:.2f}",
+        "": "; ".join(filter(None, [verdict, row.note])),
+    }

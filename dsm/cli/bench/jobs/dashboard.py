@@ -6,12 +6,13 @@ Noise can hide an effect this small, so the second row measures the processor ti
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import os
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,7 @@ _INTERVAL_S = 2.0
 
 
 def _dashboard(progress: Progress) -> Iterator[BenchRow]:
-    alone, watched, shares = [], [], []
+    results = []
     for _ in rounds("dashboard", progress):
         # Each round needs a new cluster, because workers keep sampling for a while after the last request.
         with Cluster(nodes=2) as cluster:
@@ -38,17 +39,15 @@ def _dashboard(progress: Progress) -> Iterator[BenchRow]:
             environment = dict(os.environ, PYTHONPATH=search_path())
             with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as server:
                 try:
-                    results = _round(cluster, server)
+                    results.append(_round(cluster, server))
                 finally:
                     server.terminate()
-        alone.append(results[0])
-        watched.append(results[1])
-        shares.append(results[2])
+    alone, watched, shares = zip(*results, strict=True)
     yield combine("dashboard, Jacobi sweep", "ms", watched, alone, target=1.01)
     yield BenchRow("dashboard, processor time", sorted(shares)[len(shares) // 2], "% of a core", target=1)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"dashboard": _dashboard}
+ROWS = {"dashboard": _dashboard}
 
 
 def _round(cluster: Cluster, server: subprocess.Popen[str]) -> tuple[float, float, float]:
@@ -70,16 +69,13 @@ def _round(cluster: Cluster, server: subprocess.Popen[str]) -> tuple[float, floa
 
 
 def _watch(address: str) -> None:
-    connection = http.client.HTTPConnection(address, timeout=30)
-    try:
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
         for _ in range(_UPDATES):
             connection.request("GET", "/api/cluster")
             for region in json.load(connection.getresponse())["regions"]:
                 connection.request("GET", f"/api/map?region={region['region']}&cells=2048")
                 connection.getresponse().read()
             time.sleep(_INTERVAL_S)
-    finally:
-        connection.close()
 
 
 def _processor_ns(pids: list[int]) -> int:

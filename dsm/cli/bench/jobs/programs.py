@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import os
 import statistics
-import subprocess
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 import msgspec
 
 from dsm import _DATA_ROOT
+from dsm.cli.bench.harness.processes import output_of
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.cli.bench.harness.tally import Cost
 from dsm.errors import DSMError, UsageError
@@ -143,23 +143,12 @@ def find_example(name: str) -> str:
 
 
 def _run(command: list[str]) -> list[Cost]:
-    done = subprocess.run(
-        command,
-        # PYTHONSAFEPATH does for the workers that `dsm run` starts what -P does for this command.
-        env={**os.environ, "PYTHONPATH": search_path(), "PYTHONSAFEPATH": "1"},
-        capture_output=True,
-        text=True,
-        timeout=_TIMEOUT_S,
-        check=False,
-    )
-    if done.returncode:
-        raise DSMError(
-            f"`{' '.join(command)}` ended with status {done.returncode}: {done.stderr.strip()[-500:]}"
-        )
-    return [msgspec.json.decode(line, type=Cost) for line in done.stdout.splitlines()]
+    # PYTHONSAFEPATH does for the workers that `dsm run` starts what -P does for this command.
+    output = output_of(command, dict(os.environ, PYTHONPATH=search_path(), PYTHONSAFEPATH="1"), _TIMEOUT_S)
+    return [msgspec.json.decode(line, type=Cost) for line in output.splitlines()]
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
+ROWS = {
     **{name: partial(_program, name) for name in OPTIONS},
     "placement": _placement,
 }

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
+from dsm.cli.bench.harness.rows import BenchRow, Progress, alternate, combine, rounds
 from dsm.cli.bench.kernels.running import run_shared
 from dsm.testing import Cluster
 
@@ -23,12 +24,10 @@ def _replicas(progress: Progress) -> Iterator[BenchRow]:
     """Time releases to another node, and Jacobi's method."""
     with Cluster(nodes=2, replicas=1) as backed, Cluster(nodes=2, replicas=0) as plain:
         for label, change in _CHANGES.items():
-            times: dict[Cluster, list[float]] = {backed: [], plain: []}
-            for _ in rounds(f"replicas: {label}", progress):
-                for cluster, values in times.items():
-                    values.append(cluster.all(_release_seconds, *change, _RELEASES)[1] * 1e6)
-            yield combine(f"one backup: release of {label}", "us", times[backed], times[plain], target=1.6)
-        times = {backed: [], plain: []}
+            ours, theirs = partial(_release_us, backed, *change), partial(_release_us, plain, *change)
+            values, bases = alternate(f"replicas: {label}", progress, ours, theirs)
+            yield combine(f"one backup: release of {label}", "us", values, bases, target=1.6)
+        times: dict[Cluster, list[float]] = {backed: [], plain: []}
         for number in rounds("replicas: jacobi", progress):
             for cluster, values in times.items():
                 run = cluster.all(
@@ -37,6 +36,10 @@ def _replicas(progress: Progress) -> Iterator[BenchRow]:
                 run.check()
                 values.append(run.seconds * 1000)
     yield combine("one backup: jacobi", "ms", times[backed], times[plain], target=1.25)
+
+
+def _release_us(cluster: Cluster, pages: int, width: int) -> float:
+    return float(cluster.all(_release_seconds, pages, width, _RELEASES)[1]) * 1e6
 
 
 def _release_seconds(node: Any, pages: int, width: int, releases: int) -> float:
@@ -55,4 +58,4 @@ def _release_seconds(node: Any, pages: int, width: int, releases: int) -> float:
     return statistics.median(times)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {"replicas": _replicas}
+ROWS = {"replicas": _replicas}

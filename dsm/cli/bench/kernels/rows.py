@@ -10,17 +10,17 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from unittest import mock
 
 import msgspec
 
+from dsm.cli.bench.harness.processes import output_of
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.cli.bench.kernels.programs import KERNELS
 from dsm.cli.bench.kernels.running import KernelRun, run_shared
-from dsm.errors import UsageError
 from dsm.system.processes import cpu_binding
 from dsm.system.processes.interpreter import module_command, search_path
 from dsm.testing import Cluster
@@ -97,23 +97,9 @@ def _run_with_mpi(mpirun: str, name: str) -> KernelRun:
     root = ["--allow-run-as-root"] if os.geteuid() == 0 else []
     kernel = KERNELS[name]
     program = module_command("dsm.cli.bench.kernels.running", name, str(kernel.size), str(kernel.steps))
-    done = subprocess.run(
-        [mpirun, *root, *fabric, *placement, *program],
-        env={**os.environ, "PYTHONPATH": search_path()},
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        timeout=_TIMEOUT_S,
-        check=False,
-    )
-    if done.returncode:
-        raise UsageError(
-            f"cannot run the MPI version of {name}: mpirun exited with status {done.returncode}: "
-            f"{done.stderr.strip()[-500:]}"
-        )
-    return msgspec.json.decode(done.stdout.splitlines()[-1], type=KernelRun)
+    command = [mpirun, *root, *fabric, *placement, *program]
+    output = output_of(command, dict(os.environ, PYTHONPATH=search_path()), _TIMEOUT_S)
+    return msgspec.json.decode(output.splitlines()[-1], type=KernelRun)
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
-    name: partial(_compare, name) for name in KERNELS
-}
+ROWS = {name: partial(_compare, name) for name in KERNELS}

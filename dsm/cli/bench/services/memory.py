@@ -12,13 +12,14 @@ import multiprocessing
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.synchronize import Barrier
 from typing import Any
 
 import dsm
-from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, placements, rounds
-from dsm.cli.bench.harness.servers import lease_server, missing_redis, on_processors, redis_client
+from dsm.cli.bench.harness.processes import lease_server, missing_redis, on_processors, redis_client
+from dsm.cli.bench.harness.rows import BenchRow, Progress, alternate, combine, mean_us, placements, rounds
 from dsm.errors import NodeLostError
 from dsm.testing import Cluster
 
@@ -34,11 +35,8 @@ def _blocks(progress: Progress) -> Iterator[BenchRow]:
     """Allocate and free blocks; once the worker's cache is warm, this sends no message."""
     with Cluster(nodes=1) as cluster:
         for size, label, target in ((65536, "64 KiB", 3.0), (64, "64 B", None)):
-            values, bases = [], []
-            for _ in rounds(f"blocks of {label}", progress):
-                value, base = cluster.workers[0].call(_allocate_and_free, size, _BLOCKS)
-                values.append(value)
-                bases.append(base)
+            measure = partial(cluster.workers[0].call, _allocate_and_free, size, _BLOCKS)
+            values, bases = zip(*(measure() for _ in rounds(f"blocks of {label}", progress)), strict=True)
             name = f"block of {label}: alloc and free"
             yield combine(name, "us", values, bases, target=target, fabric="none")
 
@@ -52,14 +50,7 @@ def _allocate_and_free(node: Any, size: int, count: int) -> tuple[float, float]:
 
     for _ in range(100):
         block()
-    return _mean_us(block, count), _mean_us(lambda: bytearray(size), count)
-
-
-def _mean_us(operation: Callable[[], object], count: int) -> float:
-    began = time.perf_counter()
-    for _ in range(count):
-        operation()
-    return (time.perf_counter() - began) / count * 1e6
+    return mean_us(block, count), mean_us(lambda: bytearray(size), count)
 
 
 # -- leases ----------------------------------------------------------------------------------------------
@@ -70,36 +61,32 @@ _SINGLES = 3000
 _BATCHES = 60
 _LARGES = 3
 
-#: Operations of one server by name; each function returns the seconds of one operation.
-Operations = dict[str, Callable[[], float]]
+#: The operations of one server, in the order of the rows in `_leases`.
+Operations = tuple[Callable[[], object], ...]
 
 
 def _leases(progress: Progress) -> Iterator[BenchRow]:
     """Measure single, pipelined and large gets and sets."""
-    names = {
-        "get 4 KiB": ("us", 0.8),
-        "set 4 KiB": ("us", 0.8),
-        f"get 4 KiB, {_BATCH} pipelined, each": ("us", 1.3),
-        f"set 4 KiB, {_BATCH} pipelined, each": ("us", 1.3),
-        "get 64 MiB": ("ms", 0.5),
-        "set 64 MiB": ("ms", 0.5),
-    }
+    # Name, calls in a round, unit, the factor from the seconds of a call to the result, target.
+    rows = (
+        ("lease: get 4 KiB", _SINGLES, "us", 1e6, 0.8),
+        ("lease: set 4 KiB", _SINGLES, "us", 1e6, 0.8),
+        (f"lease: get 4 KiB, {_BATCH} pipelined, each", _BATCHES, "us", 1e6 / _BATCH, 1.3),
+        (f"lease: set 4 KiB, {_BATCH} pipelined, each", _BATCHES, "us", 1e6 / _BATCH, 1.3),
+        ("lease: get 64 MiB", _LARGES, "ms", 1e3, 0.5),
+        ("lease: set 64 MiB", _LARGES, "ms", 1e3, 0.5),
+    )
     missing = missing_redis()
     for placement, cpus in placements():
         with contextlib.ExitStack() as stack:
             stack.enter_context(on_processors(cpus))
             ours = stack.enter_context(_lease_operations())
-            theirs = {} if missing else stack.enter_context(_redis_operations())
-            for name, (unit, target) in names.items():
-                values, bases = [], []
-                scale = 1e6 if unit == "us" else 1e3
-                for _ in rounds(f"{name}, {placement}", progress):
-                    values.append(ours[name]() * scale)
-                    if theirs:
-                        bases.append(theirs[name]() * scale)
-                yield combine(
-                    f"lease: {name}", unit, values, bases, target=target, placement=placement, missing=missing
-                )
+            theirs = () if missing else stack.enter_context(_redis_operations())
+            for index, (name, count, unit, scale, target) in enumerate(rows):
+                measure = partial(_median, ours[index], count, scale)
+                baseline = partial(_median, theirs[index], count, scale) if theirs else None
+                times = alternate(f"{name}, {placement}", progress, measure, baseline)
+                yield combine(name, unit, *times, target=target, placement=placement, missing=missing)
 
 
 @contextlib.contextmanager
@@ -121,9 +108,7 @@ def _lease_operations() -> Iterator[Operations]:
 
         small.set(data)
         set_many()
-        yield _operations(
-            small.get, lambda: small.set(data), get_many, set_many, large.get, lambda: large.set(bulk)
-        )
+        yield (small.get, lambda: small.set(data), get_many, set_many, large.get, lambda: large.set(bulk))
 
 
 @contextlib.contextmanager
@@ -146,7 +131,7 @@ def _redis_operations() -> Iterator[Operations]:
         client.set("small", data)
         set_many()
         client.set("large", bulk)
-        yield _operations(
+        yield (
             lambda: client.get("small"),
             lambda: client.set("small", data),
             get_many,
@@ -161,32 +146,14 @@ def _check(found: Any, expected: bytes) -> None:
         raise AssertionError("get did not return the bytes that set wrote")
 
 
-def _operations(
-    get: Callable[[], object],
-    put: Callable[[], object],
-    get_many: Callable[[], object],
-    put_many: Callable[[], object],
-    get_large: Callable[[], object],
-    put_large: Callable[[], object],
-) -> Operations:
-    return {
-        "get 4 KiB": lambda: _median_s(get, _SINGLES),
-        "set 4 KiB": lambda: _median_s(put, _SINGLES),
-        f"get 4 KiB, {_BATCH} pipelined, each": lambda: _median_s(get_many, _BATCHES) / _BATCH,
-        f"set 4 KiB, {_BATCH} pipelined, each": lambda: _median_s(put_many, _BATCHES) / _BATCH,
-        "get 64 MiB": lambda: _median_s(get_large, _LARGES),
-        "set 64 MiB": lambda: _median_s(put_large, _LARGES),
-    }
-
-
-def _median_s(operation: Callable[[], object], count: int) -> float:
+def _median(operation: Callable[[], object], count: int, scale: float) -> float:
     clock = time.perf_counter
     samples = []
     for _ in range(count):
         began = clock()
         operation()
         samples.append(clock() - began)
-    return statistics.median(samples)
+    return statistics.median(samples) * scale
 
 
 # -- clients: many at the same time -----------------------------------------------------------------------
@@ -253,8 +220,4 @@ def _run_client(address: str, start: Barrier, results: Connection) -> None:
     results.send((len(samples), statistics.median(samples)))
 
 
-ROWS: dict[str, Callable[[Progress], Iterator[BenchRow]]] = {
-    "blocks": _blocks,
-    "leases": _leases,
-    "clients": _clients,
-}
+ROWS = {"blocks": _blocks, "leases": _leases, "clients": _clients}

@@ -1,4 +1,4 @@
-"""Starts the servers that benchmarks compare: ``dsm serve`` and Redis."""
+"""Starts the other programs that benchmarks need: jobs, the C compiler, ``dsm serve`` and Redis."""
 
 from __future__ import annotations
 
@@ -6,18 +6,54 @@ import contextlib
 import importlib
 import importlib.util
 import os
+import shlex
 import shutil
 import socket
 import subprocess
+import tempfile
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from dsm.errors import DSMError, UsageError
 from dsm.system.processes.interpreter import module_command, search_path
 
 START_S = 20.0
+
+
+@contextlib.contextmanager
+def compiled(name: str, *options: str) -> Iterator[Path]:
+    """Compile a C file of this package into a temporary directory, and yield the path of the result.
+
+    Raises
+    ------
+    UsageError
+        There is no working C compiler.
+    """
+    source = Path(__file__).with_name(name)
+    with tempfile.TemporaryDirectory(prefix="dsm-bench-") as folder:
+        result = Path(folder, source.stem)
+        compiler = shlex.split(os.environ.get("CC") or "cc")
+        command = [*compiler, "-O2", str(source), "-o", str(result), *options]
+        try:
+            subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+        except (OSError, subprocess.SubprocessError) as error:
+            reason = getattr(error, "stderr", None) or error
+            raise UsageError(f"cannot compile {name}: {reason}. Install a C compiler, or set CC") from None
+        yield result
+
+
+def output_of(command: list[str], environment: dict[str, str], timeout_s: float | None) -> str:
+    """Run a program and return its standard output.  Raises `DSMError` if it fails."""
+    done = subprocess.run(
+        command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=timeout_s
+    )
+    if done.returncode:
+        raise DSMError(f"`{shlex.join(command)}` ended with status {done.returncode}:\n{done.stderr.strip()}")
+    return done.stdout
 
 
 def missing_redis() -> str:
@@ -41,10 +77,10 @@ def on_processors(cpus: set[int] | None) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def lease_server(size: str = "512M") -> Iterator[str]:
+def lease_server() -> Iterator[str]:
     """Run ``dsm serve`` on a free loopback port; yield its address."""
     server = subprocess.Popen(
-        module_command("dsm", "serve", "--listen", "127.0.0.1:0", "--size", size, "--json"),
+        module_command("dsm", "serve", "--listen", "127.0.0.1:0", "--size", "512M", "--json"),
         stdout=subprocess.PIPE,
         text=True,
         env={**os.environ, "DSM_PRIVATE": "1", "PYTHONPATH": search_path()},
