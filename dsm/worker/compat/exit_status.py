@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import ctypes
 import functools
 import os
 import sys
@@ -25,7 +24,7 @@ from typing import Any
 
 from dsm.errors import ClosedError, NodeLostError
 from dsm.protocol.wire import control
-from dsm.worker.compat import discarded_errors
+from dsm.worker.compat import c_api, discarded_errors
 from dsm.worker.compat.import_hooks import when_imported
 from dsm.worker.runtime.current import current_node
 
@@ -106,7 +105,7 @@ def _at_exit() -> None:
     if node is None:
         return
     # The last garbage collection must not close the connection while other finalizers still need it.
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(node._attachment.session))
+    c_api.keep(node._attachment.session)
     if used := node._used_features:
         used.stop()
     has_raised = hasattr(sys, "last_exc" if sys.version_info >= (3, 12) else "last_value")

@@ -14,6 +14,7 @@ import numpy as np
 from dsm._native import ffi, lib
 from dsm.errors import UsageError
 from dsm.protocol.memory.size_classes import BY_STEP, MAX_SMALL_BYTES
+from dsm.worker.compat import c_api
 
 _MAJOR = int(np.__version__.partition(".")[0])
 #: Index of PyDataMem_SetHandler in numpy's table of C functions.
@@ -54,10 +55,8 @@ def knows_numpy() -> bool:
     header, dtype = object.__basicsize__, np.dtype(object)
     if ffi.cast("uint8_t *", id(dtype) + header)[_FLAGS_AT[_MAJOR]] != dtype.flags & 0xFF:
         return False
-    signature = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_int)
-    get_slot = signature(("PyType_GetSlot", ctypes.pythonapi))
     slots = ffi.cast("uintptr_t *", id(np.ndarray) + header)
-    return all(slots[at] == get_slot(np.ndarray, number) for at, number in _SLOT_NUMBERS.items())
+    return all(slots[at] == c_api.type_slot(np.ndarray, number) for at, number in _SLOT_NUMBERS.items())
 
 
 @functools.cache
@@ -69,22 +68,21 @@ def shared_handler() -> object:
             "interface. Use numpy 1.26 or 2.x, or node.from_array()"
         )
     header, name = object.__basicsize__, b"mem_handler"
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object((name, BY_STEP)))  # arrays can outlive this module
-    addresses = (ctypes.cast(ctypes.pythonapi[each], ctypes.c_void_p).value for each in _GIL_FUNCTIONS)
-    functions = (ffi.cast("void *", address) for address in addresses)
+    c_api.keep((name, BY_STEP))  # arrays can outlive this module
+    functions = map(c_api.pointer, _GIL_FUNCTIONS)
     classes = ffi.from_buffer("uint8_t[]", BY_STEP)
     abi = ffi.new(
         "struct dsm_numpy_abi *", (*functions, header, header + _FLAGS_AT[_MAJOR], MAX_SMALL_BYTES, classes)
     )
     slots = ffi.cast("void **", id(np.ndarray) + header)
     handler = lib.dsm_numpy_install(abi, slots + _TP_ALLOC, slots + _TP_DEALLOC)
-    new = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
-    return new(("PyCapsule_New", ctypes.pythonapi))(int(ffi.cast("uintptr_t", handler)), name, None)
+    new = c_api.function("PyCapsule_New", ctypes.py_object, ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p)
+    return new(int(ffi.cast("uintptr_t", handler)), name, None)
 
 
 @functools.cache
 def _setter() -> Any:
     core = importlib.import_module(f"numpy.{'core' if _MAJOR == 1 else '_core'}._multiarray_umath")
-    get = ctypes.PYFUNCTYPE(ctypes.POINTER(ctypes.c_void_p), ctypes.py_object, ctypes.c_char_p)
-    table = get(("PyCapsule_GetPointer", ctypes.pythonapi))(core._ARRAY_API, None)
+    signature = ctypes.POINTER(ctypes.c_void_p), ctypes.py_object, ctypes.c_char_p
+    table = c_api.function("PyCapsule_GetPointer", *signature)(core._ARRAY_API, None)
     return ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object)(table[_SET_HANDLER])

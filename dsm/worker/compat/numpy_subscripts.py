@@ -15,6 +15,7 @@ import numpy as np
 
 from dsm._native import ffi, lib
 from dsm.errors import LimitError
+from dsm.worker.compat import c_api
 from dsm.worker.runtime.deferred import DeferredModule
 
 if TYPE_CHECKING:
@@ -42,11 +43,9 @@ def wrap() -> None:
         return
     objects: dict[str, object] = {"array_type": np.ndarray, "list_type": list, "tuple_type": tuple}
     objects |= {"before_load": _before_load, "before_store": _before_store, "none": None}
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(objects))  # arrays can outlive this module
-    addresses = {name: id(each) for name, each in objects.items()} | {"load": slots[0], "store": slots[1]}
-    for field, name in ("call", "PyObject_CallFunctionObjArgs"), ("release", "Py_DecRef"):
-        addresses[field] = ctypes.cast(ctypes.pythonapi[name], ctypes.c_void_p).value
-    pointers = {name: ffi.cast("void *", address) for name, address in addresses.items()}
+    pointers = {name: c_api.keep(each) for name, each in objects.items()}  # arrays can outlive this module
+    pointers |= {"call": c_api.pointer("PyObject_CallFunctionObjArgs"), "release": c_api.pointer("Py_DecRef")}
+    pointers |= {"load": slots[0], "store": slots[1]}
     lib.dsm_subscripts_wrap(ffi.new("struct dsm_subscript_abi *", _OFFSETS | pointers), slots, slots + 1)
 
 
@@ -56,8 +55,7 @@ def find_slots() -> Any:
         return None
     array = np.zeros(1)
     pair = array, None
-    get_slot = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.py_object, ctypes.c_int)
-    expected = [get_slot(("PyType_GetSlot", ctypes.pythonapi))(np.ndarray, slot) for slot in (_LOAD, _STORE)]
+    expected = [c_api.type_slot(np.ndarray, slot) for slot in (_LOAD, _STORE)]
     fields = [
         (array, _OFFSETS["type_at"], id(np.ndarray)),
         (array, _OFFSETS["data_at"], array.__array_interface__["data"][0]),

@@ -18,8 +18,7 @@ from types import BuiltinFunctionType
 from typing import Any
 
 from dsm import _native
-
-_api = ctypes.pythonapi
+from dsm.worker.compat import c_api
 
 #: The tool identifiers that `sys.monitoring` does not reserve for debuggers, profilers and the like.
 _TOOLS = (3, 4)
@@ -50,10 +49,9 @@ def _raise_failed_access(*event: object) -> None:
 def can_watch_returns() -> bool:
     """Return whether the internals with which the shim adds safe points have the expected form."""
     if not hasattr(sys, "monitoring"):
-        state = ctypes.PYFUNCTYPE(ctypes.c_size_t)(("PyThreadState_Get", _api))()
-        return ctypes.c_ulong.from_address(state + _IDENT_AT).value == threading.get_ident()
+        return ctypes.c_ulong.from_address(c_api.thread_state() + _IDENT_AT).value == threading.get_ident()
     function = sys.monitoring.set_events
-    flags_of = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.py_object)(("PyCFunction_GetFlags", _api))
+    flags_of = c_api.function("PyCFunction_GetFlags", ctypes.c_int, ctypes.py_object)
     return isinstance(function, BuiltinFunctionType) and flags_of(function) == _METH_FASTCALL
 
 
@@ -75,29 +73,22 @@ def install(exception: type[BaseException], check: Callable[[], None]) -> None:
         "drop_reference": "Py_DecRef",
         "add_traceback": "PyTraceBack_Here",
     }
-    addresses = {field: ctypes.cast(_api[name], ctypes.c_void_p).value for field, name in functions.items()}
-    addresses.update(exception=_keep(exception), check=_keep(check), **_prepare_returns(exception))
-    pointers = {field: _native.ffi.cast("void *", address) for field, address in addresses.items()}
+    pointers = {field: c_api.pointer(name) for field, name in functions.items()}
+    pointers.update(exception=c_api.keep(exception), check=c_api.keep(check), **_prepare_returns(exception))
     _native.lib.dsm_error_hook(_native.ffi.new("struct dsm_interpreter *", pointers))
 
 
-def _prepare_returns(exception: type[BaseException]) -> dict[str, int]:
+def _prepare_returns(exception: type[BaseException]) -> dict[str, Any]:
     """Return the fields with which the shim adds safe points to returns, if it can."""
     if not can_watch_returns():
         return {}
     if hasattr(sys, "monitoring"):
         return _register_tool(sys.monitoring)
     _skip_first_safe_point(exception.__new__)
-    return {"safe_point": _keep(_raise_failed_access)}
+    return {"safe_point": c_api.keep(_raise_failed_access)}
 
 
-def _keep(value: object) -> int:
-    """Return the address of an object, with a reference for the shim that outlives this module."""
-    _api.Py_IncRef(ctypes.py_object(value))
-    return id(value)
-
-
-def _register_tool(monitoring: Any) -> dict[str, int]:
+def _register_tool(monitoring: Any) -> dict[str, Any]:
     """Register callbacks for returns, and return the fields with which the shim turns them on."""
     tool = next((each for each in _TOOLS if monitoring.get_tool(each) is None), None)
     if tool is None:
@@ -107,13 +98,13 @@ def _register_tool(monitoring: Any) -> dict[str, int]:
     for event in events:
         monitoring.register_callback(tool, event, _raise_failed_access)
     # A normal call would check the stack's depth, which fails on a signal handler's alternate stack.
-    c_function = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object)(("PyCFunction_GetFunction", _api))
+    c_function = c_api.function("PyCFunction_GetFunction", ctypes.c_void_p, ctypes.py_object)
     return {
-        "set_events": c_function(monitoring.set_events),
-        "monitoring": _keep(monitoring.set_events.__self__),
-        "tool": _keep(tool),
-        "return_events": _keep(sum(events)),
-        "no_events": _keep(0),
+        "set_events": _native.ffi.cast("void *", c_function(monitoring.set_events)),
+        "monitoring": c_api.keep(monitoring.set_events.__self__),
+        "tool": c_api.keep(tool),
+        "return_events": c_api.keep(sum(events)),
+        "no_events": c_api.keep(0),
     }
 
 

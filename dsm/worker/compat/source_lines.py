@@ -11,6 +11,7 @@ import sys
 from types import CodeType
 
 from dsm import _native
+from dsm.worker.compat import c_api
 
 _WORD = 8
 #: Python version -> the offsets that lead from a thread's state to its innermost frame, and the offsets of a
@@ -52,15 +53,14 @@ def describe_frames() -> None:
     layout.bytecode = CodeType.__basicsize__
     layout.code_type = _native.ffi.cast("void *", id(CodeType))
     for field, name in _FUNCTIONS.items():
-        address = ctypes.cast(ctypes.pythonapi[name], ctypes.c_void_p).value
-        setattr(layout, field, _native.ffi.cast("void *", address))
+        setattr(layout, field, c_api.pointer(name))
     _native.lib.dsm_samples_hook(layout)
 
 
 def _matches(path: tuple[int, ...], code: int, previous: int, instruction: int) -> bool:
     """Return whether the offsets describe the frame of this call."""
     word, own = ctypes.c_size_t.from_address, _matches.__code__
-    at = ctypes.PYFUNCTYPE(ctypes.c_size_t)(("PyThreadState_Get", ctypes.pythonapi))()
+    at = c_api.thread_state()
     for offset in path:
         at = word(at + offset).value
     return bool(
