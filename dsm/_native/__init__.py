@@ -53,13 +53,13 @@ EVENT_WORDS = 8
 WAIT_WORDS, SLOTS = 8, SLOTS_PER_WORKER
 #: Buckets of the latency histogram.  Bucket i counts faults that took 2^i to 2^(i+1) ns.
 BUCKETS = 40
-#: A worker's counters, in the order in which they are stored on its control block.
+#: A worker's counters, in the order in which they are stored in its control block.
 COUNTERS = (
     "faults_read", "faults_write", "faults_local", "mprotects", "merges", "poisoned", "lease_late_ns",
     "fault_ns", "latency_sum_ns",
 )  # fmt: skip
 
-#: The start of a `struct dsm_sample`, its size, and the number of samples on a worker's control block.
+#: The start of a `struct dsm_sample`, its size, and the number of samples in a worker's control block.
 _SAMPLE_HEAD, _SAMPLE_BYTES, _SAMPLES = struct.Struct("QIII"), 4096, 16
 _NO_MARK = (1 << 64) - 1
 _NOTHING: list[Any] = []
@@ -247,7 +247,7 @@ class ControlBlock:
         values = ffi.new("uint64_t[]", len(COUNTERS) + BUCKETS)
         check(
             lib.dsm_worker_statistics(self._control_block, worker, values, len(values)),
-            f"read control block {worker}",
+            f"inspect worker {worker}",
         )
         numbers = _unpack(values, len(values))
         return dict(zip(COUNTERS, numbers, strict=False)), numbers[len(COUNTERS) :]
@@ -260,7 +260,7 @@ class ControlBlock:
         """Return the threads of a worker that are waiting for an answer."""
         words = ffi.new("uint64_t[]", WAIT_WORDS * SLOTS)
         count = check(
-            lib.dsm_worker_waits(self._control_block, worker, words, SLOTS), f"read control block {worker}"
+            lib.dsm_worker_waits(self._control_block, worker, words, SLOTS), f"inspect worker {worker}"
         )
         numbers = _unpack(words, WAIT_WORDS * count) if count else []
         return [SlotWait(*numbers[at : at + WAIT_WORDS]) for at in range(0, len(numbers), WAIT_WORDS)]
@@ -428,34 +428,15 @@ class PageError(NamedTuple):
     ident: int
 
 
-def worker_start(
-    *,
-    node_fd: int,
-    worker_fd: int,
-    doorbell_fd: int,
-    nudge_fd: int,
-    manager_pidfd: int,
-    error_fd: int,
-    spin_ns: int,
-    map_limit: int,
-    error_pause_ns: int,
-) -> None:
+def worker_start(**options: int) -> None:
     """Map the control blocks, install the SIGSEGV handler and start the service thread.
+
+    `options` are the fields of ``struct dsm_worker_options`` in shim.h.
 
     The caller may close `node_fd` and `worker_fd` afterwards.  `error_fd` must stay open as long as the
     program may access arrays.  The other descriptors must stay open until `worker_stop` returns.
     """
-    options = ffi.new("struct dsm_worker_options *")
-    options.node_fd = node_fd
-    options.worker_fd = worker_fd
-    options.doorbell_fd = doorbell_fd
-    options.nudge_fd = nudge_fd
-    options.manager_pidfd = manager_pidfd
-    options.error_fd = error_fd
-    options.spin_ns = spin_ns
-    options.map_limit = map_limit
-    options.error_pause_ns = error_pause_ns
-    check(lib.dsm_worker_start(options), "start the worker")
+    check(lib.dsm_worker_start(ffi.new("struct dsm_worker_options *", options)), "start the worker")
 
 
 def worker_stop() -> None:

@@ -180,8 +180,12 @@ class StoreLink:
             self._notices.close()
             raise _no_thread(str(error)) from None
 
-    def connect(self) -> StoreConnection:
-        """Open another connection."""
+    def borrow(self) -> StoreConnection:
+        """Return an idle connection, or open another one."""
+        try:
+            return self.idle.pop()
+        except IndexError:
+            pass
         return StoreConnection(self, wire.JoinSession(self.session))
 
     def failure(self, error: OSError) -> DSMError:
@@ -310,11 +314,7 @@ class StoreClient:
         link = self._link
         if link is None or link.ended:
             link = self.link()
-        try:
-            return link.idle.pop()
-        except IndexError:
-            pass
-        return link.connect()
+        return link.borrow()
 
     def run(self, steps: Steps[T]) -> T:
         """Run an operation, and wait for its result."""

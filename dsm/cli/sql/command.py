@@ -60,7 +60,9 @@ def _run(verb: str, options: argparse.Namespace, answer: Callable[[argparse.Name
         return 1 if isinstance(error, NoClusterError) else 2
 
 
-def _add_common(parser: argparse.ArgumentParser) -> None:
+def _add_common(parser: argparse.ArgumentParser, limit: int) -> None:
+    about = f"print at most N rows, or all if N is 0 (default: {limit})"
+    parser.add_argument("--limit", type=int, default=limit, metavar="N", help=about)
     parser.add_argument(
         "--at",
         metavar="ADDRESS",
@@ -83,16 +85,9 @@ def _add_pages(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--order", metavar="SQL", help='sort order, as in "faults desc" (default: page, node)'
     )
-    parser.add_argument(
-        "--limit",
-        type=int,
-        default=100,
-        metavar="N",
-        help="print at most N rows, or all if N is 0 (default: 100)",
-    )
     parser.add_argument("--node", type=int, action="append", metavar="N", help="only node N (repeatable)")
     parser.add_argument("--pages", metavar="LOW:HIGH", help="only pages LOW to HIGH - 1, as a slice")
-    _add_common(parser)
+    _add_common(parser, limit=100)
 
 
 def _run_pages(options: argparse.Namespace) -> int:
@@ -100,7 +95,8 @@ def _run_pages(options: argparse.Namespace) -> int:
 
 
 def _answer_pages(options: argparse.Namespace) -> None:
-    with PageTables(_choose_cluster(options.at)) as tables, closing(Database([PAGES])) as database:
+    cluster = _choose_cluster(options.at)
+    with closing(PageTables(cluster)) as tables, closing(Database([PAGES])) as database:
         region = _find_region(tables, options.name)
         nodes = _parse_nodes(options.node, region)
         low, high = _parse_pages(options.pages, region)
@@ -190,14 +186,7 @@ def _add_sql(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--region", action="append", metavar="NAME", help="only pages of this region (repeatable)"
     )
-    parser.add_argument(
-        "--limit",
-        type=int,
-        default=1000,
-        metavar="N",
-        help="print at most N rows, or all if N is 0 (default: 1000)",
-    )
-    _add_common(parser)
+    _add_common(parser, limit=1000)
 
 
 def _run_sql(options: argparse.Namespace) -> int:
@@ -228,7 +217,7 @@ def _answer_sql(options: argparse.Namespace) -> None:
 
 def _fill_pages(database: Database, cluster: ClusterStatus, names: list[str] | None) -> dict[int, SilentNode]:
     """Fetch the page tables of the named regions (default: all); return the nodes that did not answer."""
-    with PageTables(cluster) as tables:
+    with closing(PageTables(cluster)) as tables:
         numbers = sorted({region.region for node in cluster.nodes for region in node.regions})
         keys: Sequence[str | int] = names or numbers
         regions = [tables.describe(key) for key in keys]
@@ -296,10 +285,8 @@ class PageTables:
         #: Nodes that did not answer, by number; they are not asked again.
         self.silent = {node.node: node for node in cluster.silent}
 
-    def __enter__(self) -> PageTables:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
+        """Close the connection."""
         self._manager.close()
 
     def _ask(self, question: control.GetPages) -> tuple[control.PageTableRows, int]:

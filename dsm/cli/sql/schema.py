@@ -179,15 +179,15 @@ def rows(cluster: status.ClusterStatus) -> Iterator[tuple[str, list[tuple[Any, .
     yield _COMPANIES.name, list(_company_rows(cluster.group_config))
 
 
-def _company_rows(group_config: GroupConfig) -> Iterator[tuple[Any, ...]]:
-    for it in group_config.companies:
+def _company_rows(config: GroupConfig) -> Iterator[tuple[Any, ...]]:
+    for it in config.companies:
         members = (",".join(map(str, nodes)) for nodes in (it.backups, it.filling))
         yield (
             it.number,
             it.leader if it.chain else None,
             it.term,
             *members,
-            status.company_state(it, group_config),
+            status.company_state(it, config),
         )
 
 

@@ -11,7 +11,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -120,13 +120,7 @@ def render(cluster: ClusterStatus) -> str:
         tables.regions(),
         tables.leases(),
         *(block for node in cluster.nodes if node.store for block in _data_objects(node.store)),
-        tables.locks(),
-        tables.rwlocks(),
-        tables.semaphores(),
-        tables.conditions(),
-        tables.events(),
-        tables.barriers(),
-        tables.atomics(),
+        *tables.sync_objects(),
         tables.pins(),
         tables.left_out(),
         "\n".join(["verdict", *(f"  * {sentence}" for sentence in diagnose(cluster))]),
@@ -189,21 +183,19 @@ class _Tables:
         return table(("node", "memory in use", "limit", ""), rows)
 
     def companies(self) -> str:
-        group_config = self._cluster.group_config
+        config = self._cluster.group_config
 
         def nodes(numbers: Iterable[int]) -> str:
-            return (
-                ", ".join(f"{n} (draining)" if n in group_config.draining else str(n) for n in numbers) or "-"
-            )
+            return ", ".join(f"{n} (draining)" if n in config.draining else str(n) for n in numbers) or "-"
 
         rows = [
             (
                 str(it.number),
                 *map(nodes, (it.chain[:1], it.backups, it.filling)),
                 str(it.term),
-                company_state(it, group_config),
+                company_state(it, config),
             )
-            for it in group_config.companies
+            for it in config.companies
         ]
         return table(("company", "leader", "backups", "filling", "term", "state"), rows)
 
@@ -276,80 +268,58 @@ class _Tables:
         ]
         return table(("lease", "size", "taken on node", "ends in", ""), rows)
 
-    def locks(self) -> str:
-        rows = []
-        for lock in self._of_kind("lock"):
-            holder = self._party(lock.holder) if lock.holder else "-"
-            duration = seconds(lock.holder.since_s) if lock.holder else ""
-            notes = [f"lent to node {lock.lent}"] if lock.lent not in (-1, lock.home) else []
-            notes += ["its owner died"] if lock.damaged else []
-            waiting = self._parties(lock.waiting)
-            rows.append((lock.name, str(lock.home), holder, duration, waiting, ", ".join(notes)))
-        return table(("lock", "home", "held by", "for", "waiting, in order", ""), rows)
+    def sync_objects(self) -> Iterator[str]:
+        """Yield a table for each kind of synchronization object."""
+        queue = "waiting, in order"
+        # The titles of the columns after the name and the home, and the function that fills them.
+        kinds: dict[str, tuple[Sequence[str], Callable[[ObjectStatus], Sequence[str]]]] = {
+            "lock": (("held by", "for", queue, ""), self._lock),
+            "rwlock": (("held by", "for", "waiting readers", "waiting writers", ""), self._rwlock),
+            "semaphore": (("free", "held by", queue), self._semaphore),
+            "condition": (("lock", queue), self._condition),
+            "event": (("set", "waiting"), self._event),
+            "barrier": (("arrived", queue, "missing", ""), self._barrier),
+            "atomic": (("value",), lambda atomic: [str(atomic.value)]),
+        }
+        for kind, (titles, cells) in kinds.items():
+            rows = [
+                (_object_name(each.name) if kind == "barrier" else each.name, str(each.home), *cells(each))
+                for each in self._objects
+                if each.kind == kind and (kind, each.name) != ("atomic", FENCE)
+            ]
+            yield table((kind, "home", *titles), rows)
 
-    def rwlocks(self) -> str:
-        rows = []
-        for lock in self._of_kind("rwlock"):
-            holders = [lock.holder] if lock.holder else list(lock.holders)
-            held = ("writer: " if lock.holder else "readers: ") if holders else ""
-            rows.append(
-                (
-                    lock.name,
-                    str(lock.home),
-                    held + (", ".join(map(self._party, holders)) or "-"),
-                    seconds(max(party.since_s for party in holders)) if holders else "",
-                    self._parties(lock.waiting[: lock.readers]),
-                    self._parties(lock.waiting[lock.readers :]),
-                    "its owner died" if lock.damaged else "",
-                )
-            )
-        return table(("rwlock", "home", "held by", "for", "waiting readers", "waiting writers", ""), rows)
+    def _lock(self, lock: ObjectStatus) -> Sequence[str]:
+        holder = self._party(lock.holder) if lock.holder else "-"
+        duration = seconds(lock.holder.since_s) if lock.holder else ""
+        notes = [f"lent to node {lock.lent}"] if lock.lent not in (-1, lock.home) else []
+        notes += ["its owner died"] if lock.damaged else []
+        return holder, duration, self._parties(lock.waiting), ", ".join(notes)
 
-    def semaphores(self) -> str:
-        rows = [
-            (
-                each.name,
-                str(each.home),
-                str(each.value),
-                self._parties(each.holders),
-                self._parties(each.waiting),
-            )
-            for each in self._of_kind("semaphore")
-        ]
-        return table(("semaphore", "home", "free", "held by", "waiting, in order"), rows)
+    def _rwlock(self, lock: ObjectStatus) -> Sequence[str]:
+        holders = [lock.holder] if lock.holder else list(lock.holders)
+        held = ("writer: " if lock.holder else "readers: ") if holders else ""
+        return (
+            held + (", ".join(map(self._party, holders)) or "-"),
+            seconds(max(party.since_s for party in holders)) if holders else "",
+            self._parties(lock.waiting[: lock.readers]),
+            self._parties(lock.waiting[lock.readers :]),
+            "its owner died" if lock.damaged else "",
+        )
 
-    def conditions(self) -> str:
-        rows = [
-            (
-                each.name,
-                str(each.home),
-                self._names.get(each.value, str(each.value)),
-                self._parties(each.waiting),
-            )
-            for each in self._of_kind("condition")
-        ]
-        return table(("condition", "home", "lock", "waiting, in order"), rows)
+    def _semaphore(self, semaphore: ObjectStatus) -> Sequence[str]:
+        return str(semaphore.value), self._parties(semaphore.holders), self._parties(semaphore.waiting)
 
-    def events(self) -> str:
-        rows = [
-            (each.name, str(each.home), "yes" if each.value else "no", self._parties(each.waiting))
-            for each in self._of_kind("event")
-        ]
-        return table(("event", "home", "set", "waiting"), rows)
+    def _condition(self, condition: ObjectStatus) -> Sequence[str]:
+        return self._names.get(condition.value, str(condition.value)), self._parties(condition.waiting)
 
-    def barriers(self) -> str:
-        rows = [
-            (
-                _object_name(each.name),
-                str(each.home),
-                f"{len(each.waiting)} of {each.value}",
-                self._parties(each.waiting),
-                self._missing(each),
-                "broken" if each.damaged else "",
-            )
-            for each in self._of_kind("barrier")
-        ]
-        return table(("barrier", "home", "arrived", "waiting, in order", "missing", ""), rows)
+    def _event(self, event: ObjectStatus) -> Sequence[str]:
+        return "yes" if event.value else "no", self._parties(event.waiting)
+
+    def _barrier(self, barrier: ObjectStatus) -> Sequence[str]:
+        arrived = f"{len(barrier.waiting)} of {barrier.value}"
+        note = "broken" if barrier.damaged else ""
+        return arrived, self._parties(barrier.waiting), self._missing(barrier), note
 
     def _missing(self, barrier: ObjectStatus) -> str:
         """Return the ranks that have not arrived.  They are known only for the job's barrier."""
@@ -362,14 +332,6 @@ class _Tables:
         if silent & {party.node for party in barrier.waiting}:
             return f"{barrier.value - len(barrier.waiting)} of ranks {missing}"
         return f"rank {missing}"
-
-    def atomics(self) -> str:
-        rows = [
-            (each.name, str(each.home), str(each.value))
-            for each in self._of_kind("atomic")
-            if each.name != FENCE
-        ]
-        return table(("atomic", "home", "value"), rows)
 
     def pins(self) -> str:
         names = {region.region: region.name for node in self._cluster.nodes for region in node.regions}
@@ -393,9 +355,6 @@ class _Tables:
     def left_out(self) -> str:
         count = sum(node.left_out for node in self._cluster.nodes)
         return f"({plural(count, 'more entry', 'more entries')} did not fit)" if count else ""
-
-    def _of_kind(self, kind: str) -> list[ObjectStatus]:
-        return [each for each in self._objects if each.kind == kind]
 
     def _party(self, party: PartyStatus) -> str:
         worker = self._workers.get((party.node, party.worker))

@@ -95,23 +95,6 @@ def back() -> bytes:
     return _BACK
 
 
-def read_front(loaded: Loaded) -> tuple[int, int, bool] | None:
-    """Return the size, the alignment and whether the block was freed; None if the front guard is damaged.
-
-    Parameters
-    ----------
-    loaded : bytes-like
-        At least the 32 bytes before the payload.
-    """
-    head = bytes(memoryview(loaded)[-_HEAD.size :])
-    if len(head) < _HEAD.size:
-        return None
-    mark, nbytes, align, checksum = _HEAD.unpack(head)
-    if mark not in (_LIVE_MARK, _FREED_MARK) or checksum != _sum(mark, nbytes, align):
-        return None
-    return nbytes, align, mark == _FREED_MARK
-
-
 def damage(block: Loaded, nbytes: int, align: int, *, freed: bool = False) -> list[Damage]:
     """Return the damaged parts of a guarded block, from the front to the back.
 

@@ -109,10 +109,7 @@ class ObjectSession:
         """Send a request in this session, and wait for its answer."""
         if self.link.ended:
             raise self.link.failure(ConnectionResetError())
-        try:
-            connection = self.link.idle.pop()
-        except IndexError:
-            connection = self.link.connect()
+        connection = self.link.borrow()
         try:
             connection.ask(request)
         finally:

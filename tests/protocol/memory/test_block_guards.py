@@ -17,7 +17,6 @@ from dsm.protocol.memory.block_guards import (
     front,
     front_bytes,
     guarded_bytes,
-    read_front,
 )
 
 sizes = st.integers(0, 300)
@@ -35,7 +34,6 @@ def test_a_block_as_it_was_made_is_sound(nbytes, align, freed):
     assert len(block) == guarded_bytes(nbytes, align)
     assert front_bytes(align) % align == 0, "the payload is aligned when the block is"
     assert damage(block, nbytes, align, freed=freed) == []
-    assert read_front(block[: front_bytes(align)]) == (nbytes, align, freed)
 
 
 @given(nbytes=sizes, align=aligns, data=st.data())
@@ -74,20 +72,15 @@ def test_one_byte_too_many_is_an_overrun_right_behind_the_last_one():
     assert str(found).startswith("overrun: 1 byte differs at offset 13 of the block, where 07 fb")
 
 
-def test_the_front_of_a_freed_block_tells_a_double_free():
-    assert read_front(front(100, 64, freed=True)) == (100, 64, True)
+def test_the_front_of_a_freed_block_differs_from_a_live_one():
+    assert [found.harm for found in damage(_block(100, 64, True), 100, 64)] == [Harm.UNDERRUN]
 
 
 @given(place=st.integers(0, 31), change=st.integers(1, 255))
 def test_a_damaged_front_is_not_believed(place, change):
-    head = bytearray(front(100, 16))
-    head[place] ^= change
-    assert read_front(head) is None
-
-
-def test_what_is_too_short_is_no_front():
-    assert read_front(front(1, 16)[1:]) is None
-    assert read_front(b"") is None
+    block = _block(100, 16, False)
+    block[place] ^= change
+    assert [found.harm for found in damage(block, 100, 16)] == [Harm.UNDERRUN]
 
 
 def test_a_large_freed_payload_is_judged_across_pieces():

@@ -151,5 +151,3 @@ CoordinatorReply = LeaseOpened | LeaseTime | LeaseList | MapLease
 #: Requests from a worker to its manager, and the replies.
 Request = CoordinatorRequest | AwaitEnds
 Reply = CoordinatorReply | LeasesEnded
-#: Requests that wait for events that may never happen.
-POLLS = (AwaitEnds, AwaitMapLease)
