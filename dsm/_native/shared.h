@@ -2,23 +2,23 @@
  *
  * A node's manager and its workers are processes of one machine.  They share memory files, which each side maps:
  *
- *                    one per            written by the manager          written by the worker
- *   node control block       node               sleeping                        doorbell
- *   worker control block     worker             commands, commands_posted,      commands_done, statistics;
- *                                       sweep; answers in slots         questions in slots; pollers, uses
- *   wanted table     region and node    the access wanted for each      clears marks, probes and hints
- *                                       page; expiries; the gate
- *   applied table    region and worker                                  the access that its memory maps now give
- *   frames           region and node    pages that arrive               pages, through its maps
- *   block cache      heap and worker    returns_taken                   everything else (cache.c)
+ *                          one per            written by the manager       written by the worker
+ *   node control block     node               sleeping                     doorbell
+ *   worker control block   worker             commands, commands_posted,   commands_done, statistics;
+ *                                             sweep; answers in slots      questions in slots; pollers, uses
+ *   wanted table           region and node    the access wanted for each   clears marks, probes and hints
+ *                                             page; expiries; the gate
+ *   applied table          region and worker                               the access that its memory maps now give
+ *   frames                 region and node    pages that arrive            pages, through its maps
+ *   block cache            heap and worker    returns_taken                everything else (cache.c)
  *
  * Private to each process:
  *
  *   worker     struct dsm_worker, its state; struct dsm_region for each region (both in worker.h)
  *              the regions by address and by number (registry.c); errors that Python has yet to raise (poison.c); the
  *              program's signal handlers (signal_chain.c); spare buffers for system calls (bounce.c)
- *   manager    its maps of the files: struct dsm_control_block (manager.c) and struct dsm_tables (tables.c); twins
- * (twin.c)
+ *   manager    its maps of the files: struct dsm_control_block (manager.c) and struct dsm_tables (tables.c);
+ *              twins (twin.c)
  *
  * To ask for something, a thread posts a question in a slot of its worker's control block and increments the doorbell.
  * The manager answers in the slot.  To grant access to a page, the manager raises the page's wanted level and answers;
@@ -107,11 +107,9 @@ SIGNAL_SAFE static inline _Atomic uint8_t *dsm_slab_flags(struct dsm_gate *gate,
 
 #define DSM_OP_FAULT_READ 1u
 #define DSM_OP_FAULT_WRITE 2u
-#define DSM_OP_TOUCHED 3u /* a page with DSM_MARK was used; the manager frees the slot without an answer */
-#define DSM_OP_GATHERED                                                                                               \
-  4u                       /* a local barrier is full (local_barrier.h); the manager frees the slot without an answer \
-                            */
-#define DSM_OP_ANNOUNCE 5u /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
+#define DSM_OP_TOUCHED 3u     /* a page with DSM_MARK was used; the manager frees the slot without an answer */
+#define DSM_OP_GATHERED 4u    /* a local barrier is full; the manager frees the slot without an answer */
+#define DSM_OP_ANNOUNCE 5u    /* fetch the runs [a, b) of `announced`, for writing if c is 1 (announce.c) */
 #define DSM_OP_REMOTE_LOAD 6u /* access b rows of c bytes in `remote`; the first is on page a (remote.c) */
 #define DSM_OP_REMOTE_STORE 7u
 #define DSM_OP_DONE 15u             /* never in a slot: dsm_control_block_wait reports commands_done */
@@ -172,7 +170,7 @@ struct dsm_page_run {
 
 /* ---- local barriers: arrivals at tree barriers (local_barrier.h) ---- */
 
-#define DSM_LOCAL_BARRIERS 256 /* a barrier uses the local barrier with its number modulo this */
+#define DSM_LOCAL_BARRIERS 256 /* indexed by the tree barrier's number modulo this */
 
 struct dsm_local_barrier {
   _Alignas(64) _Atomic uint64_t state; /* whether it is open, how many have arrived, the latest waiter, the round */

@@ -253,8 +253,7 @@ void dsm_cache_counters(struct dsm_cache *cache, uint64_t *out);
 int dsm_cache_stack(struct dsm_cache *cache, uint32_t cls, uint64_t *out);
 int dsm_cache_outbox(struct dsm_cache *cache, uint64_t *number, uint64_t *out);
 
-/* ---- tree barriers (local_barrier.c, tree_barrier.c); see also dsm/manager/sync/local_barriers.py
- * ------------------------- */
+/* ---- tree barriers (local_barrier.c, tree_barrier.c); see also dsm/manager/sync/local_barriers.py ---- */
 
 struct dsm_local_barriers;
 struct dsm_barriers; /* the fast path */
@@ -334,7 +333,7 @@ struct dsm_worker_options {
 };
 
 /* Map the control blocks, install the SIGSEGV handler and start the service thread.  The caller keeps the descriptors
- * open. -EBUSY if a worker runs already. */
+ * open.  -EBUSY if a worker runs already. */
 int dsm_worker_start(const struct dsm_worker_options *options);
 /* Close every region and end the service thread.  The handler stays installed. */
 int dsm_worker_stop(void);

@@ -18,8 +18,8 @@ struct dsm_worker dsm_worker = {
 
 /* ---- control blocks ---- */
 
-/* Map a control block's file, or empty memory if `fd` is -1.  The first call chooses the address, later ones reuse it.
- */
+/* Map a control block's file, or empty memory if `fd` is -1.  The first call chooses the address, and later ones
+ * reuse it. */
 static int place_control_block(void **control_block, uint64_t bytes, int fd) {
   int flags = fd < 0 ? MAP_PRIVATE | MAP_ANONYMOUS : MAP_SHARED;
   struct stat file;

@@ -14,9 +14,8 @@
 #define MOST_ACCESSES 8  /* between two releases; workers that never synchronize are faster if they take turns */
 /* A gated node has no announcements or turns, and must evict a page for each one that it fetches. */
 #define FEWEST_GATED_PAGES 16
-#define PAUSED_ACCESSES 64 /* after the program has needed the pages anyway */
-#define RECHECK_NS \
-  100000000 /* a thread that waits for the control block checks this often whether the worker has stopped */
+#define PAUSED_ACCESSES 64   /* after the program has needed the pages anyway */
+#define RECHECK_NS 100000000 /* how often a waiting thread checks whether the worker has stopped */
 
 struct access {
   struct dsm_region *region;
@@ -89,7 +88,7 @@ int dsm_prefers_remote(const uint64_t *starts, uint64_t count, uint64_t bytes, i
   return is_faster;
 }
 
-/* Copy the absent rows from `*next` on to the control block, as many as fit, and return their number. */
+/* Copy the absent rows, starting at `*next`, into the control block, as many as fit, and return their number. */
 static uint32_t list_absent(const struct access *access, uint64_t *next) {
   struct dsm_remote_area *area = &dsm_worker.control_block->remote;
   uint32_t count = 0;

@@ -1,6 +1,6 @@
 /* Samples of page faults with their Python source lines, for the dashboard.
  *
- * While a dashboard is watching, the worker keeps a uniform sample of its faults on its control block (reservoir
+ * While a dashboard is watching, the worker keeps a uniform sample of its faults in its control block (reservoir
  * sampling: Vitter, 1985).  The manager empties the sample each time it answers the dashboard.
  *
  * The handler cannot run Python code or wait for the interpreter's lock, so it reads the frames of its own thread

@@ -3,7 +3,7 @@
  * It is a native thread that never takes the interpreter's lock and never touches a region.  So it can revoke access
  * while every Python thread waits in a fault or computes.  It does five things:
  *
- *   - When the manager revokes access with a command on the control block, it runs the command (commands.c).
+ *   - When the manager revokes access with a command in the control block, it runs the command (commands.c).
  *   - It unmaps and reports a marked page after a thread has read it (marks.c).
  *   - It revokes pages when they expire, even if the manager is stopped.
  *   - When the manager has died, it closes every region.  Other nodes may own the pages by then, and threads that do

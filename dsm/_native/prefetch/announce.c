@@ -1,7 +1,7 @@
 /* Announcements: a thread asks for many scattered pages together, before numpy touches them one by one
  * (docs/internals/announcements.md).
  *
- * The thread lists the missing pages on its control block, waits for them and maps them.  The manager's side is
+ * The thread lists the missing pages in its control block, waits for them and maps them.  The manager's side is
  * gather.c.
  */
 #include "worker.h"
@@ -21,8 +21,8 @@ struct cursor {
   uint64_t page;  /* all pages before it have been examined */
 };
 
-/* Fill the control block with the next runs of missing pages.  Returns their number, and adds their pages to `pages`.
- */
+/* Fill the control block with the next runs of missing pages.  Returns their number, and adds their pages to
+ * `pages`. */
 static uint32_t list_missing(struct dsm_region *region, struct cursor *at, bool write, uint64_t *pages) {
   struct dsm_page_run *runs = dsm_worker.control_block->announced;
   uint32_t count = 0;

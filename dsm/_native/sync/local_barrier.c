@@ -2,8 +2,7 @@
 #include "sync/local_barrier.h"
 #include "shim.h"
 
-/* The parts of a local barrier's state.  The round keeps counting when the local barrier is opened for another barrier.
- */
+/* The parts of a local barrier's state.  The round keeps counting when it is reused for another tree barrier. */
 #define OPEN (UINT64_C(1) << 63)
 static uint32_t count_of(uint64_t state) { return (uint32_t)((state & ~OPEN) >> 48); }
 static uint16_t latest_of(uint64_t state) { return (uint16_t)(state >> 32); }

@@ -4,9 +4,8 @@
  * compare-and-swap.  So a worker that dies or stops has either arrived or not, and holds no lock.  The manager does not
  * collect the slot.
  *
- * If all parties are on this node, the local barrier is local: the last thread starts the next round and wakes the
- * others. Otherwise it posts DSM_OP_GATHERED, and the manager answers in the slots once all nodes have arrived
- * (tree_barrier.c).
+ * If all parties are on this node (`is_local`), the last thread starts the next round and wakes the others.  Otherwise
+ * it posts DSM_OP_GATHERED, and the manager answers in the slots once all nodes have arrived (tree_barrier.c).
  *
  * The manager can close a local barrier at any time.  It then treats the seated threads as if it had collected their
  * slots.

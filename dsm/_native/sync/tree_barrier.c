@@ -1,4 +1,4 @@
-/* One node's part in the tree of a tree barrier (dsm/manager/sync/tree_barriers.py).
+/* One node's part in a tree barrier (dsm/manager/sync/tree_barriers.py).
  *
  * When a node's own threads and all its children have arrived, it sends ARRIVE to its parent.  The message reports how
  * long each party of the subtree has waited.  The root sorts the parties by time of arrival, and PROCEED carries their

@@ -160,7 +160,7 @@ class Message(msgspec.Struct, frozen=True, gc=False):
 
 
 class HomeClaimReport(msgspec.Struct, frozen=True, rename={"home_recovery": "census"}):
-    """In a home recovery, a node's first message without rows ends its report; the second means "ready"."""
+    """In home recovery, a node's first message without rows ends its report; the second means "ready"."""
 
     home_recovery: int
     region: int = 0

@@ -46,7 +46,7 @@ class SyncHome:
     may_lend
         Returns whether locks may be lent to a node.  By default, no locks are lent.
     has_fast_path
-        Returns whether the fast path serves the locks that are not lent.
+        Returns whether the fast path serves the locks that no node has cached.
     """
 
     def __init__(

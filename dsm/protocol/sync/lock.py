@@ -74,7 +74,7 @@ class LockState(SyncState):
     may_lend
         Whether the lock may be lent to a node.
     has_fast_path
-        Whether the fast path serves the lock while it is not lent.
+        Whether the fast path serves the lock while no node has cached it.
     """
 
     SAVED: ClassVar = {

@@ -1,7 +1,7 @@
 """Operations that threads request from their manager, and that managers request from each other.
 
 This module defines `Op`, and how each operation affects the order of memory accesses.  A thread requests an
-operation through a slot on its worker's control block, with the number of a region or object and the operands
+operation through a slot in its worker's control block, with the number of a region or object and the operands
 a, b and c.  The reply is a `dsm.errors.Status` and a 64-bit result.  All words are unsigned 64-bit integers.
 Values of atomics are sent in two's complement.
 

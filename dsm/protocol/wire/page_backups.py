@@ -1,4 +1,4 @@
-"""The changes that a leader makes to its backup store of pages, and the reports between nodes."""
+"""The changes that a leader makes to its backup store, and the reports between nodes."""
 
 from typing import Annotated, TypeAlias
 

@@ -62,12 +62,12 @@ def test_a_jump_within_the_run_opens_no_window():
         pytest.param(range(1000, 1000 + 258 * 10, 10), 1, id="a restart"),
     ],
 )
-def test_other_faults_are_left_to_streams(pages, wait):
+def test_other_faults_are_left_to_walks(pages, wait):
     run, calls = follow(pages, wait)
     assert run.fault(pages[-1] + 1, calls, False) is None
 
 
-def test_moves_that_lose_no_page_are_left_to_streams():
+def test_moves_that_lose_no_page_are_left_to_walks():
     run, calls = follow(range(1000, 1200, 10), requested=[(page, 9, -1) for page in range(1001, 1200, 10)])
     assert run.fault(1191, calls, False) is None
 

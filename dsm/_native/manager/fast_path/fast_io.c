@@ -234,7 +234,7 @@ static bool is_closed(struct dsm_fast_io *io, uint64_t number, uint64_t page) {
   return region && page < region->pages && !dsm_is_open(region->tables, page);
 }
 
-/* The runs stay on the worker's control block.  Only Python can unmap it, and takes the pages back first. */
+/* The runs stay in the worker's control block.  Only Python can unmap it, and takes the pages back first. */
 static bool gather(struct dsm_fast_io *io, const struct dsm_event *event) {
   if (event->a >= event->b || event->b > DSM_ANNOUNCED_RUNS) return false;
   const struct dsm_page_run *runs =

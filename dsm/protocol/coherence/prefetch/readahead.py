@@ -1,8 +1,8 @@
 """Read-ahead: recognizes patterns in page faults and proposes the pages to fetch next.
 
-A fault continues one of its worker's `streams` or the latest scan of another worker, or reveals a new stream
-together with earlier faults, or counts towards the `density` of its block.  Reads and writes are tracked
-separately.  The requester decides which of the proposed pages to request.
+A fault continues one of its worker's walks (see `strides`) or the latest scan of another worker, or reveals a
+new walk together with earlier faults, or counts towards the `density` of its block.  Reads and writes are
+tracked separately.  The requester decides which of the proposed pages to request.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from dsm.protocol.coherence.prefetch.density import Density
 from dsm.protocol.coherence.prefetch.moving_runs import MovingRun
 from dsm.protocol.coherence.prefetch.strides import Proposal, Scan, Stride
 
-#: Maximum number of streams of each kind (read or write) for one worker in one region.
-_STREAMS = 8
+#: Maximum number of walks of each kind (read or write) for one worker in one region.
+_WALKS = 8
 #: Number of equal steps that reveal a stride.
 _STEPS = 4
-#: Number of faults to remember: enough to find the strides of streams that take turns.
-_HISTORY = _STREAMS * _STEPS + 1
+#: Number of faults to remember: enough to find the strides of walks that take turns.
+_HISTORY = _WALKS * _STEPS + 1
 #: During random access, only one in this many faults pays for the search for strides.
 _SEARCH_EVERY = 8
 #: Fractional strides that together hit this share of the pages form a scan.
@@ -38,14 +38,14 @@ _MERGED_STEP = 3
 class _Trail:
     """The read faults or the write faults of one worker."""
 
-    __slots__ = ("calls", "changed_at", "misses", "pages", "streams")
+    __slots__ = ("calls", "changed_at", "misses", "pages", "walks")
 
     def __init__(self) -> None:
         #: Most recently used first.
-        self.streams: list[Scan | Stride] = []
-        #: The latest faults that continued no stream, oldest first.
+        self.walks: list[Scan | Stride] = []
+        #: The latest faults that continued no walk, oldest first.
         self.pages: list[int] = []
-        #: Number of such faults since a stream was last found.
+        #: Number of such faults since a walk was last found.
         self.misses = 0
         #: How often the worker had synchronized at its latest fault, if that is known.
         self.calls = 0
@@ -91,7 +91,7 @@ class ReadAhead:
         )
         #: Returns whether the region may exceed this node's memory limit.
         self.is_limited: Callable[[], bool] = lambda: False
-        #: The fast path passes read faults to this before the streams see them.
+        #: The fast path passes read faults to this before the walks see them.
         self.moving_run = MovingRun()
         self._largest_fresh = 0 if has_replicas else read
         # Each of these pairs is (for reads, for writes).
@@ -102,28 +102,28 @@ class ReadAhead:
             defaultdict(_Trail),
             defaultdict(_Trail),
         )
-        #: The stream that any worker used last.  Other workers may join it if it is a scan.
+        #: The walk that any worker used last.  Other workers may join it if it is a scan.
         self._latest: list[Scan | Stride | None] = [None, None]
 
     def fault(self, page: int, worker: int, write: bool, is_requested: bool = False) -> Proposal:
         """Record a fault, and return the runs to fetch.  `is_requested`: the page was already in flight."""
         trail = self._trails[write][worker]
-        streams = trail.streams
-        for stream in streams:
-            if stream.low <= page <= stream.high and (runs := stream.fault(page, is_requested)) is not None:
-                streams.remove(stream)
-                streams.insert(0, stream)
-                self._latest[write] = stream
+        walks = trail.walks
+        for walk in walks:
+            if walk.low <= page <= walk.high and (runs := walk.fault(page, is_requested)) is not None:
+                walks.remove(walk)
+                walks.insert(0, walk)
+                self._latest[write] = walk
                 if runs:
                     return runs
                 break
         else:
             joined = self._join(trail, page, write, is_requested)
-            found = joined or self._find_stream(trail, page, worker, write)
+            found = joined or self._find_walk(trail, page, worker, write)
             if found is not None:
                 trail.misses = 0
                 self._latest[write] = found
-                streams[:] = found, *streams[: _STREAMS - 1]
+                walks[:] = found, *walks[: _WALKS - 1]
                 return found.fault(page, is_requested) or ()
         density = self._densities[write]
         return () if density is None or is_requested else density.fault(page)
@@ -156,8 +156,8 @@ class ReadAhead:
 
     def touched(self, page: int, worker: int) -> Proposal:
         """Record the first use of a marked page, and return the next window."""
-        for stream in *self._trails[False][worker].streams, self._latest[False]:
-            if isinstance(stream, Scan) and (runs := stream.touched(page)):
+        for walk in *self._trails[False][worker].walks, self._latest[False]:
+            if isinstance(walk, Scan) and (runs := walk.touched(page)):
                 return runs
         return ()
 
@@ -165,17 +165,17 @@ class ReadAhead:
         """Start again with a small window, because other nodes are using `page`."""
         for trails in self._trails:
             for trail in trails.values():
-                for stream in trail.streams:
-                    if isinstance(stream, Scan):
-                        stream.declined(page)
+                for walk in trail.walks:
+                    if isinstance(walk, Scan):
+                        walk.declined(page)
 
     def end_writes(self, worker: int) -> None:
-        """Drop the stream of a worker's latest write fault."""
-        del self._trails[True][worker].streams[:1]
+        """Drop the walk of a worker's latest write fault."""
+        del self._trails[True][worker].walks[:1]
         self._latest[True] = None
 
     def forget(self, worker: int) -> None:
-        """Drop the streams of a worker that has left."""
+        """Drop the walks of a worker that has left."""
         for trails in self._trails:
             trails.pop(worker, None)
         self.moving_run = MovingRun()  # the other workers may have made fewer calls
@@ -183,11 +183,11 @@ class ReadAhead:
     def _read_scans(self, worker: int, calls: int) -> list[Scan]:
         """Return a worker's scans for reading, unless it has had no read fault in this step."""
         trail = self._trails[False][worker]
-        return [it for it in trail.streams if isinstance(it, Scan)] if trail.calls == calls else []
+        return [it for it in trail.walks if isinstance(it, Scan)] if trail.calls == calls else []
 
     def _drop_scans(self, trail: _Trail, write: bool, is_obsolete: Callable[[Scan], bool]) -> None:
         """Drop the scans that meet a condition, and keep the worker from joining one of them again."""
-        trail.streams[:] = [it for it in trail.streams if not (isinstance(it, Scan) and is_obsolete(it))]
+        trail.walks[:] = [it for it in trail.walks if not (isinstance(it, Scan) and is_obsolete(it))]
         self._latest[write] = None
 
     def _join(self, trail: _Trail, page: int, write: bool, is_requested: bool) -> Scan | None:
@@ -196,12 +196,12 @@ class ReadAhead:
         Workers that scan the same pages take turns at faulting, so none of them would see a pattern alone.
         """
         scan = self._latest[write]
-        if not isinstance(scan, Scan) or not scan.low <= page <= scan.high or scan in trail.streams:
+        if not isinstance(scan, Scan) or not scan.low <= page <= scan.high or scan in trail.walks:
             return None
         return scan if is_requested or scan.is_before(page) else None
 
-    def _find_stream(self, trail: _Trail, page: int, worker: int, write: bool) -> Scan | Stride | None:
-        """Add a fault to the trail, and return the stream that it reveals."""
+    def _find_walk(self, trail: _Trail, page: int, worker: int, write: bool) -> Scan | Stride | None:
+        """Add a fault to the trail, and return the walk that it reveals."""
         pages = trail.pages
         is_adjacent = page - 1 in pages[-4:]
         pages.append(page)
@@ -212,7 +212,7 @@ class ReadAhead:
         trail.misses += 1
         if trail.misses > 2 * _HISTORY and trail.misses % _SEARCH_EVERY:
             return None
-        # If n streams take turns, every nth fault belongs to the same one.
+        # If n walks take turns, every nth fault belongs to the same one.
         for turn in range(1, (len(pages) - 1) // _STEPS + 1):
             if -1 <= page - 2 * pages[-1 - turn] + pages[-1 - 2 * turn] <= 1:
                 hit = pages[-1 - _STEPS * turn :: turn]
@@ -228,12 +228,12 @@ class ReadAhead:
         """Replace a new stride and the others around `page` with a scan, if together they hit most pages."""
         reach = abs(stride.step)
         others = [
-            it for it in trail.streams if isinstance(it, Stride) and it.low - reach <= page <= it.high + reach
+            it for it in trail.walks if isinstance(it, Stride) and it.low - reach <= page <= it.high + reach
         ]
         share = sum(1 / it.step for it in (stride, *others))
         if abs(share) < _SCAN_SHARE or not any(it.is_fractional for it in (stride, *others)):
             return stride
-        trail.streams[:] = [it for it in trail.streams if it not in others]
+        trail.walks[:] = [it for it in trail.walks if it not in others]
         return self._scan(page, _MERGED_STEP if share > 0 else -_MERGED_STEP, worker, write)
 
     def _scan(self, page: int, step: int, worker: int, write: bool) -> Scan:

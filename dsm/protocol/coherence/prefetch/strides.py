@@ -1,11 +1,11 @@
-"""Streams: predict the next pages of a worker that moves through a region in regular steps.
+"""Predicts the next pages of a *walk*: a worker moves through a region with a regular stride.
 
 A `Scan` fetches every page on its way, because one long message costs less than several short ones.  A
 `Stride` fetches only the pages that its steps will hit.  Both fetch a window at a time.  Windows grow with
 the distance covered (as in Linux's on-demand readahead: Wu et al., OLS 2007), so the number of pages fetched
 unnecessarily stays in proportion to the number of pages used.
 
-Streams compute with *positions*: page numbers, negated if the stream descends.
+Walks compute with *positions*: page numbers, negated if the walk descends.
 """
 
 from __future__ import annotations
@@ -74,18 +74,18 @@ def _run(sign: int, start: int, end: int, mark: int = -1) -> tuple[int, int, int
 
 
 class Scan:
-    """A stream with short steps.
+    """A walk with short steps.
 
     Parameters
     ----------
     page
-        The page of the fault that revealed the stream.  The caller passes it to `fault` next.
+        The page of the fault that revealed the walk.  The caller passes it to `fault` next.
     step
-        The longest step in pages; negative if the stream descends.
+        The longest step in pages; negative if the walk descends.
     smallest, largest
         Limits on the size of a window, in pages.
     write
-        True for a stream of write faults.
+        True for a walk of write faults.
     largest_fresh
         If this exceeds `largest`, it replaces that limit as long as the scan finds only untouched pages.
     """
@@ -113,7 +113,7 @@ class Scan:
         self._repeated = range(0)
         #: The value of `_reached` when the worker last jumped back.
         self._known_end = self._reached
-        #: Faults outside the pages [low, high] do not belong to this stream.
+        #: Faults outside the pages [low, high] do not belong to this walk.
         self.low = self.high = page
 
     def fault(self, page: int, is_requested: bool) -> Proposal | None:
@@ -201,15 +201,15 @@ class Scan:
 
 
 class Stride:
-    """A stream with long steps, which need not be a whole number of pages.
+    """A walk with long steps, which need not be a whole number of pages.
 
-    Faults reveal pages, not addresses.  So the stream assumes that it began in the middle of a page, and
+    Faults reveal pages, not addresses.  So the walk assumes that it began in the middle of a page, and
     corrects the length of its steps by as little as possible whenever it has predicted the wrong page.
 
     Parameters
     ----------
     pages
-        The pages of the faults that revealed the stream.  The caller passes the last one to `fault` next.
+        The pages of the faults that revealed the walk.  The caller passes the last one to `fault` next.
     largest
         Maximum number of steps in a window.
     """
@@ -225,7 +225,7 @@ class Stride:
         #: The step of the latest fault.
         self._latest = 0
         self._has_fetched_runs = False
-        #: Faults outside the pages [low, high] do not belong to this stream.
+        #: Faults outside the pages [low, high] do not belong to this walk.
         self.low = self.high = pages[-1]
 
     @property
@@ -236,7 +236,7 @@ class Stride:
 
     @property
     def step(self) -> float:
-        """The estimated step in pages; negative if the stream descends."""
+        """The estimated step in pages; negative if the walk descends."""
         return self._sign * self._length
 
     def fault(self, page: int, is_requested: bool) -> Proposal | None:

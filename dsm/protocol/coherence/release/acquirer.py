@@ -115,6 +115,7 @@ class Acquirer:
         pages = np.flatnonzero(table.states) if runs is None else pages_of(below(runs, table.pages))
         if self.distrusted is not None:
             pinned = region.pinned(self.distrusted)
+            # Avoid np.union1d, whose first call imports numpy.ma.
             pages = merged(pages, np.setdiff1d(self.distrusted[~pinned], pages, assume_unique=True))
             self.distrusted = self.distrusted[pinned] if pinned.any() else None
         pages = pages[~region.placement.mine(pages)]

@@ -97,7 +97,7 @@ class Fence:
             region.replica.is_dropped = True
 
     def enter(self, phase: Phase) -> None:
-        """Move all replicated regions to a phase of the home recovery."""
+        """Move all replicated regions to a phase of home recovery."""
         self._phase = phase
         for region in self.regions.values():
             if region.replica:

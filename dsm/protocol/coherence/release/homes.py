@@ -7,7 +7,7 @@ rule 16).
 A home can move to another node.  The old home of a page remembers the new one.  Each such pointer leads to a
 node that became the home later, so following the pointers always leads to the current home.
 
-Pointers name nodes, not companies.  In a replicated region, a home recovery sets them afresh after each
+Pointers name nodes, not companies.  In a replicated region, home recovery sets them afresh after each
 death.
 """
 
@@ -27,7 +27,7 @@ from dsm.protocol.coherence.release.runs import Pages, distinct, pages_of, runs_
 
 
 class Phase(IntEnum):
-    """The phases of a home recovery.  Without replicas, a region pauses only in a switch."""
+    """The phases of home recovery.  Without replicas, a region pauses only in a switch."""
 
     RUNNING = 0
     COLLECTING = 1

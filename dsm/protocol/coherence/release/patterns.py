@@ -6,8 +6,8 @@
 * Writing: pages that changed in the last interval become writable together on the first write to one of them.
   If no worker writes to some of these pages, the next release finds them unchanged.  They then cause no write
   notice and leave the group.
-* Writing for the first time: ascending write faults form a stream, whose window grows fourfold with each
-  fault.  All workers of a node share the streams, because they may take turns faulting.  Other
+* Writing for the first time: ascending write faults form a scan, whose window grows fourfold with each
+  fault.  All workers of a node share the scans, because they may take turns faulting.  Other
   write faults are left to `dsm.protocol.coherence.prefetch.readahead`.
 
 All predictions bridge short gaps.  A worker that writes some columns of a matrix skips pages in every row,
@@ -32,20 +32,20 @@ _PIECE = 4
 _GAP_BYTES = 32 * 1024
 #: In each step, read-ahead ignores this many faults on vacated pages, such as those of a pivot row.
 _ISOLATED_FAULTS = 4
-#: Maximum number of write streams in a region.
-_STREAMS = 32
+#: Maximum number of write scans in a region.
+_SCANS = 32
 #: Number of invalidations after which a write is forgotten.
 _WRITE_MEMORY = 4
 _COUNTED_DOWN = np.array([0, *range(_WRITE_MEMORY)], np.uint8)
-#: Number of faults needed to start a stream with gaps.  Fewer would often be close together by chance.
+#: Number of faults needed to start a scan with gaps.  Fewer would often be close together by chance.
 _GAPPED_FAULTS = 4
-#: A stream can cross pages that are already writable, up to this many of the largest read-ahead windows.
+#: A scan can cross pages that are already writable, up to this many of the largest read-ahead windows.
 _CROSSED_GROUPS = 4
-#: A window may exceed the largest one of read-ahead, up to the stream's length divided by this.
+#: A window may exceed the largest one of read-ahead, up to the scan's length divided by this.
 _WINDOW_SHARE = 4
 
 
-class _WriteStream:
+class _WriteScan:
     __slots__ = ("end", "faults", "origin", "start", "window")
 
     def __init__(self, page: int) -> None:
@@ -64,8 +64,8 @@ class AccessPatterns:
         "_max_group",
         "_max_refetch",
         "_min_window",
+        "_scans",
         "_since_opened",
-        "_streams",
         "_timestamp",
         "_timestamps",
         "_vacated_faults",
@@ -99,8 +99,8 @@ class AccessPatterns:
         self._min_window = max(1, READ_AHEAD_MIN_BYTES // page_size)
         #: The longest gap that is bridged, in pages.
         self.gap = _GAP_BYTES // page_size
-        #: The write streams of the open interval, most recently used first.
-        self._streams: list[_WriteStream] = []
+        #: The write scans of the open interval, most recently used first.
+        self._scans: list[_WriteScan] = []
 
     def forget(self, pages: Pages) -> None:
         """Stop expecting accesses to evicted pages."""
@@ -180,37 +180,37 @@ class AccessPatterns:
     def write_window(self, page: int, is_requested: bool) -> tuple[int, int] | None:
         """Record a write fault, and return the range (first, end) to make writable next.
 
-        The range may be empty.  Returns None if the fault continues no stream.
+        The range may be empty.  Returns None if the fault continues no scan.
         """
-        streams = self._streams
-        for stream in streams:
-            # A page that was lost again after a stream had passed it starts a new stream.
-            low = stream.start - stream.window if is_requested else stream.end
-            if low <= page <= stream.end + self.gap:
+        scans = self._scans
+        for scan in scans:
+            # A page that was lost again after a scan had passed it starts a new scan.
+            low = scan.start - scan.window if is_requested else scan.end
+            if low <= page <= scan.end + self.gap:
                 break
-            if self._has_crossed(stream, page):
-                stream.end = page
+            if self._has_crossed(scan, page):
+                scan.end = page
                 break
         else:
-            self._streams = [_WriteStream(page), *streams[: _STREAMS - 1]]
+            self._scans = [_WriteScan(page), *scans[: _SCANS - 1]]
             return None
-        streams.remove(stream)
-        streams.insert(0, stream)
-        if page < (stream.start if stream.window else stream.end):
+        scans.remove(scan)
+        scans.insert(0, scan)
+        if page < (scan.start if scan.window else scan.end):
             return page, page
-        first = stream.end
-        stream.faults += 1
-        if page > first and not stream.window and stream.faults < _GAPPED_FAULTS:
-            stream.start, stream.end = page, page + 1
+        first = scan.end
+        scan.faults += 1
+        if page > first and not scan.window and scan.faults < _GAPPED_FAULTS:
+            scan.start, scan.end = page, page + 1
             return page, page
-        wanted = max(self._min_window, 4 * stream.window, 4 * (page - first))
-        stream.window = min(wanted, self._largest_window(page - stream.origin))
-        stream.start = max(first, page + 1)
-        stream.end = min(stream.start + stream.window, self.region.table.pages)
-        return first, stream.end
+        wanted = max(self._min_window, 4 * scan.window, 4 * (page - first))
+        scan.window = min(wanted, self._largest_window(page - scan.origin))
+        scan.start = max(first, page + 1)
+        scan.end = min(scan.start + scan.window, self.region.table.pages)
+        return first, scan.end
 
     def _largest_window(self, length: int) -> int:
-        """Return the limit for the next window of a stream that has passed `length` pages.
+        """Return the limit for the next window of a scan that has passed `length` pages.
 
         The last window overshoots, so windows stay small with first-touch homes, replicas or a memory limit.
         """
@@ -219,21 +219,21 @@ class AccessPatterns:
             return self._max_group
         return max(self._max_group, min(length // _WINDOW_SHARE, self._max_refetch // 2))
 
-    def _has_crossed(self, stream: _WriteStream, page: int) -> bool:
-        """Return whether a stream has probably reached `page` across pages that were writable already.
+    def _has_crossed(self, scan: _WriteScan, page: int) -> bool:
+        """Return whether a scan has probably reached `page` across pages that were writable already.
 
-        A stream of private pages ends there, or it would claim the untouched part of another node.
+        A scan of private pages ends there, or it would claim the untouched part of another node.
         """
         table = self.region.table
-        is_near = stream.window and stream.end < page <= stream.end + _CROSSED_GROUPS * self._max_group
-        if not is_near or table.present_end(stream.end, page, True) < page:
+        is_near = scan.window and scan.end < page <= scan.end + _CROSSED_GROUPS * self._max_group
+        if not is_near or table.present_end(scan.end, page, True) < page:
             return False
-        window = np.arange(stream.start, stream.end)
+        window = np.arange(scan.start, scan.end)
         return bool(table.copysets.words[window].any() or not self.region.placement.mine(window).all())
 
     def end_interval(self) -> None:
-        """Start a new interval without write streams, because a release revokes access to their windows."""
-        self._streams.clear()
+        """Start a new interval without write scans, because a release revokes access to their windows."""
+        self._scans.clear()
         self._timestamp = self._timestamp % 255 + 1
 
     def opened(self, span: slice) -> None:

@@ -199,7 +199,7 @@ class ReleaseRegion(ReleaseBase):
         """Do nothing, because `release` regions have no hold times."""
 
     def node_lost(self, node: int) -> None:
-        """Recover from the death of a node.  With replicas, the home recovery does most of this."""
+        """Recover from the death of a node.  With replicas, home recovery does most of this."""
         if not self.replica:
             self.writer.carrier.request_review()
             self.requester.announce_homes()

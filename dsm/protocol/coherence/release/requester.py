@@ -448,7 +448,7 @@ class ReleaseRequester(Requester):
         self.rehomings.advance()
 
     def abandon_all(self) -> None:
-        """Cancel all requests for a home recovery.  Faults, prefetches, pins and rehomings keep waiting."""
+        """Cancel all requests for home recovery.  Faults, prefetches, pins and rehomings keep waiting."""
         for number, request in list(self.requests.items()):
             for page, count in request.open_runs(request.page, request.count):
                 self._close(number, request, page, count)

@@ -98,7 +98,11 @@ def masked_pages(message: Message) -> Pages:
 
 
 def distinct(numbers: npt.NDArray[np.int64]) -> list[int]:
-    """Return small numbers in order, without repeats.  The first `np.unique` would import numpy.ma."""
+    """Return the numbers in ascending order, without repeats.
+
+    They must be small and not negative, like node numbers: time and memory grow with the largest one.
+    `np.unique` has no such limit, but its first call imports numpy.ma.
+    """
     found: list[int] = np.bincount(numbers).nonzero()[0].tolist()
     return found
 

@@ -354,7 +354,7 @@ class Writer:
         region.is_active = True
         number = region.engine.next_request()
         flush = self.flushes[number] = Flush(home, pages_of(runs), in_round)
-        receiver = region.node if region.placement.phase else home  # a home recovery delays the diff
+        receiver = region.node if region.placement.phase else home  # home recovery delays the diff
         region.effects.append(SendDiff(receiver, region.number, runs, number, keep))
         return number, flush.pages
 

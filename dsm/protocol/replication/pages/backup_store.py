@@ -94,7 +94,7 @@ class BackupStores:
         backup_stores = list(self.led(region).values())
         timestamps = np.array([each.timestamps[page : page + count] for each in backup_stores])
         if not backup_stores or not timestamps.any(axis=0).all():
-            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no backup batch")
+            raise InternalError(f"cannot restore pages {page}+{count} of region {region}: no backup")
         best = enumerate(timestamps.argmax(axis=0).tolist(), page)
         return b"".join(backup_stores[index].contents[each] for each, index in best), int(timestamps.max())
 

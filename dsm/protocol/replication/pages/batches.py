@@ -1,11 +1,11 @@
 """Tracks the dirty pages of a node, and saves them in backup batches.
 
-An EXCLUSIVE page is mapped read-only until a worker writes to it.  A backup batch revokes write access to all
-dirty pages, copies them to the backup stores of the node's company, and commits them together.  No page
-becomes writable in between, so the backup batch shows the node's memory at one instant (ordering rule 37).
-Only pages that are pinned for writing stay writable; they are part of every backup batch.
+An EXCLUSIVE page is mapped read-only until a worker writes to it.  For each batch, the node revokes write
+access to all dirty pages, copies them to its company's backup stores, and commits them together.  No page
+becomes writable in between, so the batch shows the node's memory at one instant (ordering rule 37).  Only
+pages that are pinned for writing stay writable; they are part of every batch.
 
-Backup batches run one at a time.  Requests that arrive during one share the next.
+Batches run one at a time.  Requests that arrive during one share the next.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ class Batcher:
     engine
         The node's engine.
     backup_stores
-        Stores and replicates the backup batches.
+        Stores and replicates the batches.
     supersede
-        ``supersede(region, pages)`` tells all leaders that this node's backup batches of these pages are
+        ``supersede(region, pages)`` tells all leaders that this node's backups of these pages are
         safe.
     """
 
@@ -50,20 +50,20 @@ class Batcher:
         self.batch_bytes = SUPERSEDED_BYTES
         #: At least the timestamp of every page that this node holds.
         self.clock = 0
-        #: Pages that have been writable since the last backup batch began.  No set is empty.
+        #: Pages that have been writable since the last batch began.  No set is empty.
         self.dirty: dict[RegionBase, set[int]] = {}
-        #: The size of the pages that have become dirty since a backup batch was last requested.
+        #: The size of the pages that have become dirty since a batch was last requested.
         self.unrequested_bytes = 0
         #: Pages that came from another node and have not been saved here yet.
         self.arrived: dict[RegionBase, set[int]] = {}
-        #: True from the start of a backup batch until its pages are copied.
+        #: True from the start of a batch until its pages are copied.
         self.is_frozen = False
         self._after_thaw: dict[RegionBase, Callable[[], None]] = {}
-        #: The current backup batch: its pages, the tokens of its revocations, and the parts left to copy.
+        #: The current batch: its pages, the tokens of its revocations, and the parts left to copy.
         self._saving: dict[RegionBase, set[int]] = {}
         self._lowering: dict[RegionBase, int] = {}
         self._parts: deque[tuple[RegionBase, Pages]] = deque()
-        #: Callbacks that wait for the current backup batch (empty between backup batches), and for the next.
+        #: Callbacks that wait for the current batch (empty between batches), and for the next.
         self._current: list[Callable[[], None]] = []
         self._next: list[Callable[[], None]] = []
         #: Saved pages of which other companies may still keep older contents.
@@ -72,7 +72,7 @@ class Batcher:
     # -- dirty pages -------------------------------------------------------------------------------------
 
     def allow_writes(self, region: RegionBase, page: int, end: int) -> None:
-        """Make the EXCLUSIVE pages in [page, end) writable, unless a backup batch is being copied."""
+        """Make the EXCLUSIVE pages in [page, end) writable, unless a batch is being copied."""
         if self.is_frozen:
             return
         for run in PRESENT_RUN[True].finditer(region.table.state, page, end):
@@ -142,7 +142,7 @@ class Batcher:
             region.effects.append(LowerRuns(region.number, runs_of(pages), _READ, token))
 
     def lowered(self, region: RegionBase, token: int) -> bool:
-        """Continue after a revocation; return False if it does not belong to the backup batch."""
+        """Continue after a revocation; return False if it does not belong to the batch."""
         if self._lowering.get(region) != token:
             return False
         del self._lowering[region]

@@ -136,7 +136,7 @@ class BackedUpRegion(BackedUpBase):
     def rebuild(self, group_config: GroupConfig) -> None:
         """Rebuild the directory from all reports, and continue.
 
-        A valid frame is always current.  Without one, the backup batch with the highest timestamp is.
+        A valid frame is always current.  Without one, the backup with the highest timestamp is.
         """
         table = self.table
         used = np.flatnonzero(table.owners)
@@ -176,7 +176,7 @@ class BackedUpRegion(BackedUpBase):
             self.directory.writers[pages[np.isin(self._companies.directories(pages), inherited)]] = writers
 
     def _lose(self, company: int) -> None:
-        """Mark the pages as lost whose newest backup batch may have been lost with a company."""
+        """Mark pages as lost if their newest backup may have been lost with a company."""
         table, writers = self.table, self.directory.writers
         pages = np.flatnonzero(writers)
         is_lost = (writers[pages] & np.uint64(1 << company) != 0) & (table.copysets.words[pages] == 0)

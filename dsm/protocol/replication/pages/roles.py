@@ -140,7 +140,7 @@ class BackedUpDirectory(Directory):
 
     def __init__(self, region: RegionBase) -> None:
         super().__init__(region)
-        #: For each page, a bit mask of the companies that may have a backup batch of it.
+        #: For each page, a bit mask of the companies that may have a backup of it.
         self.writers = np.zeros(region.table.pages, np.uint64)
 
     def _is_stored(self, page: int) -> bool:
@@ -148,7 +148,7 @@ class BackedUpDirectory(Directory):
         return not table.copysets.word[page] and 0 < table.owner[page] < LOST
 
     def ahead(self, message: Message) -> None:
-        """Serve a read-ahead.  Stored pages move to the requester, so they need a transaction."""
+        """Serve a read-ahead.  Restored pages move to the requester, so they need a transaction."""
         for page, count in self.uniform_runs(message.page, message.count):
             busy = self.busy.get(page)
             if isinstance(busy, DirectoryTransaction):

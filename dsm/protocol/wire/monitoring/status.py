@@ -295,7 +295,7 @@ class NodeStatus(msgspec.Struct, frozen=True, rename={"store": "depot", "group_c
     etcd_trouble: str = ""
     #: Whether the node's links use TLS.
     tls: bool = False
-    #: Memory of the shelves and backup batch backup stores on this node.
+    #: Memory of the shelves and backup stores on this node.
     backup_bytes: int = 0
     memory: MemoryStatus = MemoryStatus()
 
@@ -339,7 +339,7 @@ def company_state(company: Company, group_config: GroupConfig) -> str:
 
 
 def with_lent(parts: tuple[NodeStatus, ...]) -> tuple[NodeStatus, ...]:
-    """Add the owner and the waiters to each cached lock or barrier, as reported by its borrowers."""
+    """Add the owner and the waiters to each cached lock or tree barrier, as its nodes report them."""
     here = {(part.node, it.object): it for part in parts for it in part.lent}
     if not here and not any(it.lent >= 0 for part in parts for it in part.objects):
         return parts

@@ -1,8 +1,8 @@
 """A company's share of a replicated region, and the changes that keep its backups up to date.
 
-A company has a *home claim* to each page whose home it is or was.  A home claim is a generation, which grows
+A company has a *home claim* to each page whose home it is or was.  The claim is a generation, which grows
 whenever the home moves, plus one of the marks `HELD`, `OFFERED` and `GONE`.  The company with the highest
-home claim is the home.  With a fixed placement, the first home starts with the home claim 0.
+claim is the home.  With a fixed placement, the first home starts with claim 0.
 """
 
 from __future__ import annotations

@@ -4,12 +4,11 @@ Pointers to homes, requests and moves in flight can all die with a node.  The no
 one, but start afresh from the home claims that the companies hold (ordering rule 34):
 
 1. *Collecting.*  A node cancels its requests and ignores page messages.  Once its home claims are safe, it
-reports
-   them to all nodes.  Links keep their order, so all old messages have arrived by the last report.
+   reports them to all nodes.  Links keep their order, so all old messages have arrived by the last report.
 2. *Serving.*  The node computes the homes, takes over its pages, and announces that it is ready.
 3. *Running.*  When all nodes are ready, the node repeats its diffs and requests.
 
-A home recovery has the number of the epoch in which it began, and a later home recovery replaces it.
+A recovery has the number of the epoch in which it began, and a later one replaces it.
 `HomeRecovery` is also the service that the replicator calls for `release` pages.
 """
 
@@ -89,9 +88,8 @@ class HomeRecovery:
             raise WireError(
                 f"node {sender} reported home claims of epoch {report.home_recovery}, which has not begun"
             )
-        if (
-            report.home_recovery > self._number
-        ):  # this node has just joined, or the sender has skipped an epoch
+        # This node may have just joined, or the sender may have skipped an epoch.
+        if report.home_recovery > self._number:
             self._begin()
         if report.home_recovery != self._number:
             return
@@ -158,7 +156,7 @@ class HomeRecovery:
         self._soon(lambda: step() if number == self._number else None)
 
     def _when_safe(self, step: Callable[[], None]) -> None:
-        """Continue this home recovery once the changes of all companies that this node leads are safe."""
+        """Continue this recovery once the changes of all companies that this node leads are safe."""
         engine, number = self._engine, self._number
         unsafe = {engine.node, *(held.company for each in self._regions() for held in each.replica.led())}
 
@@ -192,4 +190,4 @@ class HomeRecovery:
                 self._memory(each.region.number).forget(company)
 
     def take_over(self, company: int) -> None:
-        """Do nothing, because the home recovery of this epoch decides which pages the company keeps."""
+        """Do nothing, because this epoch's recovery decides which pages the company keeps."""

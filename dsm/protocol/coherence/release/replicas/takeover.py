@@ -1,4 +1,4 @@
-"""One replicated region's part in a home recovery: suspend, report, find the homes, resume."""
+"""One replicated region's part in home recovery: suspend, report, find the homes, resume."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.coherence.release.replicas.holdings import GENERATION, GONE, OFFERED
 from dsm.protocol.coherence.release.runs import equal_runs, runs_of
 
-#: Home claim, company, page, count.  The home claim 0 means only that some node has claimed the pages.
+#: Home claim, company, page, count.  A home claim of 0 means only that some node has touched the pages.
 HomeClaimRow: TypeAlias = tuple[int, int, int, int]
 
 
 class RegionTakeover:
-    """The steps of a home recovery for one region."""
+    """The steps of home recovery for one region."""
 
     def __init__(self, region: ReleaseRegion) -> None:
         assert region.replica is not None
@@ -32,7 +32,7 @@ class RegionTakeover:
         self.replica.cancel_moves()
 
     def report(self) -> list[HomeClaimRow]:
-        """Return the home claims of the companies that this node leads, and the claims that it knows of."""
+        """Return the home claims of the companies that this node leads, and the known first touches."""
         rows = [(0, 0, page, count) for page, count in runs_of(self.region.placement.claimed()).tolist()]
         for holding in self.replica.led():
             pages = np.flatnonzero(holding.home_claims)
