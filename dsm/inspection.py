@@ -18,6 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
+from dsm.base.settings import settings
 from dsm.errors import DSMError, NodeLostError, PageTimeoutError, WireError, error_for
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
@@ -54,6 +55,11 @@ class LocalClusters:
 def socket_name(value: str) -> str:
     """Extract the local socket from a value of DSM_NODE, which is ``private:@dsm-…`` for a private node."""
     return value[value.index("@") :] if "@" in value else value
+
+
+def default_address() -> str | None:
+    """Return the local socket that DSM_NODE names, if it names one."""
+    return socket_name(settings.node) if "@" in settings.node else None
 
 
 def failure_reason(error: Exception) -> str:

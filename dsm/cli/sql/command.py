@@ -7,7 +7,6 @@ them.  The table ``pages`` can have millions of rows, so page tables are fetched
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
@@ -16,13 +15,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from dsm.base.units import seconds_of
 from dsm.cli import Verb
 from dsm.cli.sql.database import Database, describe
 from dsm.cli.sql.schema import PAGES, TABLES, object_kinds, rows
 from dsm.cli.status.diagnosis import resume_advice
 from dsm.cli.text import join_numbers, plural, rows_as_json, rows_as_text
 from dsm.errors import DSMError, LimitError, NodeLostError, UnknownNameError, UsageError
-from dsm.inspection import ManagerConnection, failure_reason, find_clusters, socket_name
+from dsm.inspection import ManagerConnection, default_address, failure_reason, find_clusters
 from dsm.manager.metadata.options import SYNC_KINDS
 from dsm.protocol.wire import control
 from dsm.protocol.wire.monitoring.status import STOPPED, ClusterStatus, SilentNode
@@ -49,8 +49,9 @@ def _run(verb: str, options: argparse.Namespace, answer: Callable[[argparse.Name
     try:
         if options.limit < 0:
             raise UsageError(f"--limit is {options.limit}: pass a number of rows, or 0 for all")
+        given, options.timeout = options.timeout, seconds_of(options.timeout, "--timeout")
         if not options.timeout > 0:
-            raise UsageError(f"--timeout is {options.timeout}: pass a positive number of seconds")
+            raise UsageError(f"--timeout is {given}: pass a positive number of seconds, or text such as 5min")
         answer(options)
         return 0
     except KeyboardInterrupt:
@@ -68,9 +69,7 @@ def _add_common(parser: argparse.ArgumentParser, limit: int) -> None:
         metavar="ADDRESS",
         help="local socket of a manager, @dsm-... (default: DSM_NODE, else the only cluster on this machine)",
     )
-    parser.add_argument(
-        "--timeout", type=float, default=60.0, metavar="S", help="stop after S seconds (default: 60)"
-    )
+    parser.add_argument("--timeout", default=60.0, metavar="S", help="stop after S seconds (default: 60)")
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
 
 
@@ -242,8 +241,7 @@ def _fill_pages(database: Database, cluster: ClusterStatus, names: list[str] | N
 
 def _choose_cluster(address: str | None) -> ClusterStatus:
     """Return the cluster at `address`, falling back to DSM_NODE and then to the only local cluster."""
-    variable = os.environ.get("DSM_NODE", "")
-    address = address or (socket_name(variable) if "@" in variable else None)
+    address = address or default_address()
     try:
         found = find_clusters(address)
     except (OSError, DSMError) as error:

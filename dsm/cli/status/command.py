@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,11 +18,18 @@ import msgspec
 
 from dsm.base.types import FENCE, JOB_BARRIER
 from dsm.base.units import show_bytes
+from dsm.cli import arguments
 from dsm.cli.status.blockers import PAGE_WAITS
 from dsm.cli.status.diagnosis import diagnose, resume_advice
 from dsm.cli.text import join_words, plural, seconds, table
 from dsm.errors import DSMError
-from dsm.inspection import LocalClusters, SilentManager, failure_reason, find_clusters, socket_name
+from dsm.inspection import (
+    LocalClusters,
+    SilentManager,
+    default_address,
+    failure_reason,
+    find_clusters,
+)
 from dsm.protocol.wire.monitoring.status import (
     STOPPED,
     ClusterStatus,
@@ -53,7 +59,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="local socket of a manager, @dsm-... (default: DSM_NODE, else all clusters of this user)",
     )
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
-    parser.add_argument("--watch", type=float, metavar="S", help="print again every S seconds until Ctrl-C")
+    parser.add_argument(
+        "--watch", type=arguments.duration, metavar="S", help="print again every S seconds until Ctrl-C"
+    )
 
 
 def run(options: argparse.Namespace) -> int:
@@ -61,8 +69,7 @@ def run(options: argparse.Namespace) -> int:
     if options.watch is not None and not 0 < options.watch < float("inf"):
         print(f"dsm status: --watch is {options.watch}: pass a positive number of seconds", file=sys.stderr)
         return 2
-    variable = os.environ.get("DSM_NODE", "")
-    address = options.address or (socket_name(variable) if "@" in variable else None)
+    address = options.address or default_address()
     clear = "\x1b[H\x1b[2J" if options.watch is not None and sys.stdout.isatty() and not options.json else ""
     try:
         while True:

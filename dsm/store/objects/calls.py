@@ -14,7 +14,7 @@ import msgspec
 
 from dsm.base.arguments import check_timeout
 from dsm.base.limits import OBJECT_BATCH
-from dsm.base.units import bytes_of
+from dsm.base.units import Duration, bytes_of
 from dsm.errors import UsageError
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.monitoring.status import ObjectTypeInfo
@@ -48,7 +48,7 @@ class CommonObjectCalls(TransferCalls[F]):
     @operation
     def new_object(
         self, shape: Any, dtype: Any = "f8", *, meta: Any = None, tag: str = "",
-        pool: ObjectPool | str = DEFAULT_POOL, meta_size: int | None = None,
+        pool: ObjectPool | str = DEFAULT_POOL, meta_size: int | str | None = None,
         capacity: int | str | None = None,
     ) -> Steps[DataObject]:  # fmt: skip
         """Create a data object whose data is an array of zeros.
@@ -84,7 +84,7 @@ class CommonObjectCalls(TransferCalls[F]):
     @operation
     def pack_object(
         self, fields: Mapping[str, Any], *, meta: Any = None, tag: str = "",
-        pool: ObjectPool | str = DEFAULT_POOL, meta_size: int | None = None,
+        pool: ObjectPool | str = DEFAULT_POOL, meta_size: int | str | None = None,
     ) -> Steps[DataObject]:  # fmt: skip
         """Copy named arrays, numbers, bytes, strings, lists of strings and Arrow tables into a new object.
 
@@ -102,7 +102,7 @@ class CommonObjectCalls(TransferCalls[F]):
     @operation
     def wrap_object(
         self, array: Any, cleanup: Callback | None = None, *, meta: Any = None, tag: str = "",
-        meta_size: int | None = None,
+        meta_size: int | str | None = None,
     ) -> Steps[DataObject]:  # fmt: skip
         """Wrap existing memory in a data object, without copying.  The object cannot outlive this process.
 
@@ -211,7 +211,7 @@ class CommonObjectCalls(TransferCalls[F]):
         yield wire.PublishObject(name, number, bool(replace), bool(remote_writes), proof)
 
     @operation
-    def need(self, name: str, timeout: float | None = None) -> Steps[DataObject]:
+    def need(self, name: str, timeout: Duration | None = None) -> Steps[DataObject]:
         """Wait until a name is published, and return its object.
 
         Raises

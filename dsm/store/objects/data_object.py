@@ -27,6 +27,7 @@ from dsm.base.limits import (
     OBJECT_PIECE_BYTES,
 )
 from dsm.base.public import public
+from dsm.base.units import bytes_of
 from dsm.errors import ClosedError, LimitError, PageLostError, TooLargeError, UnknownNameError, UsageError
 from dsm.protocol.store.cache import Steps
 from dsm.protocol.wire.store import objects as wire
@@ -235,7 +236,7 @@ class DataObject:
     def __iter__(self) -> Iterator[str]:
         return iter(self.fields)
 
-    def resize(self, meta_size: int | None = None, data_size: int | None = None) -> None:
+    def resize(self, meta_size: int | str | None = None, data_size: int | str | None = None) -> None:
         """Change the sizes of the metadata and data sections, without moving any bytes.
 
         Both sizes are in bytes, and their sum must not exceed `capacity`.  Without `data_size`, the data ends
@@ -243,13 +244,13 @@ class DataObject:
         """
         meta, data = len(self.metadata), len(self.data)
         most = min(MAX_OBJECT_META_BYTES, self.capacity)
-        border = meta if meta_size is None else check_count(meta_size, "meta_size", 0, most)
+        border = meta if meta_size is None else _check_size(meta_size, "meta_size", most)
         size = max(0, meta + data - border) if data_size is None else data_size
         if self.fields or (border != meta and self._record.block is None):
             raise UsageError(
                 "cannot resize: named fields and wrapped memory cannot move. Create a new object"
             )
-        self._write_header(border, self._is_json, check_count(size, "data_size", 0, self.capacity - border))
+        self._write_header(border, self._is_json, _check_size(size, "data_size", self.capacity - border))
 
     def wipe(self) -> None:
         """Fill the metadata, the data and the spare capacity with zeros."""
@@ -283,14 +284,14 @@ class DataObject:
                     return ObjectDifference(section, index * OBJECT_PIECE_BYTES + at, ours[at], theirs[at])
         return None
 
-    def dump(self, limit: int = 256) -> str:
+    def dump(self, limit: int | str = 256) -> str:
         """Format the object with its tag's printer, or else as a hex dump of `limit` bytes per section."""
         if (printer := printers.get(self.tag)) is not None:
             return printer(self)
         lines = []
         for section in _SECTIONS[1:]:
             view = self._bytes(section)
-            shown = view[: check_count(limit, "limit", 0, MAX_REGION_BYTES)].tobytes()
+            shown = view[: _check_size(limit, "limit", MAX_REGION_BYTES)].tobytes()
             lines.append(f"{section}: {len(view)} bytes")
             for start in range(0, len(shown), 16):
                 row = shown[start : start + 16]
@@ -383,7 +384,11 @@ def check_object(obj: object) -> DataObject:
     return obj
 
 
-def encode_meta(value: Any, size: int | None) -> tuple[bytes, bool]:
+def _check_size(size: int | str, name: str, highest: int) -> int:
+    return check_count(bytes_of(size, name) if isinstance(size, str) else size, name, 0, highest)
+
+
+def encode_meta(value: Any, size: int | str | None) -> tuple[bytes, bool]:
     """Return the metadata section for a value, padded to `size`, and whether it is JSON."""
     is_json = not isinstance(value, bytes | bytearray | memoryview)
     try:
@@ -392,13 +397,13 @@ def encode_meta(value: Any, size: int | None) -> tuple[bytes, bool]:
     except (TypeError, ValueError, AttributeError, RecursionError):
         raise UsageError(f"meta is {short_repr(value)}. Pass bytes, or a value that JSON can store") from None
     data = bytes(value or b"")
-    most = MAX_OBJECT_META_BYTES if size is None else check_count(size, "meta_size", 0, MAX_OBJECT_META_BYTES)
+    most = MAX_OBJECT_META_BYTES if size is None else _check_size(size, "meta_size", MAX_OBJECT_META_BYTES)
     if len(data) > most:
         raise UsageError(
             f"meta needs {len(data)} bytes, but only {most} fit. Reserve up to {MAX_OBJECT_META_BYTES} bytes "
             "with meta_size, or store the value in a field"
         )
-    return data.ljust(size or 0, b"\0"), is_json
+    return data.ljust(0 if size is None else most, b"\0"), is_json
 
 
 def opened(runner: ObjectRunner, reference: ObjectReference) -> Steps[DataObject]:

@@ -10,6 +10,7 @@ from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
 from dsm.base.limits import TRANSACTION_ATTEMPTS
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.errors import ConflictError
 from dsm.protocol.store.cache import PageCache
 from dsm.store.asynchronous import AsyncStoreClient
@@ -35,13 +36,13 @@ class AsyncPageCalls:
         steps = open_table(self._store.client, name, count, page_length, cache)
         return AsyncVersionedPages(self._store, name, await self._store.run(steps))
 
-    def transaction(self, timeout: float | None = TIMEOUT) -> AsyncTransaction:
+    def transaction(self, timeout: Duration | None = TIMEOUT) -> AsyncTransaction:
         """Return a transaction for ``async with``; see `dsm.Node.transaction`."""
         return AsyncTransaction(self._store, timeout)
 
     async def transact(
         self, function: Callable[[AsyncTransaction], Awaitable[T]], *, attempts: int = TRANSACTION_ATTEMPTS,
-        timeout: float | None = TIMEOUT,
+        timeout: Duration | None = TIMEOUT,
     ) -> T:  # fmt: skip
         """Await ``function(transaction)`` until it commits; see `dsm.Node.transact`."""
         pauses = backoffs(attempts)
@@ -73,28 +74,28 @@ class AsyncVersionedPages(TableSteps):
         return await self._store.run(self._version(index))
 
     async def update(
-        self, index: int, data: Any, expected: int | None = None, timeout: float | None = TIMEOUT
+        self, index: int, data: Any, expected: int | None = None, timeout: Duration | None = TIMEOUT
     ) -> int:
         """Replace a page, and return its new version."""
         return (await self._store.run(self._update(index, data, expected, timeout, _task())))[0]
 
     def edit(
-        self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
+        self, index: int, timeout: Duration | None = TIMEOUT, duration: Duration = DURATION
     ) -> AsyncPageLock[bytearray]:
         """Lock a page exclusively for an ``async with`` block, and yield a writable copy."""
         return AsyncPageLock(self, index, timeout, duration)
 
-    def try_edit(self, index: int, duration: float | str = DURATION) -> AsyncPageLock[bytearray | None]:
+    def try_edit(self, index: int, duration: Duration = DURATION) -> AsyncPageLock[bytearray | None]:
         """Like `edit`, but yield None instead of waiting."""
         return AsyncPageLock(self, index, 0, duration, optional=True)
 
     def read_lock(
-        self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
+        self, index: int, timeout: Duration | None = TIMEOUT, duration: Duration = DURATION
     ) -> AsyncPageLock[bytes]:
         """Hold a shared lock for an ``async with`` block, and yield the page's contents."""
         return AsyncPageLock(self, index, timeout, duration, shared=True)
 
-    def try_read_lock(self, index: int, duration: float | str = DURATION) -> AsyncPageLock[bytes | None]:
+    def try_read_lock(self, index: int, duration: Duration = DURATION) -> AsyncPageLock[bytes | None]:
         """Like `read_lock`, but yield None instead of waiting."""
         return AsyncPageLock(self, index, 0, duration, shared=True, optional=True)
 
@@ -120,7 +121,7 @@ class AsyncPageLock(LockSteps, Generic[T]):
         page: T = await connection.run(self._acquire(connection, _task()))
         return page
 
-    async def renew(self, duration: float | str | None = None) -> None:
+    async def renew(self, duration: Duration | None = None) -> None:
         """Keep the lock for `duration` seconds from now."""
         await self._held().run(self._renew(duration))
 
@@ -134,7 +135,7 @@ class AsyncPageLock(LockSteps, Generic[T]):
 class AsyncTransaction(TransactionSteps):
     """A `dsm.Transaction` for ``async with``.  `write` is not a coroutine, because it sends nothing."""
 
-    def __init__(self, store: AsyncStoreClient, timeout: float | None) -> None:
+    def __init__(self, store: AsyncStoreClient, timeout: Duration | None) -> None:
         super().__init__(store.client, timeout)
         self._store = store
 

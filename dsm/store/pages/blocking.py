@@ -11,6 +11,7 @@ from dsm.base.limits import PAGE_LOCK_DURATION_S as DURATION
 from dsm.base.limits import PAGE_LOCK_TIMEOUT_S as TIMEOUT
 from dsm.base.limits import TRANSACTION_ATTEMPTS
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.errors import ConflictError, UsageError
 from dsm.store.pages.steps import LockSteps, TableInfo, TableSteps, TransactionSteps, backoffs, open_table
 from dsm.store.session import StoreClient, this_thread
@@ -58,7 +59,7 @@ class PageCalls:
             self, name, self._store.run(open_table(self._store, name, count, page_length, cache))
         )
 
-    def transaction(self, timeout: float | None = TIMEOUT) -> Transaction:
+    def transaction(self, timeout: Duration | None = TIMEOUT) -> Transaction:
         """Return a context manager that reads and writes several pages as one atomic step.
 
         The commit waits up to `timeout` seconds for pages that are locked.
@@ -67,7 +68,7 @@ class PageCalls:
 
     def transact(
         self, function: Callable[[Transaction], T], *, attempts: int = TRANSACTION_ATTEMPTS,
-        timeout: float | None = TIMEOUT,
+        timeout: Duration | None = TIMEOUT,
     ) -> T:  # fmt: skip
         """Call ``function(transaction)`` and commit.  After a conflict, pause briefly and call it again.
 
@@ -125,7 +126,7 @@ class VersionedPages(TableSteps):
         return self._client.run(self._version(index))
 
     def update(
-        self, index: int, data: Any, expected: int | None = None, timeout: float | None = TIMEOUT
+        self, index: int, data: Any, expected: int | None = None, timeout: Duration | None = TIMEOUT
     ) -> int:
         """Replace a page, and return its new version.
 
@@ -150,7 +151,7 @@ class VersionedPages(TableSteps):
         return self._client.run(self._update(index, data, expected, timeout, this_thread.token))[0]
 
     def edit(
-        self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
+        self, index: int, timeout: Duration | None = TIMEOUT, duration: Duration = DURATION
     ) -> PageLock[bytearray]:
         """Return a context manager that locks a page exclusively and yields a private, writable copy.
 
@@ -176,17 +177,17 @@ class VersionedPages(TableSteps):
         """
         return PageLock(self, index, timeout, duration)
 
-    def try_edit(self, index: int, duration: float | str = DURATION) -> PageLock[bytearray | None]:
+    def try_edit(self, index: int, duration: Duration = DURATION) -> PageLock[bytearray | None]:
         """Like `edit`, but yield None instead of waiting."""
         return PageLock(self, index, 0, duration, optional=True)
 
     def read_lock(
-        self, index: int, timeout: float | None = TIMEOUT, duration: float | str = DURATION
+        self, index: int, timeout: Duration | None = TIMEOUT, duration: Duration = DURATION
     ) -> PageLock[bytes]:
         """Like `edit`, but take a shared lock, which blocks only writers, and yield the page's contents."""
         return PageLock(self, index, timeout, duration, shared=True)
 
-    def try_read_lock(self, index: int, duration: float | str = DURATION) -> PageLock[bytes | None]:
+    def try_read_lock(self, index: int, duration: Duration = DURATION) -> PageLock[bytes | None]:
         """Like `read_lock`, but yield None instead of waiting."""
         return PageLock(self, index, 0, duration, shared=True, optional=True)
 
@@ -224,7 +225,7 @@ class PageLock(LockSteps, Generic[T]):
             connection.close()
             raise
 
-    def renew(self, duration: float | str | None = None) -> None:
+    def renew(self, duration: Duration | None = None) -> None:
         """Keep the lock for `duration` seconds from now (default: its original duration).
 
         Raises

@@ -16,7 +16,7 @@ from dsm.base import limits
 from dsm.base.arguments import check_count, check_name, check_timeout
 from dsm.base.masks import check_unmasked
 from dsm.base.public import public
-from dsm.base.units import bytes_of, milliseconds_of, show_bytes
+from dsm.base.units import Duration, bytes_of, milliseconds_of, show_bytes
 from dsm.errors import ConflictError, DSMError, NotOwnerError, TooLargeError, UsageError, WaitTimeoutError
 from dsm.protocol.store.cache import PageCache, Steps, Versioned, commit, lock_expired
 from dsm.protocol.wire.store import pages as wire
@@ -137,7 +137,7 @@ class TableSteps:
         return int((yield wire.GetVersion(self._key(index))))
 
     def _update(
-        self, index: int, data: Any, expected: int | None, timeout: float | None, thread: int
+        self, index: int, data: Any, expected: int | None, timeout: Duration | None, thread: int
     ) -> Steps[list[int]]:
         key = self._key(index)
         versions = {} if expected is None else {key: _natural(expected, "expected")}
@@ -160,7 +160,7 @@ class LockSteps:
     """The operations of a lock on one page.  All of them must use the same connection."""
 
     def __init__(
-        self, table: Any, index: int, timeout: float | None, duration: float | str, *, shared: bool = False,
+        self, table: Any, index: int, timeout: Duration | None, duration: Duration, *, shared: bool = False,
         optional: bool = False,
     ) -> None:  # fmt: skip
         self._table = table
@@ -200,7 +200,7 @@ class LockSteps:
             )
         return self._connection
 
-    def _renew(self, duration: float | str | None) -> Steps[None]:
+    def _renew(self, duration: Duration | None) -> Steps[None]:
         yield wire.RenewLock(
             self._number, self._duration if duration is None else milliseconds_of(duration) / 1000
         )
@@ -234,7 +234,7 @@ class LockSteps:
 class TransactionSteps:
     """The operations of a transaction.  Writes are buffered here until the commit."""
 
-    def __init__(self, client: StoreClient, timeout: float | None) -> None:
+    def __init__(self, client: StoreClient, timeout: Duration | None) -> None:
         self._client = client
         self._timeout = check_timeout(timeout)
         self._caches: dict[int, PageCache] = {}

@@ -14,6 +14,7 @@ import stat
 import time
 
 from dsm.base.limits import MAX_RENDEZVOUS_S
+from dsm.base.settings import settings
 from dsm.errors import UsageError
 from dsm.system.files.replacement import Replacement
 from dsm.system.join_token import JoinToken
@@ -31,7 +32,7 @@ def name_for(job: str) -> str:
 
 def path_for(job: str) -> str:
     """Return the path of the job's file in the shared directory."""
-    directory = os.path.abspath(os.path.expanduser(os.environ.get("DSM_RENDEZVOUS") or "~"))
+    directory = os.path.abspath(settings.rendezvous or os.path.expanduser("~"))
     return os.path.join(directory, name_for(job))
 
 

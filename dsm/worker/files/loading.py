@@ -29,9 +29,9 @@ _READ_BYTES = 1 << 20
 
 
 def check_path(path: str | os.PathLike[str]) -> str:
-    """Return a path as a string."""
+    """Return a path as a string, with ``~`` expanded."""
     try:
-        return os.fsdecode(path)
+        return os.path.expanduser(os.fsdecode(path))
     except TypeError:
         raise UsageError(
             f"path is {short_repr(path)}. Pass a string or a Path as the first argument"

@@ -6,6 +6,7 @@ import contextlib
 import os
 import time
 
+from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 
 _DELAY_S = 1.0
@@ -22,8 +23,7 @@ class ProgressBar:
         self._done = 0
         self._due = time.monotonic() + _DELAY_S
         self._is_visible = False
-        setting = os.environ.get("DSM_PROGRESS")  # under `dsm run`, standard error is a pipe
-        self._is_enabled = setting not in ("0", "off") if setting else os.isatty(2)
+        self._is_enabled = settings.shows_progress
 
     def advance(self, nbytes: int) -> None:
         """Count more bytes as done."""

@@ -90,7 +90,7 @@ def _write_file(path: str, array: Array, found: tuple[Region, int] | None) -> No
 
         def write(part: Array, start: int) -> None:
             for piece in _pieces(part):
-                write_all(file.fd, memoryview(piece), len(header) + start)
+                write_all(file.fd, piece.data, len(header) + start)
                 start += len(piece)
                 bar.advance(len(piece))
 

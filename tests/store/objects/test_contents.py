@@ -6,6 +6,7 @@ import pickle
 import queue
 import zlib
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -44,6 +45,17 @@ def dtypes_and_shapes_survive(node, tmp):
             np.testing.assert_array_equal(node.load_object(tmp / "o").array, values, strict=True)
             np.testing.assert_array_equal(node.pack_object({"v": values})["v"], values, strict=True)
             assert node.get(wrapped.handle()).result() == values.tobytes()
+
+
+@program
+def sizes_may_be_text_and_paths_may_start_with_a_tilde(node, tmp):
+    obj = node.new_object(1, meta_size="1K", capacity="4K")
+    obj.resize(data_size="2 KiB")
+    with mock.patch.dict("os.environ", HOME=str(tmp)):
+        obj.save("~/o")
+        loaded = node.load_object("~/o")
+    assert (tmp / "o").exists()
+    assert (len(loaded.metadata), len(loaded.data)) == (1024, 2048)
 
 
 @program

@@ -7,7 +7,6 @@ than the limit, because `numpy.memmap` would otherwise keep everything in memory
 from __future__ import annotations
 
 import contextlib
-import os
 import tempfile
 import time
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from dsm.base.settings import spill_directory
+from dsm.base.settings import settings
 from dsm.cli.bench.harness.rows import BenchRow, Progress, combine, rounds
 from dsm.errors import LimitError
 from dsm.system.files.spill import check_directory
@@ -31,7 +30,7 @@ _PASSES = {"first write": 1.2, "read": 1.2, "update": 1.2, "random updates": Non
 
 
 def _spill(progress: Progress) -> Iterator[BenchRow]:
-    directory = spill_directory(os.environ) or "/var/tmp"
+    directory = settings.spill_directory or "/var/tmp"
     check_directory(directory)
     words = 4 * _LIMIT_BYTES // 8
     values, baselines = [], []
