@@ -342,7 +342,7 @@ def test_no_worker_starts_if_a_host_is_unusable(run, on, environment, text):
     ("script", "text"),
     [
         (f'exec {sys.executable} -IS "$@"', "Install this version of dsm there"),
-        ("echo dsm agent 0.0.9 little; cat", "it runs dsm 0.0.9"),
+        ("echo dsm agent 0.1.0 little; cat", "it runs dsm 0.1.0"),
         (f"echo dsm agent {dsm.__version__} big; cat", "it is big-endian"),
         (f"echo dsm agent {dsm.__version__} little; yes", "another program wrote"),
         (f'mount -n -t tmpfs none "${{0%/*/*}}"; exec {sys.executable} "$@"', "cannot enter"),

@@ -25,8 +25,12 @@ ROOT = Path(__file__).resolve().parents[2]
 #: Runs in either version.  It sends an empty line when its turn ends, and a line for each result.
 _MEASURE = """
 import argparse, json, socket, sys
-from dsm.cli import bench
-from dsm.cli.bench.harness import rows
+try:
+    from dsm.cli import bench
+    from dsm.cli.bench.harness import rows
+except ImportError:  # before 0.2.0
+    from dsm import bench
+    from dsm.bench import rows
 
 channel, combine = socket.socket(fileno=int(sys.argv[1])), rows.combine
 

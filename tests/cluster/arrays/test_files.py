@@ -175,7 +175,7 @@ def test_nodes_need_no_common_file_system(workers, path):
     assert np.array_equal(np.load(path), -VALUES)
 
 
-def test_nodes_write_to_a_named_draft_on_a_network_file_system(workers, path):
+def test_nodes_write_to_a_named_temporary_file_on_a_network_file_system(workers, path):
     _negate_halves(workers, path)
     assert workers[0].call(_patched, _no_unnamed_files, _patched, _another_host, save_array, path) < 1 << 20
     assert np.array_equal(np.load(path), -VALUES)

@@ -8,25 +8,28 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 
 import pytest
 
 from dsm.errors import UnknownNameError
 from dsm.system import callbacks
+from dsm.system.network import control_socket
 from dsm.testing import Cluster
 from dsm.worker.arrays import paging, regions
 from dsm.worker.leases import held as held_leases
 from dsm.worker.leases import lease, servers
 from dsm.worker.runtime import session
+from helpers.matrix import EVERYTHING
 from helpers.threads import InterruptAtStep
 from helpers.waiting import wait_until
 
 #: Modules in which the handler interrupts every line, not only every call.
-LINES = {module.__name__ for module in (callbacks, lease, held_leases, paging, regions, servers, session)}
+LINES = {
+    module.__name__
+    for module in (callbacks, lease, held_leases, paging, regions, servers, session, control_socket)
+}
 NBYTES = 5000
 STRIDE = 9
-EVERYTHING = os.environ.get("DSM_TEST_MATRIX", "") not in ("", "0")
 
 pytestmark = pytest.mark.usefixtures("slow_managers")
 

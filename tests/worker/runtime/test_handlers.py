@@ -9,13 +9,14 @@ import pytest
 
 import dsm
 from dsm.errors import ClosedError, UsageError
+from dsm.system.network import control_socket
 from dsm.worker import attach
 from dsm.worker import node as node_module
 from dsm.worker.discovery import find_node
 from dsm.worker.runtime import attachment, session
 from helpers.threads import InterruptAtStep
 
-LINES = {module.__name__ for module in (attach, attachment, find_node, node_module, session)}
+LINES = {module.__name__ for module in (attach, attachment, find_node, node_module, session, control_socket)}
 
 
 @pytest.mark.parametrize("action", ["map", "close"])
