@@ -5,11 +5,11 @@ Each function converts the argument to the right type, or raises a `UsageError` 
 
 from __future__ import annotations
 
-import math
 import operator
 from typing import Any, SupportsIndex
 
 from dsm.base import limits
+from dsm.base.units import Duration, seconds_of
 from dsm.errors import UsageError
 
 #: Messages show at most this many characters of a value.
@@ -60,18 +60,18 @@ def check_name(name: str | None, what: str) -> str | None:
     return name
 
 
-def check_timeout(timeout: float | None) -> float | None:
+def check_timeout(timeout: Duration | None) -> float | None:
     """Convert `timeout` to seconds; None means no limit."""
     if timeout is None:
         return None
     try:
-        seconds = float(timeout)
-    except (TypeError, ValueError):
-        raise UsageError(f"timeout is {timeout!r}. Pass a number of seconds, or None for no limit") from None
-    except OverflowError:
-        seconds = math.inf if timeout > 0 else -math.inf
-    if math.isnan(seconds) or seconds < 0:
-        raise UsageError(f"timeout is {timeout!r}. Pass a non-negative number of seconds, or None")
+        seconds = float(timeout)  # type: ignore[arg-type]  # numbers are on the hot path of locks
+    except (TypeError, ValueError, OverflowError):
+        seconds = seconds_of(timeout, "timeout")
+    if not seconds >= 0:
+        raise UsageError(
+            f"timeout is {timeout!r}. Pass a non-negative number of seconds, text such as '250ms', or None"
+        )
     return None if seconds > _NO_LIMIT_S else seconds
 
 

@@ -58,6 +58,14 @@ class Variable(Generic[T, D]):
             return self.default
         return self.parse(text, f"{self.flag} or {self.name}" if self.metavar else self.name)
 
+    def shown_default(self) -> str:
+        """Return the default as a user would type it; empty if there is none, or `meaning` describes it."""
+        if isinstance(self.default, bool):
+            return "on" if self.default else "off"
+        if isinstance(self.default, float):
+            return f"{self.default:g}s"
+        return str(self.default) if isinstance(self.default, int | str) else ""
+
     @overload
     def __get__(self, instance: None, owner: type) -> Self: ...
     @overload
@@ -312,6 +320,7 @@ class Settings:
 
     def __init__(self, environ: Mapping[str, str] | None = None) -> None:
         self._environ = environ
+        self._warned: set[str] = set()
 
     @property
     def environ(self) -> Mapping[str, str]:
@@ -392,8 +401,9 @@ class Settings:
         return found
 
     def warn_of_unknown(self) -> None:
-        """Print the warnings of `unknown`.  They bypass `warnings`, whose filters could fail the job."""
-        for warning in self.unknown().values():
+        """Print the warnings of `unknown` once.  They bypass `warnings`, whose filters could fail the job."""
+        for warning in sorted(set(self.unknown().values()) - self._warned):
+            self._warned.add(warning)
             with contextlib.suppress(OSError):
                 os.write(2, os.fsencode(f"dsm: warning: {warning}\n"))
 

@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator
 
 from dsm.base.units import bytes_of, show_bytes, show_milliseconds
 from dsm.cli import Verb
+from dsm.cli.arguments import duration
 from dsm.client.blocking import LeaseCalls, RemoteLease
 from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
@@ -38,7 +39,7 @@ from dsm.errors import (
     UnknownLeaseError,
     UsageError,
 )
-from dsm.protocol.wire.secret import load_secret
+from dsm.protocol.wire.secret import read_secret
 
 #: Maximum number of bytes per request, so that a large lease does not have to fit in this process's memory.
 _CHUNK_BYTES = 16 * 1024 * 1024
@@ -69,7 +70,7 @@ def _verb(
         group.add_argument("--no-secret", action="store_true", help="use no secret, even if one is set")
         parser.add_argument(
             "--timeout",
-            type=float,
+            type=duration,
             default=30.0,
             metavar="S",
             help="seconds to wait for an answer (default: 30)",
@@ -100,7 +101,7 @@ def _connect(options: argparse.Namespace) -> LeaseCalls:
     if options.no_secret:
         secret = False
     elif options.secret_file:
-        secret = load_secret({"DSM_SECRET_FILE": options.secret_file})
+        secret = read_secret(options.secret_file)
     deadline = time.monotonic() + min(_START_S, options.timeout)
     while True:
         try:
@@ -230,7 +231,7 @@ def _set(client: LeaseCalls, options: argparse.Namespace) -> None:
     offset = bytes_of(options.offset, "--offset")
     lease = client.open(options.token)
     if options.file is not None:
-        descriptor = os.open(options.file, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(os.path.expanduser(options.file), os.O_RDONLY | os.O_CLOEXEC)
         try:
             with _naming(options.file):
                 _copy(descriptor, lease, offset)
@@ -296,7 +297,9 @@ def _release(client: LeaseCalls, options: argparse.Namespace) -> None:
 
 def _add_leases(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print one line of JSON")
-    parser.add_argument("--watch", type=float, metavar="S", help="print again every S seconds until Ctrl-C")
+    parser.add_argument(
+        "--watch", type=duration, metavar="S", help="print again every S seconds until Ctrl-C"
+    )
 
 
 def _leases(client: LeaseCalls, options: argparse.Namespace) -> None:

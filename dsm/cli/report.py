@@ -28,7 +28,7 @@ from dsm.cli.text import plural, seconds
 from dsm.cli.version import versions
 from dsm.errors import DSMError
 from dsm.inspection import find_clusters
-from dsm.protocol.wire.secret import MAX_SECRET_BYTES
+from dsm.protocol.wire.secret import MAX_SECRET_BYTES, trim_secret
 from dsm.system.capacity import find_capacity
 
 #: Variables of other libraries that change how numerical programs run.
@@ -60,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
         print(text, end="")
         return 0
     try:
-        options.output.write_text(text)
+        Path(os.path.expanduser(options.output)).write_text(text)
     except OSError as error:
         print(f"dsm report: cannot write {options.output}: {error.strerror}", file=sys.stderr)
         return 1
@@ -192,11 +192,10 @@ def scrub(text: str) -> str:
 def _secrets() -> list[str]:
     """Return the secrets in the environment and in the secret file, longest first."""
     found = {value for name, value in os.environ.items() if name.startswith("DSM_") and _PRIVATE.search(name)}
-    path = os.environ.get("DSM_SECRET_FILE")
-    if path:
+    if path := settings.secret_file:
         try:
-            with open(os.path.expanduser(path), "rb") as file:
-                found.add(file.read(MAX_SECRET_BYTES).decode("utf-8", "replace").strip())
+            with open(path, "rb") as file:
+                found.add(trim_secret(file.read(MAX_SECRET_BYTES)).decode("utf-8", "replace").strip())
         except OSError:
             pass
     return sorted((secret for secret in found if len(secret) > 3), key=len, reverse=True)

@@ -14,7 +14,7 @@ from dsm.base.settings import settings
 from dsm.base.units import bytes_of, show_bytes
 from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import DEFAULT_PORT
-from dsm.protocol.wire.secret import create_secret_file, load_secret
+from dsm.protocol.wire.secret import find_secret, read_secret
 from dsm.server.server import Server
 from dsm.system import log
 from dsm.system.tls.settings import file_variables
@@ -73,10 +73,12 @@ def run(options: argparse.Namespace) -> int:
         signal.signal(number, lambda *_: None)
     try:
         log.configure(os.environ)
-        secret = _secret(options.secret_file)
+        settings.warn_of_unknown()
+        given = options.secret_file
+        secret = find_secret(os.environ) if given is None else read_secret(given, create=True)
         if options.tls:
             os.environ["DSM_TLS"] = "on"
-        secret_file = options.secret_file or os.environ.get("DSM_SECRET_FILE") or None
+        secret_file = given or settings.secret_file
         if options.tls or secret_file:
             os.environ.update(file_variables(os.environ, secret_file, create=True))
         server = Server(options.listen, bytes_of(options.size, "--size"), secret)
@@ -101,25 +103,14 @@ def _stop_at_end(ended: threading.Event, stop: int) -> None:
     os.write(stop, b"\0")
 
 
-def _secret(path: str | None) -> bytes | None:
-    if path is not None:
-        path = os.path.expanduser(path)
-        if not os.path.exists(path):
-            create_secret_file(path)
-        return load_secret({"DSM_SECRET_FILE": path})
-    if os.environ.get("DSM_SECRET") or os.environ.get("DSM_SECRET_FILE"):
-        return load_secret(os.environ)
-    return None
-
-
 def _as_json(server: Server) -> str:
     about = {"address": server.address, "addresses": server.addresses, "size": server.size}
-    return json.dumps(about | {"node": os.environ.get("DSM_NODE", ""), "pid": os.getpid()})
+    return json.dumps(about | {"node": settings.node, "pid": os.getpid()})
 
 
 def _as_text(server: Server, options: argparse.Namespace) -> str:
     secret = f" --secret-file {options.secret_file}" if options.secret_file else ""
-    node = os.environ.get("DSM_NODE", "")
+    node = settings.node
     files = settings.tls_files if settings.tls else {}
     tls = "".join(f"{name}={shlex.quote(path)} " for name, path in files.items())
     return (

@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -262,7 +263,7 @@ class AsyncLeaseClient(AsyncPageCalls, AsyncObjectCalls):
 
     # -- leases ------------------------------------------------------------------------------------------
 
-    async def lease(self, nbytes: int | str, duration: float | str) -> AsyncRemoteLease:
+    async def lease(self, nbytes: int | str, duration: Duration) -> AsyncRemoteLease:
         """Lease memory for a limited time; see `dsm.LeaseClient.lease`."""
         return AsyncRemoteLease(
             self, *leases.leased(await self._ask(*leases.lease_request(nbytes, duration)))
@@ -515,7 +516,7 @@ class AsyncRemoteLease(ClientLease):
         """Write `data`, which must not change before this returns; see `dsm.RemoteLease.set`."""
         await self._client._ask(*self._set_request(data, offset))
 
-    async def renew(self, duration: float | str) -> None:
+    async def renew(self, duration: Duration) -> None:
         """Renew the lease so that it expires `duration` from now (seconds, or text like ``"60s"``)."""
         request = self._renew_request(duration)
         asked = time.monotonic()
@@ -553,7 +554,7 @@ class AsyncRemoteLease(ClientLease):
 
 @public
 async def connect_async(
-    address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
+    address: str | None = None, *, secret: Secret = None, timeout: Duration | None = 30.0
 ) -> AsyncLeaseClient:
     """Connect to a lease server from asyncio.  For parameters and exceptions, see `dsm.connect`.
 

@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
@@ -53,7 +54,7 @@ class LeaseCalls:
 
     # -- leases ------------------------------------------------------------------------------------------
 
-    def lease(self, nbytes: int | str, duration: float | str) -> RemoteLease:
+    def lease(self, nbytes: int | str, duration: Duration) -> RemoteLease:
         """Lease memory for a limited time.
 
         Parameters
@@ -231,7 +232,7 @@ class RemoteLease(ClientLease):
         """
         self._ask(*self._set_request(data, offset))
 
-    def renew(self, duration: float | str) -> None:
+    def renew(self, duration: Duration) -> None:
         """Renew the lease so that it expires `duration` from now (seconds, or text like ``"60s"``)."""
         request = self._renew_request(duration)
         asked = time.monotonic()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.client.blocking import LeaseCalls
 from dsm.client.connection import ServerConnection
 from dsm.client.options import Secret
@@ -13,7 +14,7 @@ from dsm.store.session import StoreClient
 
 @public
 def connect(
-    address: str | None = None, *, secret: Secret = None, timeout: float | None = 30.0
+    address: str | None = None, *, secret: Secret = None, timeout: Duration | None = 30.0
 ) -> LeaseClient:
     """Connect to a lease server.
 
@@ -25,7 +26,7 @@ def connect(
     secret : str, bytes or False, optional
         The server's secret.  Default: DSM_SECRET, or the contents of the file DSM_SECRET_FILE.  A client
         with a secret refuses a server that does not ask for one; pass False to use no secret.
-    timeout : float or None, default 30.0
+    timeout : float, str, timedelta or None, default 30.0
         How many seconds to wait for an unresponsive server, or None to wait forever.
 
     Returns

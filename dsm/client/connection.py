@@ -16,6 +16,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from dsm.base.units import Duration
 from dsm.client.options import Secret, checked_timeout, server_address, server_secret
 from dsm.client.protocol import (
     COPY_BYTES,
@@ -91,7 +92,7 @@ class ServerConnection:
         self.closed = False
 
     @classmethod
-    def from_options(cls, address: str | None, secret: Secret, timeout: float | None) -> ServerConnection:
+    def from_options(cls, address: str | None, secret: Secret, timeout: Duration | None) -> ServerConnection:
         """Return a connection for the arguments of `dsm.connect`."""
         server = server_address(address)
         tls = lease_identity(os.environ, server[0], is_server=False)

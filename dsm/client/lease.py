@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from dsm.base.limits import MAX_LEASE_ROWS
 from dsm.base.masks import check_unmasked
-from dsm.base.units import bytes_of, milliseconds_of
+from dsm.base.units import Duration, bytes_of, milliseconds_of
 from dsm.client.protocol import Buffer, Reply, Request
 from dsm.errors import UsageError, WireError
 from dsm.protocol.memory.lease_handle import LeaseHandle
@@ -71,7 +71,7 @@ class ServerLeaseInfo:
 # -- requests about a server -------------------------------------------------------------------------------
 
 
-def lease_request(nbytes: int | str, duration: float | str) -> Request:
+def lease_request(nbytes: int | str, duration: Duration) -> Request:
     """Return the request for a new lease.  `leased` decodes the reply."""
     size = bytes_of(nbytes, "nbytes")
     return LeaseOp.LEASE, NO_TOKEN, milliseconds_of(duration), size, b"", KEYS.size
@@ -166,7 +166,7 @@ class ClientLease(LeaseHandle):
             self._need_write_key("written to")
         return _SET, self._credentials, offset, count, data, 0
 
-    def _renew_request(self, duration: float | str) -> Request:
+    def _renew_request(self, duration: Duration) -> Request:
         milliseconds = milliseconds_of(duration)
         self._need_write_key("renewed")
         return LeaseOp.RENEW, self._credentials, milliseconds, 0, b"", 0

@@ -105,7 +105,7 @@ def found(role: str, loopback: bool = False) -> ClientJoinToken:
         if _enrollment is None:
             defaults = {name: value for name, value in settings.forwarded(CLUSTER).items() if value}
             node = current_node()
-            if (node and not node.lost) or os.environ.get("DSM_NODE", "").startswith("@"):
+            if (node and not node.lost) or settings.node.startswith("@"):
                 _enrollment = _Enrollment(ClientJoinToken(attach().cluster, None, defaults))
             else:
                 _enrollment = _start_cluster(defaults, loopback)
@@ -123,6 +123,7 @@ def _start_cluster(defaults: dict[str, str], loopback: bool) -> _Enrollment:
         raise UsageError(
             "cannot use etcd under Dask or Ray: the cluster must end with its client. Unset DSM_METADATA"
         )
+    settings.warn_of_unknown()
     enrollment = _Enrollment(ClientJoinToken("", None, defaults))
     with enrollment.undo as undo, contextlib.ExitStack() as temporary:
         guard, lifeline = socket.socketpair()

@@ -20,7 +20,9 @@ import numpy.typing as npt
 from dsm.base import arguments, dtypes, masks
 from dsm.base.heap_properties import heap_options
 from dsm.base.public import public
+from dsm.base.settings import settings
 from dsm.base.types import CONDITION_LOCK, MAX_UNITS, RegionOptions
+from dsm.base.units import Duration
 from dsm.errors import UsageError
 from dsm.protocol.wire import control
 from dsm.worker.arrays import layouts, paging
@@ -230,8 +232,8 @@ class Node(StoreCalls):
 
     def array(
         self, name: str | None, shape: dtypes.ShapeLike, dtype: npt.DTypeLike = "f8", *,
-        consistency: str | None = None, page_size: int = 4096, home: str | int = "first-touch",
-        fill: Any = 0, order: str = "C", max_staleness: float | None = None, replicas: int | None = None,
+        consistency: str | None = None, page_size: int | str = 4096, home: str | int = "first-touch",
+        fill: Any = 0, order: str = "C", max_staleness: Duration | None = None, replicas: int | None = None,
         writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array, or open it if an array with that name exists.
@@ -256,8 +258,9 @@ class Node(StoreCalls):
             `max_staleness` old, and writers never wait for readers.  None uses DSM_CONSISTENCY, or
             ``"sequential"`` if that variable is not set.
         page_size
-            How many bytes move between nodes at a time: a power of two from 4096 to 2 MiB.  Use large pages
-            for data that is read or written sequentially, and small pages for data that several nodes write.
+            How many bytes move between nodes at a time: a power of two from 4096 to ``"2M"``.  Use large
+            pages for data that is read or written sequentially, and small pages for data that several nodes
+            write.
         home
             ``"first-touch"``, ``"block"``, ``"cyclic"`` or the number of a node.  This determines the home
             node of each page, which keeps the page's directory entry or, with ``"release"``, its master copy.
@@ -268,8 +271,8 @@ class Node(StoreCalls):
         order
             ``"C"`` or ``"F"``.
         max_staleness
-            Maximum age of a value in seconds, from 0.005 to 3600.  This is required with ``"bounded"`` and
-            not allowed otherwise.
+            Maximum age of a value in seconds, from 0.005 to 3600, or a duration such as ``"250ms"``.  This
+            is required with ``"bounded"`` and not allowed otherwise.
         replicas
             Number of other nodes that keep a backup of each page, from 0 to 7.  The array survives the death
             of that many nodes at a time.  None uses DSM_REPLICAS or ``dsm run --replicas``, otherwise 0.
@@ -307,7 +310,7 @@ class Node(StoreCalls):
 
     def from_array(
         self, name: str | None, array: npt.ArrayLike, *, consistency: str | None = None,
-        page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
+        page_size: int | str = 4096, home: str | int = "first-touch", max_staleness: Duration | None = None,
         replicas: int | None = None, writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared copy of an array, or open the shared array with that name if it exists.
@@ -358,7 +361,7 @@ class Node(StoreCalls):
 
     def load(
         self, path: str | os.PathLike[str], name: str | None = None, *, consistency: str | None = None,
-        page_size: int = 4096, home: str | int = "first-touch", max_staleness: float | None = None,
+        page_size: int | str = 4096, home: str | int = "first-touch", max_staleness: Duration | None = None,
         replicas: int | None = None, writer: int | None = None,
     ) -> np.ndarray[Any, Any]:  # fmt: skip
         """Create a shared array from a .npy file, or open the shared array with that name if it exists.
@@ -439,9 +442,9 @@ class Node(StoreCalls):
         return self._regions.open(name).whole_array()
 
     def region(
-        self, name: str | None, nbytes: SupportsIndex | None = None, *, consistency: str | None = None,
-        page_size: int = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
-        max_staleness: float | None = None, replicas: int | None = None, writer: int | None = None,
+        self, name: str | None, nbytes: SupportsIndex | str | None = None, *, consistency: str | None = None,
+        page_size: int | str = 4096, home: str | int = "first-touch", fill: int | bytes = 0,
+        max_staleness: Duration | None = None, replicas: int | None = None, writer: int | None = None,
     ) -> Region:  # fmt: skip
         """Create a region of raw memory, or open it if a region with that name exists.
 
@@ -450,7 +453,8 @@ class Node(StoreCalls):
         name, consistency, page_size, home, max_staleness, replicas, writer
             The same as in `array`.
         nbytes
-            Size in bytes.  None opens an existing region, which can also be the region of an array.
+            Size in bytes, or text such as ``"64K"``.  None opens an existing region, which can also be the
+            region of an array.
         fill
             Initial value of every byte, or a bytes object that is repeated to fill the region.
 
@@ -714,7 +718,7 @@ class Node(StoreCalls):
 
     # -- synchronization ---------------------------------------------------------------------------------
 
-    def lock(self, name: str, timeout: float | None = None) -> Lock:
+    def lock(self, name: str, timeout: Duration | None = None) -> Lock:
         """Return the lock with that name, creating it if it does not exist.
 
         Parameters
@@ -731,11 +735,15 @@ class Node(StoreCalls):
             A context manager for ``with`` and ``async with`` that holds the lock.  The thread or task that
             acquires the lock must also release it.
         """
-        arguments.check_timeout(timeout)
+        timeout = arguments.check_timeout(timeout)
         return Lock(self.cluster, self._objects.get("lock", name), self._held, timeout)
 
     def barrier(
-        self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None
+        self,
+        name: str | None = None,
+        parties: SupportsIndex | None = None,
+        *,
+        timeout: Duration | None = None,
     ) -> int:
         """Wait at a barrier until the required number of threads have arrived.
 
@@ -771,7 +779,11 @@ class Node(StoreCalls):
         return wait_at_barrier(self._objects, self._attachment, name, parties, timeout)
 
     async def barrier_async(
-        self, name: str | None = None, parties: SupportsIndex | None = None, *, timeout: float | None = None
+        self,
+        name: str | None = None,
+        parties: SupportsIndex | None = None,
+        *,
+        timeout: Duration | None = None,
     ) -> int:
         """Like `barrier`, for coroutines.  Cancelling the task breaks the barrier, as a timeout does."""
         seconds = arguments.check_timeout(timeout)
@@ -824,7 +836,7 @@ class Node(StoreCalls):
         return RWLock(self.cluster, self._objects.get("rwlock", name), self._held, None)
 
     def semaphore(
-        self, name: str, value: SupportsIndex = 1, bounded: bool = False, timeout: float | None = None
+        self, name: str, value: SupportsIndex = 1, bounded: bool = False, timeout: Duration | None = None
     ) -> Semaphore:
         """Return the semaphore with that name, creating it if it does not exist.
 
@@ -848,7 +860,7 @@ class Node(StoreCalls):
         UsageError
             The semaphore exists with a different `value` or `bounded`.
         """
-        arguments.check_timeout(timeout)
+        timeout = arguments.check_timeout(timeout)
         units = arguments.check_count(value, "value", int(bool(bounded)), MAX_UNITS)
         return Semaphore(self.cluster, self._objects.get("semaphore", name, units, bool(bounded)), timeout)
 
@@ -921,7 +933,7 @@ class Node(StoreCalls):
 
     # -- leases and heaps --------------------------------------------------------------------------------
 
-    def lease(self, nbytes: int | str, duration: float | str, *, heap: Any = None) -> lease_module.Lease:
+    def lease(self, nbytes: int | str, duration: Duration, *, heap: Any = None) -> lease_module.Lease:
         """Lease memory from the cluster for a limited time.
 
         The memory is zeroed, and its pages contain no other data.  Any worker in the cluster can map the
@@ -1075,7 +1087,7 @@ class Node(StoreCalls):
         ...     a = np.load("input.npy")
         >>> pool.map(work, np.array_split(a, 8))  # sends references  # doctest: +SKIP
         """
-        name, consistency = numpy_heap.HEAP_NAME, layouts.default_consistency()
+        name, consistency = numpy_heap.HEAP_NAME, settings.consistency
         return numpy_heap.sharing(
             lambda: self.heap(name, manager="pooled", consistency=consistency, debug=False)
         )

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from dsm.base.heap_properties import DEFAULTS, VARIABLES, heap_options
+from dsm.base.heap_properties import PROPERTIES, heap_options
 from dsm.errors import UsageError
 
 ROOT = Path(__file__).parents[2]
+VARIABLES = {key: row.name for key, row in PROPERTIES.items()}
 
 #: Values by argument, environment, file and default.
 CASES = {
@@ -48,7 +49,7 @@ def test_argument_environment_file_default(tmp_path, key):
     assert found(argument, both) == MEANS.get(argument, argument)
     assert found(None, both) == MEANS.get(environment, environment)
     assert found(None, _file(tmp_path, _toml(key, file))) == MEANS.get(file, file)
-    assert found(None, {}) == default == DEFAULTS[key]
+    assert found(None, {}) == default == PROPERTIES[key].default
 
 
 @pytest.mark.parametrize("kind", ["eager", "lazy"])
@@ -59,7 +60,7 @@ def test_each_kind_has_its_own_manager_property(tmp_path, kind):
     def found(given, environ):
         return heap_options("h", {"kind": kind, "manager": given}, environ)[0].manager
 
-    assert found(None, {}) == default == DEFAULTS[key]
+    assert found(None, {}) == default == PROPERTIES[key].default
     assert found(None, _file(tmp_path, _toml(key, other))) == other
     assert found(None, {VARIABLES[key]: default, **_file(tmp_path, _toml(key, other))}) == default
     assert found(other, {VARIABLES[key]: default}) == other
@@ -83,7 +84,7 @@ def test_each_kind_has_its_own_manager_property(tmp_path, kind):
         ("page_size", 5000, "must be a power of two"),
         ("page_size", "4M", "must be a power of two"),
         ("consistency", "bounded", "must be 'sequential' or 'release'"),
-        ("debug", "perhaps", "must be true or false"),
+        ("debug", "perhaps", "must be on or off"),
     ],
 )
 def test_a_refused_value_is_named_with_its_place(tmp_path, key, value, said):

@@ -12,6 +12,7 @@ import threading
 import webbrowser
 from importlib.util import find_spec
 
+from dsm.cli.arguments import duration
 from dsm.cli.dashboard.contact import ClusterContact
 from dsm.cli.dashboard.monitor import ClusterMonitor
 from dsm.errors import UsageError
@@ -40,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--interval",
-        type=float,
+        type=duration,
         metavar="S",
         help="seconds between updates (default: 2, more if they are costly)",
     )

@@ -20,7 +20,7 @@ from typing import Any
 
 from dsm import inspection
 from dsm.base import limits
-from dsm.base.settings import settings
+from dsm.base.settings import VARIABLES, Settings, settings
 from dsm.base.units import show_bytes
 from dsm.cli.doctor import internals, machine
 from dsm.cli.doctor.machine import BAD, NOTE, OK, Finding
@@ -31,17 +31,17 @@ from dsm.system.etcd.client import EtcdClient
 from dsm.system.files.spill import check_directory
 from dsm.system.tls.settings import job_variables, node_identity
 
+#: The variables that have a check of their own, by the name of the check.
+_CHECKED = {
+    "log": Settings.log_options.name,
+    "timeout": Settings.page_timeout.name,
+    "leases": Settings.lease_bytes.name,
+    "metadata": Settings.metadata.name,
+    "limit": Settings.memory_limit.name,
+    "spill": Settings.spill_directory.name,
+}
 #: The trial ignores these variables, because other checks report invalid values.
-_SETTINGS = (
-    "DSM_NODE",
-    "DSM_PRIVATE",
-    "DSM_LOG",
-    "DSM_PAGE_TIMEOUT",
-    "DSM_LEASE_BYTES",
-    "DSM_METADATA",
-    "DSM_MEMORY",
-    "DSM_SPILL",
-)
+_SETTINGS = ("DSM_NODE", "DSM_PRIVATE", *_CHECKED.values())
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -102,6 +102,7 @@ def examine(listen: str | None = None, engines: bool = False) -> Iterator[tuple[
         "timeout": page_timeout,
         "leases": lease_bytes,
         "metadata": metadata,
+        "variables": variables,
         "node": node,
         "trial": _trial,
     }
@@ -112,7 +113,8 @@ def examine(listen: str | None = None, engines: bool = False) -> Iterator[tuple[
             for finding in check():
                 yield name, finding
         except DSMError as error:
-            yield name, Finding(BAD, str(error), command_in(str(error)))
+            fix = f"unset {_CHECKED[name]}" if name in _CHECKED else command_in(str(error))
+            yield name, Finding(BAD, str(error), fix)
 
 
 def command_in(message: str) -> str:
@@ -124,13 +126,21 @@ def command_in(message: str) -> str:
 # -- settings --------------------------------------------------------------------------------------------
 
 
+def variables() -> Iterator[Finding]:
+    """Report unknown variables, and malformed ones that have no check of their own."""
+    problems = settings.unknown()
+    for name in VARIABLES.keys() - _CHECKED.values():
+        try:
+            VARIABLES[name].read(os.environ)
+        except UsageError as error:
+            problems[name] = str(error)
+    for name, text in sorted(problems.items()):
+        yield Finding(NOTE, text, f"unset {name}")
+
+
 def log() -> Iterator[Finding]:
     """Check DSM_LOG."""
-    try:
-        _, path = settings.log_options
-    except UsageError as error:
-        yield Finding(BAD, str(error), "unset DSM_LOG")
-        return
+    _, path = settings.log_options
     directory = Path(path).parent
     if path and not os.access(directory, os.W_OK | os.X_OK):
         yield Finding(BAD, f"DSM_LOG: cannot write in {directory}", f"mkdir -p {directory}")
@@ -140,22 +150,14 @@ def log() -> Iterator[Finding]:
 
 def page_timeout() -> Iterator[Finding]:
     """Check DSM_PAGE_TIMEOUT."""
-    try:
-        limit = settings.page_timeout
-    except UsageError as error:
-        yield Finding(BAD, str(error), "unset DSM_PAGE_TIMEOUT")
-        return
+    limit = settings.page_timeout
     end = f"raises PageTimeoutError after {limit:g} s" if limit else "has no time limit"
     yield Finding(OK, f"a thread that waits for a page {end} (DSM_PAGE_TIMEOUT)")
 
 
 def memory_limit() -> Iterator[Finding]:
     """Check DSM_MEMORY."""
-    try:
-        limit = settings.memory_limit
-    except UsageError as error:
-        yield Finding(BAD, str(error), "unset DSM_MEMORY")
-        return
+    limit = settings.memory_limit
     safe = find_capacity().share(1, 1)
     if limit is None:
         yield Finding(OK, f"a node may use {show_bytes(safe)}; several nodes here divide that (DSM_MEMORY)")
@@ -168,12 +170,8 @@ def memory_limit() -> Iterator[Finding]:
 
 def spill() -> Iterator[Finding]:
     """Check DSM_SPILL."""
-    try:
-        if directory := settings.spill_directory:
-            check_directory(directory)
-    except UsageError as error:
-        yield Finding(BAD, str(error), "unset DSM_SPILL")
-        return
+    if directory := settings.spill_directory:
+        check_directory(directory)
     if directory is None:
         yield Finding(OK, "DSM_SPILL is not set: arrays must fit in the memory of all nodes together")
     else:
@@ -183,25 +181,17 @@ def spill() -> Iterator[Finding]:
 
 def lease_bytes() -> Iterator[Finding]:
     """Check DSM_LEASE_BYTES."""
-    try:
-        limit = settings.lease_bytes
-    except UsageError as error:
-        yield Finding(BAD, str(error), "unset DSM_LEASE_BYTES")
-        return
+    limit = settings.lease_bytes
     size = "without a limit" if limit is None else f"up to {show_bytes(limit)} in total"
     yield Finding(OK, f"mapped leases of a cluster: {size} (DSM_LEASE_BYTES of its first node)")
 
 
 def metadata() -> Iterator[Finding]:
     """Check DSM_METADATA, and that the etcd that it asks for is installed or answers."""
-    try:
-        store = settings.metadata
-        if "://" in store:
-            with closing(EtcdClient(store)) as client:
-                client.check()
-    except DSMError as error:
-        yield Finding(BAD, str(error), "unset DSM_METADATA")
-        return
+    store = settings.metadata
+    if "://" in store:
+        with closing(EtcdClient(store)) as client:
+            client.check()
     if "://" in store:
         yield Finding(OK, f"etcd answers at {store} (DSM_METADATA)")
     elif shutil.which("etcd"):
@@ -251,7 +241,7 @@ def secret() -> Iterator[Finding]:
 
 def node() -> Iterator[Finding]:
     """Check that the manager named by DSM_NODE answers, and show its cluster's memory use."""
-    name = os.environ.get("DSM_NODE")
+    name = settings.node
     if not name:
         return
     try:

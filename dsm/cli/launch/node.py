@@ -17,14 +17,14 @@ from pathlib import Path
 from dsm.base.settings import settings
 from dsm.base.units import show_bytes
 from dsm.cli.launch.managers import END_S, READY_S, LaunchedManager
-from dsm.cli.launch.options import add_shared_options, apply_shared_options
+from dsm.cli.launch.options import NODE_FLAGS, add_flags, apply_node_flags
 from dsm.cli.launch.signals import Signals
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire.address import parse_address
 from dsm.protocol.wire.monitoring.status import ClusterStatus
-from dsm.protocol.wire.secret import create_secret_file, load_secret
+from dsm.protocol.wire.secret import read_secret
 from dsm.system import log
 from dsm.system.etcd.server import provide_etcd
 from dsm.system.loop import Loop
@@ -86,7 +86,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--secret-file", type=Path, metavar="F", help="the file that contains the cluster's secret"
     )
-    add_shared_options(parser)
+    add_flags(parser, NODE_FLAGS)
     parser.add_argument(
         "--name", metavar="HEX", help="hexadecimal name for DSM_NODE=@dsm-HEX (default: random)"
     )
@@ -100,19 +100,17 @@ def _secret_file(given: Path | None, joining: bool) -> Path | None:
     """
     if given is None and os.environ.get("DSM_SECRET"):
         return None
-    path = given or (Path(value) if (value := os.environ.get("DSM_SECRET_FILE")) else None)
+    path = given or settings.secret_file
     if path is None:
         raise UsageError(
             "nodes need a secret. Pass --secret-file F. The first node creates the file if it does not exist"
         )
-    path = path.expanduser().absolute()
-    if not path.exists():
-        if joining:
-            raise UsageError(
-                f"the secret file {path} does not exist. Copy it from the first node, with mode 0600"
-            )
-        create_secret_file(str(path))
-    load_secret({"DSM_SECRET_FILE": str(path)})  # report an invalid file before starting a manager
+    path = Path(path).expanduser().absolute()
+    if joining and not path.exists():
+        raise UsageError(
+            f"the secret file {path} does not exist. Copy it from the first node, with mode 0600"
+        )
+    read_secret(str(path), create=True)  # report an invalid file before starting a manager
     return path
 
 
@@ -309,8 +307,8 @@ def main(arguments: Sequence[str]) -> int:
     """Run ``dsm node``; return its exit status."""
     parser = _parser()
     options = parser.parse_args(arguments)
-    apply_shared_options(parser, options)
     try:
+        apply_node_flags(options)
         log.configure(os.environ)
         check_reachable(options.listen, options.join)
         secret = _secret_file(options.secret_file, options.join is not None)

@@ -1,77 +1,48 @@
-"""Command-line options that `dsm run` and `dsm node` share."""
+"""Builds the flags of `dsm run` and `dsm node` from the table of settings."""
 
 from __future__ import annotations
 
 import argparse
 import os
+from typing import Any
 
-from dsm.base import limits
-from dsm.base.settings import settings
-from dsm.errors import UsageError
+from dsm.base.settings import CHECKPOINT_VARIABLES, VARIABLES, Settings, Variable, settings
 from dsm.system.files.spill import check_directory
 
-
-def add_shared_options(parser: argparse.ArgumentParser) -> None:
-    """Add the options."""
-    parser.add_argument(
-        "--page-timeout",
-        type=float,
-        metavar="S",
-        help=f"how many seconds a thread waits for a page (default: {limits.PAGE_TIMEOUT_S:g}; 0: no limit)",
-    )
-    parser.add_argument(
-        "--memory",
-        metavar="SIZE",
-        help="memory limit of each node, such as 8G (default: a share of the machine or cgroup; 0: no limit)",
-    )
-    parser.add_argument(
-        "--spill", metavar="DIR", help="keep pages that do not fit in memory in unlinked files in DIR"
-    )
-    parser.add_argument(
-        "--replicas",
-        type=int,
-        metavar="R",
-        help="keep backups on R other nodes, so that the job survives the loss of R nodes (default: 0)",
-    )
-    parser.add_argument(
-        "--metadata",
-        metavar="STORE",
-        help="where to keep members and names: embedded (in node 0; the default), etcd (start a private "
-        "one) or etcd://HOST:PORT,...; with etcd, the cluster can outlive node 0",
-    )
-    parser.add_argument(
-        "--tls",
-        action="store_true",
-        help="encrypt the traffic between nodes, with a new certificate or the one in DSM_TLS_CERT",
-    )
+CHECKPOINT_FLAGS = [VARIABLES[name] for name in CHECKPOINT_VARIABLES]
+NODE_FLAGS = [row for row in VARIABLES.values() if row.flag and row not in CHECKPOINT_FLAGS]
 
 
-def apply_shared_options(
-    parser: argparse.ArgumentParser, options: argparse.Namespace, is_local: bool = True
-) -> None:
-    """Check the options, and pass them on to the managers as environment variables.
+def add_flags(parser: argparse.ArgumentParser, rows: list[Variable[Any, Any]]) -> None:
+    """Add the flags of these variables."""
+    for row in rows:
+        text = row.meaning.partition(". ")[0].removesuffix(".").replace("`", "")
+        default = f"; default: {row.shown_default()}" if row.default else ""
+        text = f"{text[0].lower()}{text[1:]} ({row.name}{default})"
+        if row.metavar:
+            parser.add_argument(row.flag, metavar=row.metavar, help=text)
+        else:
+            parser.add_argument(row.flag, action="store_const", const="on", help=text)
+
+
+def export_flags(options: argparse.Namespace, rows: list[Variable[Any, Any]]) -> None:
+    """Set the variables of the given flags, so that managers and workers inherit them."""
+    for row in rows:
+        if (text := getattr(options, row.flag[2:].replace("-", "_"))) is not None:
+            os.environ[row.name] = text
+
+
+def apply_node_flags(options: argparse.Namespace, is_local: bool = True) -> None:
+    """Export `NODE_FLAGS`, and raise `UsageError` for a value that a manager would refuse.
 
     `is_local` is False if the managers run on other hosts, which check their own directories.
     """
+    settings.warn_of_unknown()
+    export_flags(options, NODE_FLAGS)
+    _ = settings.metadata, settings.tls, settings.memory_limit
     if options.page_timeout is not None:
-        if not options.page_timeout >= 0:
-            parser.error(
-                f"--page-timeout is {options.page_timeout}: pass a number of seconds, or 0 for no limit"
-            )
-        os.environ["DSM_PAGE_TIMEOUT"] = str(options.page_timeout)
+        Settings.page_timeout.parse(options.page_timeout, "--page-timeout")
     if options.replicas is not None:
-        if not 0 <= options.replicas <= limits.MAX_REPLICAS:
-            parser.error(f"--replicas is {options.replicas}: pass a number from 0 to {limits.MAX_REPLICAS}")
-        os.environ["DSM_REPLICAS"] = str(options.replicas)
-    if options.tls:
-        os.environ["DSM_TLS"] = "on"
-    texts = {"DSM_METADATA": options.metadata, "DSM_MEMORY": options.memory, "DSM_SPILL": options.spill}
-    os.environ.update({name: text for name, text in texts.items() if text is not None})
-    try:
-        _ = settings.metadata
-        _ = settings.tls
-        _ = settings.memory_limit
-        if is_local and (directory := settings.spill_directory):
-            check_directory(directory)
-    except UsageError as error:
-        parser.error(str(error))
+        Settings.default_replicas.parse(options.replicas, "--replicas")
+    if is_local and (directory := settings.spill_directory):
+        check_directory(directory)

@@ -9,11 +9,13 @@ from collections.abc import Sequence
 
 from dsm.base import limits
 from dsm.base.settings import settings
+from dsm.cli.arguments import duration
 from dsm.cli.launch import job
 from dsm.cli.launch.hosts import ssh
-from dsm.cli.launch.options import add_shared_options, apply_shared_options
+from dsm.cli.launch.hosts.host_list import parse_hosts, read_hostfile
+from dsm.cli.launch.options import CHECKPOINT_FLAGS, NODE_FLAGS, add_flags, apply_node_flags, export_flags
 from dsm.errors import UsageError
-from dsm.protocol.wire.secret import create_secret_file, load_secret
+from dsm.protocol.wire.secret import read_secret
 from dsm.system import log
 
 _EPILOG = """\
@@ -38,7 +40,8 @@ succeed.
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="dsm run",
-        usage="dsm run [-n N] [--hosts LIST | --nodes M] [options] (script.py | -m module) [args ...]",
+        usage="dsm run [-n N] [--hosts LIST | --hostfile F | --nodes M] [options] "
+        "(script.py | -m module) [args ...]",
         description="Run a Python program with N workers that share memory, on this machine or over ssh.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -57,6 +60,7 @@ def _parser() -> argparse.ArgumentParser:
     place.add_argument(
         "--hosts", metavar="LIST", help="run over ssh on these hosts: [USER@]HOST[:WORKERS],..."
     )
+    place.add_argument("--hostfile", metavar="F", help="read the hosts from F, as MPI or PBS writes them")
     place.add_argument(
         "--nodes", type=int, default=1, metavar="M", help="number of nodes on this machine (default: 1)"
     )
@@ -69,18 +73,9 @@ def _parser() -> argparse.ArgumentParser:
         help="set this variable on every host; can be repeated",
     )
     parser.add_argument(
-        "--timeout", type=float, metavar="S", help="stop everything after S seconds and exit with 124"
+        "--timeout", type=duration, metavar="T", help="stop everything after T (90, 1h30m) and exit with 124"
     )
-    add_shared_options(parser)
-    parser.add_argument(
-        "--checkpoint", metavar="DIR", help="save the shared state in DIR when the program assigns node.step"
-    )
-    parser.add_argument(
-        "--every", metavar="T", help="minimum time between checkpoints (default: 10m; 0: every step)"
-    )
-    parser.add_argument(
-        "--resume", action="store_true", help="continue from the checkpoint in DIR, if there is one"
-    )
+    add_flags(parser, NODE_FLAGS + CHECKPOINT_FLAGS)
     parser.add_argument(
         "--secret-file",
         metavar="F",
@@ -103,16 +98,13 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _place_ranks(text: str, size: int | None) -> dict[str, range]:
-    """Return the ranks of each host in --hosts.  Hosts without a number share the rest of `size`."""
-    counts = ssh.parse_hosts(text)
-    if len(counts) > limits.MAX_NODES:
-        raise UsageError(f"--hosts lists {len(counts)} hosts: pass at most {limits.MAX_NODES}")
+def _place_ranks(counts: dict[str, int | None], size: int | None, source: str) -> dict[str, range]:
+    """Return the ranks of each host.  Hosts without a number share the rest of `size`."""
     fixed = sum(count or 0 for count in counts.values())
     flexible = sum(count is None for count in counts.values())
     rest = flexible if size is None else size - fixed
     if rest < flexible or (rest and not flexible):
-        raise UsageError(f"-n is {size}, but --hosts asks for {fixed + flexible} workers. Change or omit -n")
+        raise UsageError(f"-n is {size}, but {source} asks for {fixed + flexible} workers. Change or omit -n")
     shares = iter(job.deal_ranks(rest, flexible or 1))
     hosts, first = {}, 0
     for name, given in counts.items():
@@ -138,10 +130,14 @@ def _export(text: str) -> str:
 
 
 def _apply_hosts(options: argparse.Namespace) -> None:
-    if options.hosts is None:
+    if options.hostfile is not None:
+        source, text = options.hostfile, read_hostfile(options.hostfile)
+    elif options.hosts is not None:
+        source, text = "--hosts", options.hosts
+    else:
         options.ranks = 1 if options.ranks is None else options.ranks
         return
-    options.hosts = _place_ranks(options.hosts, options.ranks)
+    options.hosts = _place_ranks(parse_hosts(text, source), options.ranks, source)
     options.nodes, options.ranks = len(options.hosts), sum(map(len, options.hosts.values()))
     ssh.remote_shell()  # refuse a malformed command before anything starts
     if options.nodes > 1 and (options.metadata or settings.metadata) == "etcd":
@@ -167,7 +163,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
         )
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
         parser.error(f"--timeout is {options.timeout}: pass a positive number of seconds")
-    apply_shared_options(parser, options, is_local=not options.hosts)
+    apply_node_flags(options, is_local=not options.hosts)
     _check_replicas(parser, options)
     if not options.program:
         parser.error("no program: pass a script, or -m and a module")
@@ -182,10 +178,7 @@ def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None
 
 def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
     source = "DSM_REPLICAS" if options.replicas is None else "--replicas"
-    try:
-        options.replicas = settings.default_replicas or 0
-    except UsageError as error:
-        parser.error(str(error))
+    options.replicas = settings.default_replicas or 0
     if options.hosts and options.replicas >= options.nodes:
         parser.error(
             f"{source} is {options.replicas}, but each backup needs another host. "
@@ -210,7 +203,7 @@ def _check_node(parser: argparse.ArgumentParser) -> None:
     `dsm run`.  In that case, either a launcher has set DSM_RANK, or the value of DSM_NODE is marked as
     private.
     """
-    node = os.environ.get("DSM_NODE", "")
+    node = settings.node
     if node.startswith("@") and "DSM_RANK" not in os.environ:
         parser.error(
             f"DSM_NODE is set to {node}, but `dsm run` starts its own nodes and cannot use that one. To "
@@ -222,12 +215,10 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
     """Pass the options on to the workers, and report an unusable directory before any of them starts."""
     if options.checkpoint == "":
         raise UsageError("--checkpoint is empty: pass a directory")
-    if options.checkpoint:
-        os.environ["DSM_CHECKPOINT"] = options.checkpoint
-    if options.every:
-        os.environ["DSM_CHECKPOINT_EVERY"] = options.every
-    if options.resume and os.environ.get("DSM_RESUME") != "force":
-        os.environ["DSM_RESUME"] = "1"
+    options.every = options.every or None
+    if os.environ.get("DSM_RESUME", "").strip().lower() == "force":
+        options.resume = None
+    export_flags(options, CHECKPOINT_FLAGS)
     if checkpoints := settings.checkpoints:
         from dsm.system.files.checkpoint_directory import (
             CheckpointDirectory,  # other jobs start faster without it
@@ -242,10 +233,7 @@ def _apply_checkpoints(options: argparse.Namespace) -> None:
 
 
 def _read_secret(path: str) -> str:
-    path = os.path.expanduser(path)
-    if not os.path.exists(path):
-        create_secret_file(path)
-    secret = load_secret({"DSM_SECRET_FILE": path})
+    secret = read_secret(path, create=True)
     if b"\0" in secret:
         raise UsageError(f"the secret in {path} is not text. Pass the name of a new file to create one")
     return os.fsdecode(secret)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import hmac
 import os
 import stat
@@ -37,17 +38,36 @@ def load_secret(environ: Mapping[str, str]) -> bytes:
     UsageError
         Neither variable is set, the secret is too short, or the file cannot be read or is not private.
     """
-    value = environ.get("DSM_SECRET")
-    if value:
-        return checked_secret(value, "DSM_SECRET")
-    path = environ.get("DSM_SECRET_FILE")
-    if path:
-        return checked_secret(_read(path), path)
+    if secret := find_secret(environ):
+        return secret
     raise UsageError(
         "nodes of a cluster need a shared secret, but neither DSM_SECRET nor DSM_SECRET_FILE is set. Create "
         f"one with `(umask 077; {_MAKE} > ~/.dsm-secret)`, copy it to every host, "
         "and `export DSM_SECRET_FILE=~/.dsm-secret`"
     )
+
+
+def find_secret(environ: Mapping[str, str]) -> bytes | None:
+    """Like `load_secret`, but return None if neither variable is set."""
+    if value := environ.get("DSM_SECRET"):
+        return checked_secret(value, "DSM_SECRET")
+    return read_secret(path) if (path := environ.get("DSM_SECRET_FILE")) else None
+
+
+def read_secret(path: str, create: bool = False) -> bytes:
+    """Return the secret in a private file.  With `create`, a missing file gets a new secret."""
+    path = os.path.expanduser(path)
+    if create and not os.path.exists(path):
+        create_secret_file(path)
+    return checked_secret(_read(path), path)
+
+
+def trim_secret(data: bytes) -> bytes:
+    """Remove what editors add to a secret: a byte order mark, UTF-16 and surrounding white space."""
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        text = data.decode("utf-16", "replace")
+        data = text.encode() if text.isascii() else data  # random bytes can start with the same mark
+    return data.removeprefix(codecs.BOM_UTF8).strip()
 
 
 def create_secret_file(path: str, text: str = "") -> None:
@@ -68,7 +88,7 @@ def create_secret_file(path: str, text: str = "") -> None:
 
 
 def checked_secret(value: str | bytes, source: str) -> bytes:
-    """Check a secret, and return it without leading and trailing white space.
+    """Check a secret, and return it as `trim_secret` does.
 
     Parameters
     ----------
@@ -84,7 +104,7 @@ def checked_secret(value: str | bytes, source: str) -> bytes:
     """
     if not isinstance(value, str | bytes | bytearray):  # bytes(32) would be a predictable secret
         raise UsageError(f"the secret in {source} is a {type(value).__name__}. Pass text or bytes")
-    secret = (os.fsencode(value) if isinstance(value, str) else bytes(value)).strip()
+    secret = trim_secret(os.fsencode(value) if isinstance(value, str) else bytes(value))
     if len(secret) < MIN_SECRET_BYTES:
         raise UsageError(
             f"the secret in {source} has only {len(secret)} bytes, but must have at least "
@@ -99,7 +119,6 @@ def checked_secret(value: str | bytes, source: str) -> bytes:
 
 
 def _read(path: str) -> bytes:
-    path = os.path.expanduser(path)
     try:
         # Without O_NONBLOCK, opening a named pipe would hang.
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)

@@ -13,6 +13,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from dsm.base.settings import settings
 from dsm.system.loop import Loop
 from dsm.system.processes import proc
 from dsm.system.processes.manager_process import rank_variables
@@ -158,7 +159,7 @@ def worker_environment(socket: str, rank: int, size: int, local_size: int) -> di
     }
     environment.pop("DSM_PRIVATE", None)  # it would override DSM_NODE
     environment.update(rank_variables(socket, rank, size))
-    environment["DSM_PROGRESS"] = os.environ.get("DSM_PROGRESS") or ("on" if os.isatty(2) else "off")
+    environment["DSM_PROGRESS"] = "on" if settings.shows_progress else "off"
     if size > 1:
         processors = len(os.sched_getaffinity(0))
         environment.setdefault("OMP_NUM_THREADS", str(max(1, processors // local_size)))

@@ -7,45 +7,34 @@ therefore be compared by their bytes, which works even for ``nan``.
 from __future__ import annotations
 
 import math
-import os
 from typing import Any, SupportsIndex
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from dsm.base import limits
+from dsm.base import limits, parsers
 from dsm.base.arguments import as_integer, check_name, short_repr
 from dsm.base.dtypes import ShapeLike, check_dtype, check_shape, decode_dtype, encode_dtype
 from dsm.base.limits import MAX_DIMENSIONS, MAX_RANK
 from dsm.base.masks import check_unmasked
 from dsm.base.settings import settings
 from dsm.base.types import CONSISTENCIES, PLACEMENTS, ArrayLayout, RegionOptions
+from dsm.base.units import Duration, bytes_of, seconds_of
 from dsm.errors import LimitError, UsageError
 
 #: Maximum size of a numpy array in bytes.
 _NUMPY_MAX_BYTES = 2**63 - 1
 
 
-def default_consistency() -> str:
-    """Return the default consistency model for arrays and regions."""
-    text = os.environ.get("DSM_CONSISTENCY") or "sequential"
-    if text not in ("sequential", "release"):
-        raise UsageError(
-            f"DSM_CONSISTENCY is {text!r}; it must be sequential or release. For bounded staleness, pass "
-            "consistency= and max_staleness= to each array"
-        )
-    return text
+def _as_size(value: SupportsIndex | str, what: str) -> int:
+    if isinstance(value, str):
+        return bytes_of(value, what)
+    return as_integer(value, what, "Pass an integer number of bytes, or text such as '64K'")
 
 
-def check_options(page_size: int, consistency: str, home: str | int, nbytes: int) -> None:
+def check_options(consistency: str, home: str | int, nbytes: int) -> None:
     """Raise an error if an option is invalid or the region would be too large."""
-    page_size = as_integer(page_size, "page_size", "Pass an integer number of bytes")
-    if not limits.OS_PAGE_BYTES <= page_size <= limits.MAX_PAGE_BYTES or page_size & (page_size - 1):
-        raise UsageError(
-            f"page_size is {page_size}. It must be a power of two from {limits.OS_PAGE_BYTES} "
-            f"to {limits.MAX_PAGE_BYTES}"
-        )
     if not isinstance(consistency, str) or consistency not in CONSISTENCIES:
         raise UsageError(
             f"consistency is {short_repr(consistency)}. It must be one of {', '.join(CONSISTENCIES)}"
@@ -84,7 +73,7 @@ def check_writer(writer: int | None) -> int | None:
     return rank
 
 
-def check_staleness(consistency: str, max_staleness: float | None) -> int:
+def check_staleness(consistency: str, max_staleness: Duration | None) -> int:
     """Convert `max_staleness` to nanoseconds; return 0 if `consistency` is not ``"bounded"``."""
     if consistency != "bounded":
         if max_staleness is not None:
@@ -97,11 +86,8 @@ def check_staleness(consistency: str, max_staleness: float | None) -> int:
     advice = f"With consistency='bounded', pass a number of seconds from {low:g} to {high:g}"
     if max_staleness is None:
         raise UsageError(f"max_staleness is missing. {advice}")
-    try:
-        seconds = float(max_staleness)
-    except (TypeError, ValueError, OverflowError):
-        raise UsageError(f"max_staleness is {short_repr(max_staleness)}. {advice}") from None
-    if isinstance(max_staleness, (bool, str, bytes)) or not low <= seconds <= high:
+    seconds = seconds_of(max_staleness, "max_staleness")
+    if not low <= seconds <= high:
         raise UsageError(f"max_staleness is {short_repr(max_staleness)}. {advice}")
     return round(seconds * 1e9)
 
@@ -167,11 +153,11 @@ def array_options(
     dtype: npt.DTypeLike,
     *,
     consistency: str | None,
-    page_size: int,
+    page_size: int | str,
     home: str | int,
     fill: Any,
     order: str,
-    max_staleness: float | None = None,
+    max_staleness: Duration | None = None,
     replicas: int | None = None,
     writer: int | None = None,
 ) -> RegionOptions:
@@ -186,8 +172,8 @@ def array_options(
     if found.itemsize == 0 and found.kind in "SU":
         found = np.zeros((), found).dtype
     nbytes = math.prod(sizes) * found.itemsize
-    consistency = default_consistency() if consistency is None else consistency
-    check_options(page_size, consistency, home, nbytes)
+    consistency = settings.consistency if consistency is None else consistency
+    check_options(consistency, home, nbytes)
     if len(sizes) > MAX_DIMENSIONS:  # including the dimensions of a subarray dtype
         raise UsageError(f"shape {sizes} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}")
     if math.prod(max(1, size) for size in sizes) * max(1, found.itemsize) > _NUMPY_MAX_BYTES:
@@ -198,7 +184,7 @@ def array_options(
     return RegionOptions(
         nbytes=nbytes,
         name=check_name(name, "the array"),
-        page_size=int(page_size),
+        page_size=parsers.page_size(_as_size(page_size, "page_size"), "page_size"),
         consistency=consistency,
         home=home,
         fill=fill_bytes,
@@ -211,30 +197,30 @@ def array_options(
 
 def region_options(
     name: str | None,
-    nbytes: SupportsIndex,
+    nbytes: SupportsIndex | str,
     *,
     consistency: str | None,
-    page_size: int,
+    page_size: int | str,
     home: str | int,
     fill: int | bytes,
-    max_staleness: float | None = None,
+    max_staleness: Duration | None = None,
     replicas: int | None = None,
     writer: int | None = None,
 ) -> RegionOptions:
     """Check the arguments of `Node.region` and return the options for the region."""
-    size = as_integer(nbytes, "nbytes", "Pass an integer number of bytes")
+    size = _as_size(nbytes, "nbytes")
     if size < 0:
         raise UsageError(f"nbytes is {size}. It must not be negative")
     if isinstance(fill, int) and 0 <= fill <= 255:
         fill = bytes([fill])
     if not isinstance(fill, bytes):
         raise UsageError(f"fill is {short_repr(fill)}. Pass bytes, or an integer from 0 to 255")
-    consistency = default_consistency() if consistency is None else consistency
-    check_options(page_size, consistency, home, size)
+    consistency = settings.consistency if consistency is None else consistency
+    check_options(consistency, home, size)
     return RegionOptions(
         nbytes=size,
         name=name,
-        page_size=int(page_size),
+        page_size=parsers.page_size(_as_size(page_size, "page_size"), "page_size"),
         consistency=consistency,
         home=home,
         fill=fill if any(fill) else b"",

@@ -52,8 +52,11 @@ def join(raiser: Raiser) -> Attachment:
     """Attach this process to its node."""
     if locate and (place := locate()):
         return Attachment(place, raiser)
-    wants_tls = bool(os.environ.get("DSM_TLS")) and settings.tls
+    wants_tls = settings.tls_switch
+    is_placed_by_dsm = settings.node_scope or settings.node.startswith("private:")
     found = _NodeSearch(raiser).run()
+    if found.rank == 0 and not is_placed_by_dsm and not found.place.guest:
+        settings.warn_of_unknown()  # otherwise, rank 0, `dsm run` or the parent process warns
     # Outside a job, DSM_TLS may be meant only for a lease server or client.
     if wants_tls and found.place.rank is not None and not found.attached.tls and len(found.nodes()) > 1:
         found.close(failed=True)
@@ -76,7 +79,7 @@ class _NodeSearch:
         self._cluster, self._what = current.opening.get()
 
     def run(self) -> Attachment:
-        if _wants_private():
+        if settings.private:
             return self._by_cluster() if self._cluster else self._isolated()
         if found := self._named():
             return found
@@ -109,7 +112,7 @@ class _NodeSearch:
 
     def _check_network(self) -> None:
         """Raise `UsageError` if a network namespace separates this process from its program or node."""
-        named = os.environ.get("DSM_NODE", "").removeprefix("private:")
+        named = settings.node.removeprefix("private:")
         for process in self._lineage[1:]:
             if not proc.in_other_network(process.pid):
                 continue
@@ -236,13 +239,6 @@ class _NodeSearch:
                 if found := start(listener):
                     break
         return found
-
-
-def _wants_private() -> bool:
-    value = os.environ.get("DSM_PRIVATE", "")
-    if value not in ("", "0", "1"):
-        raise UsageError(f"cannot attach: DSM_PRIVATE is {value!r}. Set it to 1 or 0, or unset it")
-    return value == "1"
 
 
 def _export(found: Attachment) -> Attachment:

@@ -63,7 +63,7 @@ class Rendezvous:
         self._began, timeout_s = time.monotonic(), settings.join_timeout
         self._deadline = self._began + timeout_s
         self._reach_deadline = self._began + timeout_s * _REACH_SHARE
-        channel = os.environ.get("DSM_RENDEZVOUS")
+        channel = settings.rendezvous
         self._uses_file = channel != "launcher"
         #: When to start using the launcher's channel.
         self._bootstrap_time = self._began + self._bootstrap_delay(channel, timeout_s)
@@ -200,7 +200,7 @@ class Rendezvous:
     def _ask_launcher(self, action: Callable[[BootstrapChannel], JoinToken | None]) -> JoinToken | None:
         from dsm.worker.discovery.bootstrap import bootstrap_channel_of
 
-        if self._job.command == "mpirun" and not os.environ.get("DSM_RENDEZVOUS"):
+        if self._job.command == "mpirun" and not settings.rendezvous:
             warnings.warn(
                 "the job's hosts did not meet through the home directory, so dsm uses PMIx, which rules out "
                 "a later MPI_Init. Initialize MPI before attaching, or set DSM_RENDEZVOUS to a shared "
@@ -229,7 +229,7 @@ class Rendezvous:
     def _mpi_world(self) -> Any:
         """Return mpi4py's communicator of all ranks if the join token travels through it, otherwise None."""
         mpi = sys.modules.get("mpi4py.MPI")
-        if mpi is None or self._place.guest or os.environ.get("DSM_RENDEZVOUS"):
+        if mpi is None or self._place.guest or settings.rendezvous:
             return None
         if not mpi.Is_initialized() or mpi.Is_finalized():
             return None

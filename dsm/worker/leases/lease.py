@@ -26,6 +26,7 @@ import numpy.typing as npt
 from dsm.base import arguments, dtypes, masks, units
 from dsm.base.limits import MAX_REGION_BYTES
 from dsm.base.public import public
+from dsm.base.units import Duration
 from dsm.errors import ClosedError, LeaseExpiredError, TooLargeError, UsageError
 from dsm.protocol.memory.lease_handle import LeaseHandle
 from dsm.protocol.memory.lease_table import digest
@@ -249,7 +250,7 @@ class Lease(LeaseHandle):
 
     # -- time --------------------------------------------------------------------------------------------
 
-    def renew(self, duration: float | str) -> None:
+    def renew(self, duration: Duration) -> None:
         """Renew the lease so that it expires `duration` from now, which may be earlier or later than before.
 
         Parameters
@@ -435,7 +436,7 @@ class LeaseInfo:
     heap: str | None
 
 
-def take_lease(leases: HeldLeases, nbytes: int | str, duration: float | str, heap: Any) -> Lease:
+def take_lease(leases: HeldLeases, nbytes: int | str, duration: Duration, heap: Any) -> Lease:
     """Take a new lease; see `Node.lease`."""
     size = units.bytes_of(nbytes, "nbytes")
     duration_ms = units.milliseconds_of(duration)

@@ -21,6 +21,7 @@ from dsm import _native
 from dsm.base import arguments
 from dsm.base.public import public
 from dsm.base.types import SyncObject
+from dsm.base.units import Duration
 from dsm.errors import (
     ClosedError,
     LimitError,
@@ -137,7 +138,7 @@ class RobustLock(SyncHandle):
         self._held = held
         self._timeout = timeout
 
-    def _acquire(self, op: Op, timeout: float | None) -> bool:
+    def _acquire(self, op: Op, timeout: Duration | None) -> bool:
         """Wait for the lock; return False on timeout."""
         seconds, token = arguments.check_timeout(timeout), owners.blocking_token()
         task = owners.running_task_token()
@@ -145,7 +146,7 @@ class RobustLock(SyncHandle):
             return True
         return self._resume(op, token) or self._request(op, token, seconds)
 
-    async def _acquire_async(self, op: Op, timeout: float | None) -> bool:
+    async def _acquire_async(self, op: Op, timeout: Duration | None) -> bool:
         seconds, token = arguments.check_timeout(timeout), owners.task_token()
         calls.check_unpinned(f"acquiring {self._what}")
         return self._resume(op, token) or await self._request_async(op, token, seconds)
@@ -341,7 +342,7 @@ class Lock(RobustLock):
 
     _release_op = Op.LOCK_RELEASE
 
-    def acquire(self, timeout: float | None = None) -> bool:
+    def acquire(self, timeout: Duration | None = None) -> bool:
         """Wait for the lock.
 
         Parameters
@@ -407,7 +408,7 @@ class Lock(RobustLock):
                 raise
         return super()._release(token)
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Like `acquire`, for coroutines: the task owns the lock.  A cancelled task does not acquire it."""
         return await self._acquire_async(Op.LOCK_ACQUIRE, timeout)
 
@@ -467,7 +468,7 @@ class RWLock(RobustLock):
 
     _release_op = Op.RW_RELEASE
 
-    def acquire_read(self, timeout: float | None = None) -> bool:
+    def acquire_read(self, timeout: Duration | None = None) -> bool:
         """Wait until no writer holds the lock or waits for it, and hold it for reading.
 
         Parameters
@@ -491,26 +492,26 @@ class RWLock(RobustLock):
         """
         return self._acquire(Op.RW_READ, timeout)
 
-    def acquire_write(self, timeout: float | None = None) -> bool:
+    def acquire_write(self, timeout: Duration | None = None) -> bool:
         """Wait until the lock is free, and hold it exclusively.  See `acquire_read` for details."""
         return self._acquire(Op.RW_WRITE, timeout)
 
-    async def acquire_read_async(self, timeout: float | None = None) -> bool:
+    async def acquire_read_async(self, timeout: Duration | None = None) -> bool:
         """Like `acquire_read`, for coroutines."""
         return await self._acquire_async(Op.RW_READ, timeout)
 
-    async def acquire_write_async(self, timeout: float | None = None) -> bool:
+    async def acquire_write_async(self, timeout: Duration | None = None) -> bool:
         """Like `acquire_write`, for coroutines."""
         return await self._acquire_async(Op.RW_WRITE, timeout)
 
-    def read(self, timeout: float | None = None) -> RWLockSection:
+    def read(self, timeout: Duration | None = None) -> RWLockSection:
         """Return a context manager that holds the lock for reading, in ``with`` or ``async with``.
 
         It raises `WaitTimeoutError` if it cannot enter its block within `timeout` seconds.
         """
         return RWLockSection(self, Op.RW_READ, timeout, "for reading")
 
-    def write(self, timeout: float | None = None) -> RWLockSection:
+    def write(self, timeout: Duration | None = None) -> RWLockSection:
         """Return a context manager that holds the lock exclusively.  See `read` for details."""
         return RWLockSection(self, Op.RW_WRITE, timeout, "for writing")
 
@@ -540,8 +541,8 @@ class RWLock(RobustLock):
 class RWLockSection:
     """The context manager that `RWLock.read` and `RWLock.write` return."""
 
-    def __init__(self, lock: RWLock, op: Op, timeout: float | None, purpose: str) -> None:
-        arguments.check_timeout(timeout)
+    def __init__(self, lock: RWLock, op: Op, timeout: Duration | None, purpose: str) -> None:
+        timeout = arguments.check_timeout(timeout)
         self._lock = lock
         self._op = op
         self._timeout = timeout
@@ -603,11 +604,11 @@ class Condition(SyncHandle):
         """The condition's lock."""
         return self._lock
 
-    def acquire(self, timeout: float | None = None) -> bool:
+    def acquire(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock, as `Lock.acquire` does."""
         return self._lock.acquire(timeout)
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock, as `Lock.acquire_async` does."""
         return await self._lock.acquire_async(timeout)
 
@@ -619,7 +620,7 @@ class Condition(SyncHandle):
         """Mark the protected data as repaired, as `Lock.consistent` does."""
         self._lock.consistent()
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Release the lock, wait for a notification, and acquire the lock again.
 
         The thread reacquires the lock even if Ctrl-C or another exception interrupts the wait.
@@ -650,7 +651,7 @@ class Condition(SyncHandle):
         """
         return self._wait(arguments.check_timeout(timeout), self._waiter())
 
-    async def wait_async(self, timeout: float | None = None) -> bool:
+    async def wait_async(self, timeout: Duration | None = None) -> bool:
         """Like `wait`, for coroutines.  A cancelled task also acquires the lock before it continues.
 
         When many tasks are waiting, this can return True without a notification.  Check the data again, or
@@ -750,7 +751,7 @@ class Condition(SyncHandle):
         except UsageError:
             lock._held.add(lock._number, token, LockHold.NORMAL)
 
-    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait until `predicate()` is true.
 
         Parameters
@@ -775,14 +776,14 @@ class Condition(SyncHandle):
             self.wait(left)
         return result
 
-    async def wait_for_async(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    async def wait_for_async(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Like `wait_for`, for coroutines.  `predicate` is an ordinary function."""
         remaining = self._countdown(timeout)
         while not (result := predicate()) and (left := remaining()) != 0:
             await self.wait_async(left)
         return result
 
-    def _countdown(self, timeout: float | None) -> Callable[[], float | None]:
+    def _countdown(self, timeout: Duration | None) -> Callable[[], float | None]:
         """Check that the caller holds the lock; return a function that computes the seconds left."""
         seconds, began = arguments.check_timeout(timeout), time.monotonic()
         self._check_held("wait for")

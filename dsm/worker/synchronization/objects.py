@@ -15,6 +15,7 @@ from dsm import _native
 from dsm.base import arguments
 from dsm.base.public import public
 from dsm.base.types import JOB_BARRIER, MAX_PARTIES, MAX_UNITS, SyncObject
+from dsm.base.units import Duration
 from dsm.errors import DSMError, UsageError, WaitTimeoutError
 from dsm.protocol.wire.calls import ABSENCES_SHIFT, WORD_MASK, Op, Parties, to_signed
 from dsm.worker.discovery.process_tree import multiprocessing_parent
@@ -81,7 +82,7 @@ class Semaphore(SyncHandle):
         """Whether acquired units belong to the process that acquired them."""
         return self._info.bounded
 
-    def acquire(self, n: SupportsIndex = 1, timeout: float | None = None) -> bool:
+    def acquire(self, n: SupportsIndex = 1, timeout: Duration | None = None) -> bool:
         """Acquire `n` units, all at the same time.
 
         Parameters
@@ -105,7 +106,7 @@ class Semaphore(SyncHandle):
         """
         return self._request(self._wanted(n), thread_token(), arguments.check_timeout(timeout))
 
-    async def acquire_async(self, n: SupportsIndex = 1, timeout: float | None = None) -> bool:
+    async def acquire_async(self, n: SupportsIndex = 1, timeout: Duration | None = None) -> bool:
         """Like `acquire`, for coroutines.  A task that is cancelled acquires no units."""
         from dsm.worker.synchronization import coroutines
 
@@ -248,7 +249,7 @@ class Event(SyncHandle):
         """Clear the event: later calls of `wait` block until it is set again."""
         self._call(Op.EVENT_CLEAR, "clearing")
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the event is set.
 
         Parameters
@@ -268,7 +269,7 @@ class Event(SyncHandle):
         """
         return self._wait(thread_token(), arguments.check_timeout(timeout))
 
-    async def wait_async(self, timeout: float | None = None) -> bool:
+    async def wait_async(self, timeout: Duration | None = None) -> bool:
         """Like `wait`, for coroutines."""
         from dsm.worker.synchronization import coroutines
 

@@ -3,14 +3,20 @@
 import pytest
 
 from dsm.cli.launch import run
-from dsm.cli.launch.hosts import ssh
+from dsm.cli.launch.hosts.host_list import parse_hosts
 
 
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        *[(f"--hosts={hosts}", "invalid host") for hosts in ("", "a,", "-v", "a;b", "$a", "a:x", "u@-a")],
-        ("--hosts a,a", "twice"),
+        *[(f"--hosts={hosts}", "invalid host") for hosts in ("", ",", "-v", "a;b", "$a", "a:x", "u@-a")],
+        ("--hosts a,a -n 3", "asks for 2 workers"),
+        ("--hosts n[1-999999999]x[1-999999999]", "at most 1024"),
+        ("--hosts n[4-1]", "backwards"),
+        ("--hosts n[1-", "invalid host"),
+        ("--hostfile absent", "cannot read the host file absent"),
+        ("--hostfile /dev/null", "names no host"),
+        ("--hostfile /dev/zero", "larger than 16 MiB"),
         ("--hosts a:0", "cannot run 0 workers on a"),
         ("--hosts a:2,b:2 -n 5", "asks for 4 workers"),
         ("--hosts a,b -n 1", "asks for 2 workers"),
@@ -26,4 +32,20 @@ def test_invalid_options_are_explained(arguments, text, capsys):
 
 
 def test_hosts_may_be_on_separate_lines():
-    assert ssh.parse_hosts("a:2\r\nb, c\n") == {"a": 2, "b": None, "c": None}
+    assert parse_hosts("a:2\r\nb, c\n") == {"a": 2, "b": None, "c": None}
+
+
+@pytest.mark.parametrize(
+    ("text", "hosts"),
+    [
+        ("\ufeffa\r\nb\r", {"a": None, "b": None}),
+        ("a slots=4 max_slots=8\nb\tslots = 2", {"a": 4, "b": 2}),
+        ("# mine\na # first\n#b", {"a": None}),
+        ("a\na\nb:2\nb", {"a": 2, "b": 3}),
+        ("n[09-10,12]:2", {"n09": 2, "n10": 2, "n12": 2}),
+        ("r[1-2]n[1]", {"r1n1": None, "r2n1": None}),
+        ("a b , u@[::1]:2,", {"a": None, "b": None, "u@::1": 2}),
+    ],
+)
+def test_the_lists_of_other_tools_are_accepted(text, hosts):
+    assert parse_hosts(text) == hosts

@@ -56,7 +56,7 @@ def test_the_command_that_joins_it_can_be_pasted(launch, tmp_path):
         (["--listen", "nowhere"], "is not HOST:PORT"),
         (["--listen", "127.0.0.1:0", "--join", "[::1"], "is not HOST:PORT"),
         (["--listen", "127.0.0.1:0"], "nodes need a secret"),
-        (["--listen", "127.0.0.1:0", "--page-timeout", "-1"], "--page-timeout is -1.0"),
+        (["--listen", "127.0.0.1:0", "--page-timeout", "-1"], "--page-timeout is '-1'"),
         (
             ["--listen", "127.0.0.1:0", "--join", "127.0.0.1:1", "--secret-file", "absent"],
             "Copy it from the first node",

@@ -150,8 +150,8 @@ def test_a_slow_reader_loses_nothing(launch):
         (["-n", "2"], "no program"),
         (["-n", "2", "absent.py"], "cannot find the program absent.py"),
         (["--timeout", "-1", "x.py"], "a positive number of seconds"),
-        (["--page-timeout", "-1", "x.py"], "--page-timeout is -1.0"),
-        (["--page-timeout", "nan", "x.py"], "--page-timeout is nan"),
+        (["--page-timeout", "-1", "x.py"], "--page-timeout is '-1'"),
+        (["--page-timeout", "nan", "x.py"], "--page-timeout is 'nan'"),
         (["--on-failure", "ignore", "x.py"], "invalid choice"),
     ],
 )

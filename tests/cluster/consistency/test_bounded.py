@@ -197,7 +197,7 @@ def test_a_page_of_a_stopped_node_times_out_after_its_copy_has_expired(impatient
         ({"consistency": "bounded", "max_staleness": 0.001}, ["max_staleness is 0.001", "0.005 to 3600"]),
         ({"consistency": "bounded", "max_staleness": 1e9}, ["1000000000.0", "0.005 to 3600"]),
         ({"consistency": "bounded", "max_staleness": float("nan")}, ["nan", "0.005 to 3600"]),
-        ({"consistency": "bounded", "max_staleness": "1"}, ["max_staleness is '1'", "0.005 to 3600"]),
+        ({"consistency": "bounded", "max_staleness": "2h"}, ["max_staleness is '2h'", "0.005 to 3600"]),
         ({"consistency": "bounded", "max_staleness": True}, ["max_staleness is True"]),
         ({"max_staleness": 1.0}, ["max_staleness=1.0", "'sequential'", "Omit max_staleness"]),
     ],

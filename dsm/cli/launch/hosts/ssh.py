@@ -1,4 +1,4 @@
-"""Parses ``--hosts``, and builds the command and the environment with which an agent starts on a host.
+"""Builds the command and the environment with which an agent starts on a host.
 
 Only the path of Python and its search path pass through the remote shell.  The program's arguments, the
 settings and the secret go through ssh's standard input.
@@ -13,49 +13,33 @@ import socket
 import sys
 from collections.abc import Sequence
 
+from dsm.base.settings import JOB, settings
 from dsm.errors import UsageError
 from dsm.system.processes.manager_process import manager_environment
 
-_HOST = re.compile(r"((?:\w[\w.@-]*@)?(?:\w[\w.-]*|\[[\da-fA-F:.]+\]))(?::(\d{1,9}))?", re.ASCII)
-_FORWARDED = re.compile(r"DSM_(?!SECRET)\w+|PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
+_FORWARDED = re.compile(r"PYTHON(?!HOME)\w+|\w+_NUM_THREADS")
 #: ssh uses the first value of an option, so DSM_SSH can override these.  It may reuse a shared connection,
 #: but must not create one, which would end with the job.
 _OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=15", "-o", "ControlMaster=no")
 
 
-def parse_hosts(text: str) -> dict[str, int | None]:
-    """Return the number of workers on each host, or None if the text gives none.
-
-    >>> parse_hosts("alpha:4,ann@[fd00::2]")
-    {'alpha': 4, 'ann@fd00::2': None}
-    """
-    hosts: dict[str, int | None] = {}
-    for entry in re.split(r"\s*[,\n]\s*", text.strip()):
-        if not (match := _HOST.fullmatch(entry)):
-            raise UsageError(f"invalid host {entry!r} in --hosts. Write [USER@]HOST[:WORKERS], like alpha:4")
-        name = match[1].replace("[", "").replace("]", "")
-        if name in hosts:
-            raise UsageError(f"--hosts lists {name} twice. List it once, with its total number of workers")
-        hosts[name] = int(match[2]) if match[2] else None
-    return hosts
-
-
 def remote_shell() -> list[str]:
     """Return the user's ssh command."""
     try:
-        return shlex.split(os.environ.get("DSM_SSH", "")) or ["ssh"]
+        program, *arguments = shlex.split(settings.ssh)
+        return [os.path.expanduser(program), *arguments]
     except ValueError as error:
         raise UsageError(f"cannot parse DSM_SSH: {error}. Write a command, like ssh -p 2222") from None
 
 
 def _python() -> str:
-    return os.environ.get("DSM_PYTHON") or sys.executable
+    return settings.python or sys.executable
 
 
 def agent_command(host: str) -> list[str]:
     """Return the command that starts the agent on `host`.  This host needs no ssh."""
     command = [_python(), "-P", "-m", "dsm.cli.launch.hosts.agent"]
-    environment = os.environ if os.environ.get("DSM_PYTHON") else manager_environment()
+    environment = os.environ if settings.python else manager_environment()
     if path := environment.get("PYTHONPATH"):
         path = os.pathsep.join(map(os.path.abspath, path.split(os.pathsep)))
         command = ["env", f"PYTHONPATH={path}", *command]
@@ -68,10 +52,10 @@ def agent_command(host: str) -> list[str]:
 
 def forwarded_environment(exported: Sequence[str]) -> dict[str, str]:
     """Return the variables to set on every host; `exported` names additional ones."""
-    variables = {
+    variables = settings.forwarded(JOB) | {
         name: value for name, value in os.environ.items() if name in exported or _FORWARDED.fullmatch(name)
     }
-    variables["DSM_PROGRESS"] = os.environ.get("DSM_PROGRESS") or ("on" if os.isatty(2) else "off")
+    variables["DSM_PROGRESS"] = "on" if settings.shows_progress else "off"
     return variables
 
 
