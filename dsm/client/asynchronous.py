@@ -24,8 +24,8 @@ from dsm.base.units import Duration
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
-from dsm.client.lease import ClientLease, ServerLeaseInfo
-from dsm.client.options import Secret, checked_timeout, server_address, server_secret
+from dsm.client.lease import ClientLease, ServerLeaseInfo, ignoring_release_errors
+from dsm.client.options import Secret
 from dsm.client.protocol import (
     Buffer,
     ClientProtocol,
@@ -35,7 +35,7 @@ from dsm.client.protocol import (
     failure_of,
     fixed,
 )
-from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError, UsageError
+from dsm.errors import DSMError, UsageError
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import NONCE_BYTES, LeaseHandshake
 from dsm.protocol.wire.memory.lease_service import LeaseOp, unpack_figures
@@ -45,7 +45,6 @@ from dsm.store.pages.asynchronous import AsyncPageCalls
 from dsm.store.session import StoreClient
 from dsm.system.callbacks import Callback, check_callback
 from dsm.system.log import logger
-from dsm.system.tls.settings import lease_identity
 
 if TYPE_CHECKING:
     from dsm.system.tls.identity import TlsIdentity
@@ -541,15 +540,9 @@ class AsyncRemoteLease(ClientLease):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._key is None or self._released:
-            return
-        try:
-            await self.release()
-        except (ClosedError, UnknownLeaseError):  # the lease has already ended
-            return
-        except PeerError:
-            if error is None:
-                raise
+        if self._key is not None and not self._released:
+            with ignoring_release_errors(error):
+                await self.release()
 
 
 @public
@@ -564,8 +557,7 @@ async def connect_async(
     >>> lease = await client.lease("1K", "60s")  # doctest: +SKIP
     >>> parts = await asyncio.gather(*(lease.get(i, 1) for i in range(100)))  # doctest: +SKIP
     """
-    server = server_address(address)
-    tls = lease_identity(os.environ, server[0], is_server=False)
-    client = AsyncLeaseClient(server, server_secret(secret), checked_timeout(timeout), tls)
+    checked = ServerConnection.from_options(address, secret, timeout)
+    client = AsyncLeaseClient(checked.address, checked.secret, checked.timeout, checked.tls)
     await client._connected()
     return client

@@ -19,10 +19,10 @@ from dsm.base.units import Duration
 from dsm.client import lease as leases
 from dsm.client.connection import ServerConnection
 from dsm.client.expiry import DueLease, ExpirySchedule
-from dsm.client.lease import ClientLease, ServerLeaseInfo
+from dsm.client.lease import ClientLease, ServerLeaseInfo, ignoring_release_errors
 from dsm.client.pipeline import Pipeline
 from dsm.client.protocol import Buffer, Reply, closed_error
-from dsm.errors import ClosedError, DSMError, PeerError, UnknownLeaseError
+from dsm.errors import DSMError
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.memory.lease_service import unpack_figures
 from dsm.system.callbacks import Callback, Callbacks, check_callback
@@ -267,15 +267,9 @@ class RemoteLease(ClientLease):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._key is None or self._released:
-            return
-        try:
-            self.release()
-        except (ClosedError, UnknownLeaseError):  # the lease has already ended
-            return
-        except PeerError:
-            if error is None:
-                raise
+        if self._key is not None and not self._released:
+            with ignoring_release_errors(error):
+                self.release()
 
 
 class ExpiryThread:

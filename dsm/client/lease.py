@@ -6,6 +6,7 @@ both kinds of handles.  It does not open connections.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -14,7 +15,7 @@ from dsm.base.limits import MAX_LEASE_ROWS
 from dsm.base.masks import check_unmasked
 from dsm.base.units import Duration, bytes_of, milliseconds_of
 from dsm.client.protocol import Buffer, Reply, Request
-from dsm.errors import UsageError, WireError
+from dsm.errors import ClosedError, PeerError, UnknownLeaseError, UsageError, WireError
 from dsm.protocol.memory.lease_handle import LeaseHandle
 from dsm.protocol.memory.lease_token import parse_token
 from dsm.protocol.wire.memory import lease_service as wire
@@ -183,6 +184,11 @@ class ClientLease(LeaseHandle):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id}: {self._nbytes} bytes, {self.expires_in:.1f} s left>"
+
+
+def ignoring_release_errors(error: BaseException | None) -> contextlib.suppress:
+    """At the end of a block, ignore that its lease has already ended, and never hide the block's `error`."""
+    return contextlib.suppress(ClosedError, UnknownLeaseError, *(() if error is None else (PeerError,)))
 
 
 def contiguous(data: Any) -> memoryview:

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from dsm.worker import features
     from dsm.worker import statistics as statistics_module
     from dsm.worker.arrays import info as array_info
-    from dsm.worker.arrays import page_table as page_rows
+    from dsm.worker.arrays import page_table
     from dsm.worker.features import StoreCalls
     from dsm.worker.files import loading, npy, saving
     from dsm.worker.heaps import heap as heap_module
@@ -66,7 +66,7 @@ else:
     loading = DeferredModule("dsm.worker.files.loading")
     npy = DeferredModule("dsm.worker.files.npy")
     numpy_heap = DeferredModule("dsm.worker.heaps.numpy_memory")
-    page_rows = DeferredModule("dsm.worker.arrays.page_table")
+    page_table = DeferredModule("dsm.worker.arrays.page_table")
     saving = DeferredModule("dsm.worker.files.saving")
     statistics_module = DeferredModule("dsm.worker.statistics")
     StoreCalls = type(
@@ -691,17 +691,17 @@ class Node(StoreCalls):
         >>> table[table["version"] > 100]["page"]  # doctest: +SKIP
         """
         pages = paging.pages_of(array, self._regions)
-        asked = page_rows.chosen(nodes, self.node_id, self.nodes)
+        asked = page_table.chosen(nodes, self.node_id, self.nodes)
         if pages is None:
-            return np.empty(0, page_rows.COLUMNS)
+            return np.empty(0, page_table.COLUMNS)
         return self._gather_rows(pages, asked, only_homes=False)
 
     def _gather_rows(
         self, pages: paging.PageRange, asked: tuple[int, ...], *, only_homes: bool
     ) -> np.ndarray[Any, Any]:
-        paging.check_table(pages, 1 if only_homes else len(asked), page_rows.COLUMNS.itemsize)
+        paging.check_table(pages, 1 if only_homes else len(asked), page_table.COLUMNS.itemsize)
         with numpy_allocator.private():
-            table, silent = page_rows.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
+            table, silent = page_table.gather(self._ask_pages, *pages, asked, only_homes=only_homes)
         if silent:
             nodes = ", ".join(str(each.node) for each in silent)
             warnings.warn(

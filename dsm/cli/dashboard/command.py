@@ -12,6 +12,7 @@ import threading
 import webbrowser
 from importlib.util import find_spec
 
+from dsm.base.settings import settings
 from dsm.cli.arguments import duration
 from dsm.cli.dashboard.contact import ClusterContact
 from dsm.cli.dashboard.monitor import ClusterMonitor
@@ -59,8 +60,9 @@ def run(options: argparse.Namespace) -> int:
             return 1
     from dsm.cli.dashboard.web import DashboardSite
 
-    variable = os.environ.get("DSM_NODE", "")
-    contact = ClusterContact(options.address or (socket_name(variable) if "@" in variable else None))
+    contact = ClusterContact(
+        options.address or (socket_name(settings.node) if "@" in settings.node else None)
+    )
     try:
         host, port = parse_address(options.listen, default_port=_PORT)
         if not contact.find():

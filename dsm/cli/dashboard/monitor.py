@@ -22,7 +22,7 @@ from dsm.errors import NodeLostError, PageTimeoutError, UnknownNameError, UsageE
 from dsm.protocol.wire.control import PageTableRows
 from dsm.protocol.wire.monitoring.observation import ActivityQuestion, MapQuestion, NodeActivity, Observation
 from dsm.protocol.wire.monitoring.status import ClusterStatus, with_lent
-from dsm.worker.arrays import page_table as page_rows
+from dsm.worker.arrays import page_table
 
 #: Unless the user sets the interval, it grows until a manager spends at most this share of its time on it.
 _COST_SHARE = 0.002
@@ -94,7 +94,7 @@ class ClusterMonitor:
         count = self._clip(query)
         nodes = [peer.node for peer in self._view.peers if peer.state in ("alive", "draining")]
         with self.contact.connect() as manager:
-            rows, _ = page_rows.gather(
+            rows, _ = page_table.gather(
                 lambda request: manager.ask(request, PageTableRows), query.region, query.page, count, nodes
             )
         return [dict(zip(rows.dtype.names or (), row, strict=True)) for row in rows.tolist()]

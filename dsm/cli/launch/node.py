@@ -19,6 +19,7 @@ from dsm.base.units import show_bytes
 from dsm.cli.launch.managers import END_S, READY_S, LaunchedManager
 from dsm.cli.launch.options import NODE_FLAGS, add_flags, apply_node_flags
 from dsm.cli.launch.signals import Signals
+from dsm.cli.text import plural
 from dsm.errors import DSMError, UsageError
 from dsm.inspection import SilentManager, ask_status
 from dsm.protocol.replication.planning import survives
@@ -214,7 +215,7 @@ def describe_loss(cluster: ClusterStatus, number: int) -> str:
         sizes = {region.region: region.nbytes for node in cluster.nodes for region in node.regions}
         if not sizes:
             return ""
-        arrays = f"{len(sizes)} array{'' if len(sizes) == 1 else 's'} ({show_bytes(sum(sizes.values()))})"
+        arrays = f"{plural(len(sizes), 'array')} ({show_bytes(sum(sizes.values()))})"
         return f"the cluster shuts down with its {'last' if number else 'first'} node, losing {arrays}"
     regions = [
         region

@@ -147,56 +147,56 @@ def _apply_hosts(options: argparse.Namespace) -> None:
         )
 
 
-def _check(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+def _check(options: argparse.Namespace) -> None:
     most = options.nodes * limits.MAX_WORKERS_PER_NODE
     if not 1 <= options.nodes <= limits.MAX_NODES:
-        parser.error(f"--nodes is {options.nodes}: pass a number from 1 to {limits.MAX_NODES}")
+        raise UsageError(f"--nodes is {options.nodes}: pass a number from 1 to {limits.MAX_NODES}")
     if not 1 <= options.ranks <= most:
-        parser.error(
+        raise UsageError(
             f"-n is {options.ranks}: pass a number from 1 to {most} ({limits.MAX_WORKERS_PER_NODE} workers "
             f"on each of {options.nodes} nodes)"
         )
     if options.ranks < options.nodes:
-        parser.error(
+        raise UsageError(
             f"{options.ranks} workers are not enough for {options.nodes} nodes: each node needs one. Use a "
             "larger -n or fewer --nodes"
         )
     if options.timeout is not None and not 0 < options.timeout < float("inf"):
-        parser.error(f"--timeout is {options.timeout}: pass a positive number of seconds")
+        raise UsageError(f"--timeout is {options.timeout}: pass a positive number of seconds")
     apply_node_flags(options, is_local=not options.hosts)
-    _check_replicas(parser, options)
+    _check_replicas(options)
     if not options.program:
-        parser.error("no program: pass a script, or -m and a module")
+        raise UsageError("no program: pass a script, or -m and a module")
     if not options.module:
         script = options.program[0]
         if not os.path.exists(script):
-            parser.error(f"cannot find the program {script} in {os.getcwd()}")
+            raise UsageError(f"cannot find the program {script} in {os.getcwd()}")
         if os.path.isdir(script) and not os.path.exists(os.path.join(script, "__main__.py")):
-            parser.error(f"cannot run the directory {script}: it has no __main__.py")
-    _check_node(parser)
+            raise UsageError(f"cannot run the directory {script}: it has no __main__.py")
+    _check_node()
 
 
-def _check_replicas(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+def _check_replicas(options: argparse.Namespace) -> None:
     source = "DSM_REPLICAS" if options.replicas is None else "--replicas"
     options.replicas = settings.default_replicas or 0
     if options.hosts and options.replicas >= options.nodes:
-        parser.error(
+        raise UsageError(
             f"{source} is {options.replicas}, but each backup needs another host. "
             f"List {options.replicas + 1} or more hosts"
         )
     if options.replicas and options.nodes > limits.MAX_REPLICATED_NODES:
-        parser.error(
+        raise UsageError(
             f"{source} is {options.replicas}, but the job has {options.nodes} nodes: the limit with "
             f"replicas is {limits.MAX_REPLICATED_NODES} nodes. Use fewer nodes, or checkpoints instead"
         )
     if options.replicas >= options.nodes:
-        parser.error(
+        raise UsageError(
             f"{source} is {options.replicas}, but --nodes is {options.nodes}: each backup needs another "
             f"node. Use --nodes {options.replicas + 1} or more, or fewer replicas"
         )
 
 
-def _check_node(parser: argparse.ArgumentParser) -> None:
+def _check_node() -> None:
     """Report an error if the user has set DSM_NODE, because `dsm run` would ignore it.
 
     A program that is attached to a node also has DSM_NODE in its environment, and it is allowed to start
@@ -205,7 +205,7 @@ def _check_node(parser: argparse.ArgumentParser) -> None:
     """
     node = settings.node
     if node.startswith("@") and "DSM_RANK" not in os.environ:
-        parser.error(
+        raise UsageError(
             f"DSM_NODE is set to {node}, but `dsm run` starts its own nodes and cannot use that one. To "
             "use it, start the program with `python`. To start new nodes, `unset DSM_NODE` first"
         )
@@ -248,7 +248,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         exported = [_export(text) for text in options.export]
         _apply_hosts(options)
-        _check(parser, options)
+        _check(options)
         log.configure(os.environ)
         _apply_checkpoints(options)
         secret = _read_secret(options.secret_file) if options.secret_file else None

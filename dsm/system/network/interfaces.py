@@ -20,6 +20,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
+from dsm.base.settings import Settings
 from dsm.errors import LimitError, NodeLostError, UsageError
 from dsm.protocol.wire.address import parse_address
 
@@ -103,7 +104,7 @@ def candidate_hosts(environ: Mapping[str, str]) -> list[str]:
         DSM_INTERFACE matches no interface that is up.
     """
     known = sorted(_local_addresses(), key=lambda each: -_speed(each[0]))
-    setting = environ.get("DSM_INTERFACE", "").strip() or "*"
+    setting = Settings(environ).interface.strip() or "*"
     bridged = {ip for name, ip in known if _LOCAL_BRIDGE.fullmatch(name)}
 
     def kind(ip: _IP) -> tuple[bool, bool, bool, int]:
@@ -142,7 +143,7 @@ def find_routes(
     UsageError
         DSM_INTERFACE matches no interface that is up.
     """
-    allowed = candidate_hosts(environ) if environ.get("DSM_INTERFACE", "").strip() else []
+    allowed = candidate_hosts(environ) if Settings(environ).interface.strip() else []
     # An address that both hosts have leads back to this one.  If they share all, the node is on this host.
     own = {str(ip) for _, ip in _local_addresses()}
     addresses = [each for each in addresses if parse_address(each)[0] not in own] or addresses

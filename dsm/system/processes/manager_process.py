@@ -33,7 +33,7 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from dsm.base.settings import Settings
+from dsm.base.settings import Settings, settings
 from dsm.errors import DSMError, NodeLostError, error_for, status_of
 from dsm.system.processes.interpreter import PACKAGE_ROOT
 
@@ -141,7 +141,7 @@ def rank_variables(address: str, rank: int | None, size: int | None) -> dict[str
 
 def is_of_outer_job(address: str) -> bool:
     """Return whether sbatch or srun has copied the `rank_variables` for `address` into a new job."""
-    scope, job = os.environ.get("DSM_NODE_SCOPE", ""), os.environ.get("SLURM_JOB_ID")
+    scope, job = settings.node_scope, os.environ.get("SLURM_JOB_ID")
     if not job or not scope.startswith(f"{address},"):
         return False
     if os.environ.get("SLURM_STEP_NUM_TASKS", "1") == "1":  # a step of one task counts as a child process

@@ -148,20 +148,9 @@ def encode_fill(fill: Any, dtype: np.dtype[Any], order: str) -> bytes:
 
 
 def array_options(
-    name: str | None,
-    shape: ShapeLike,
-    dtype: npt.DTypeLike,
-    *,
-    consistency: str | None,
-    page_size: int | str,
-    home: str | int,
-    fill: Any,
-    order: str,
-    max_staleness: Duration | None = None,
-    replicas: int | None = None,
-    writer: int | None = None,
+    name: str | None, shape: ShapeLike, dtype: npt.DTypeLike, *, fill: Any, order: str, **options: Any
 ) -> RegionOptions:
-    """Check the arguments of `Node.array` and return the options for the array's region."""
+    """Check the arguments of `Node.array`.  `options` are those that it shares with `region_options`."""
     sizes, found = check_shape(shape), check_dtype(dtype)
     if not isinstance(order, str) or order not in ("C", "F"):
         raise UsageError(f"order is {short_repr(order)}. It must be 'C' (row-major) or 'F' (column-major)")
@@ -172,8 +161,7 @@ def array_options(
     if found.itemsize == 0 and found.kind in "SU":
         found = np.zeros((), found).dtype
     nbytes = math.prod(sizes) * found.itemsize
-    consistency = settings.consistency if consistency is None else consistency
-    check_options(consistency, home, nbytes)
+    region = region_options(check_name(name, "the array"), nbytes, fill=0, **options)
     if len(sizes) > MAX_DIMENSIONS:  # including the dimensions of a subarray dtype
         raise UsageError(f"shape {sizes} has {len(sizes)} dimensions, but numpy allows only {MAX_DIMENSIONS}")
     if math.prod(max(1, size) for size in sizes) * max(1, found.itemsize) > _NUMPY_MAX_BYTES:
@@ -181,18 +169,8 @@ def array_options(
             f"numpy does not accept shape {short_repr(sizes)}, even for an array of {nbytes} bytes: its "
             f"nonzero dimensions alone would need more than {_NUMPY_MAX_BYTES} bytes. Use smaller sizes"
         )
-    return RegionOptions(
-        nbytes=nbytes,
-        name=check_name(name, "the array"),
-        page_size=parsers.page_size(_as_size(page_size, "page_size"), "page_size"),
-        consistency=consistency,
-        home=home,
-        fill=fill_bytes,
-        max_staleness_ns=check_staleness(consistency, max_staleness),
-        replicas=check_replicas(replicas),
-        writer=check_writer(writer),
-        layout=ArrayLayout(sizes, encode_dtype(found), order),
-    )
+    layout = ArrayLayout(sizes, encode_dtype(found), order)
+    return msgspec.structs.replace(region, fill=fill_bytes, layout=layout)
 
 
 def region_options(

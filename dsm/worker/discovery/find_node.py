@@ -126,7 +126,7 @@ class _NodeSearch:
                 )
 
     def _named(self) -> Attachment | None:
-        value = os.environ.get("DSM_NODE")
+        value = settings.node
         if not value or is_of_outer_job(value):
             return None
         private, address = value.startswith("private:"), value.removeprefix("private:")

@@ -13,6 +13,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+from dsm.base.settings import settings
 from dsm.base.version import mismatch
 from dsm.cli.launch.hosts import ssh
 from dsm.cli.launch.hosts.tunnel import GREETING_PATTERN, INPUT, Tunnel, output_streams
@@ -142,7 +143,7 @@ class RemoteNode(ExitRecord):
     def probe(self, addresses: Sequence[str], reached: Callable[[list[str]], None]) -> None:
         """Find out which of `addresses` the host can connect to, and pass them to `reached`."""
         self._reached = reached
-        self._send("probe", addresses, os.environ.get("DSM_INTERFACE", ""))
+        self._send("probe", addresses, settings.interface)
 
     def start(self, *arguments: object) -> None:
         """Start the manager as soon as the agent runs."""
