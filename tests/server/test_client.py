@@ -313,7 +313,7 @@ def test_the_environment_selects_the_server(server, monkeypatch):
         dsm.connect()
 
 
-@pytest.mark.parametrize("timeout", [0, -1, "1", True])
+@pytest.mark.parametrize("timeout", [0, -1, "soon", True])
 def test_an_invalid_timeout_is_refused(timeout):
     with pytest.raises(dsm.UsageError, match="timeout"):
         dsm.connect("127.0.0.1:1", timeout=timeout)

@@ -82,7 +82,7 @@ def test_a_relative_spill_directory_is_resolved_for_the_manager(tmp_path, monkey
 )
 def test_the_doctor_checks_the_limit(size, verdict, monkeypatch):
     monkeypatch.setenv("DSM_MEMORY", size)
-    assert next(doctor.memory_limit()).verdict == verdict
+    assert next(found for name, found in doctor.examine() if name == "limit").verdict == verdict
 
 
 def test_an_invalid_switch_for_huge_pages_is_refused(monkeypatch):

@@ -83,7 +83,7 @@ def lease(node):
         (1, float("inf"), "positive number"),
         (1, None, "positive number"),
         (1, "soon", "duration is 'soon'"),
-        (1, "1d", "duration"),
+        (1, "1y", "duration"),
         (1, MAX_DURATION_MS, "up to"),
     ],
 )
