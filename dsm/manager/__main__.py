@@ -16,20 +16,21 @@ import secrets
 import signal
 import socket
 import sys
-from collections.abc import Callable
+
+from dsm.base.settings import Settings
+from dsm.manager.core import Core
+from dsm.protocol.wire.membership import RankDied
 
 if __name__ == "__main__":
     gc.disable()  # until the manager is ready
     os.environ["OPENBLAS_NUM_THREADS"] = "1"  # importing numpy would start a spinning thread for each core
 
-from dsm.base import settings
 from dsm.errors import DSMError, LimitError
 from dsm.manager.manager import Manager
 from dsm.manager.storage.resources import shortage
 from dsm.protocol.wire.companies import NO_LEADER
 from dsm.protocol.wire.secret import load_secret
 from dsm.system import log
-from dsm.system.processes import proc
 from dsm.system.processes.manager_process import (
     DRAINED_STATUS,
     GroupConfigReport,
@@ -88,7 +89,7 @@ class Guard:
         self._groups: set[int] = set()
         continue_on_parent_death()
         os.set_blocking(fd, False)
-        manager.loop.watch(fd, self._read)
+        manager.core.loop.watch(fd, self._read)
 
     def _read(self, _: int) -> None:
         try:
@@ -96,7 +97,7 @@ class Guard:
         except BlockingIOError:
             return
         if not data:
-            self._manager.loop.unwatch(self._fd)
+            self._manager.core.loop.unwatch(self._fd)
             for group in self._groups:
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(group, signal.SIGKILL)
@@ -109,17 +110,18 @@ class Guard:
             if word == b"group" and number.isdigit() and int(number) > 1:
                 self._groups.add(int(number))
             elif word == b"died":
-                self._manager.rank_died(*map(int, number.split()))
+                rank, node = map(int, number.split())
+                self._manager.core.coordinator.tell(-1, RankDied(rank, node))
 
 
 def _report_group_configs(manager: Manager, fd: int) -> None:
     """Tell the launcher about the companies, now and in every later epoch."""
 
     def report() -> None:
-        group_config = manager.members.group_config
+        group_config = manager.core.members.group_config
         if group_config.replicas:
             line = GroupConfigReport(
-                manager.members.epoch,
+                manager.core.members.epoch,
                 sum(not each.filling for each in group_config.companies),
                 [each.number for each in group_config.companies if each.leader != each.number],
                 [each.number for each in group_config.companies if each.leader == NO_LEADER],
@@ -129,7 +131,7 @@ def _report_group_configs(manager: Manager, fd: int) -> None:
                 os.write(fd, json.dumps(line).encode() + b"\n")
 
     os.set_blocking(fd, False)
-    manager.on_epoch = report
+    manager.core.members.on_epoch.subscribe(lambda _: report())
     report()
 
 
@@ -141,48 +143,28 @@ def _end_with_workers(manager: Manager, owner: int | None) -> None:
     """
 
     def check() -> None:
-        if not manager.sessions.workers and manager.owner is None:
+        if not manager.core.sessions.workers and manager.job.owner is None:
             manager.stop()
 
-    def owner_exited() -> None:
-        manager.owner = None
-        check()
-
-    if owner is not None and _watch_exit(manager, owner, owner_exited):
-        manager.owner = owner
-    manager.on_empty = check
-    manager.loop.call_later(_PRIVATE_WAIT_S, check)
+    if owner is not None:
+        manager.job.expect_owner(owner, check)
+    manager.on_empty.subscribe(check)
+    manager.core.loop.call_later(_PRIVATE_WAIT_S, check)
 
 
 def _drain_after(manager: Manager, daemon: int) -> None:
     """Drain the node once an engine's daemon and all workers have exited."""
 
     def drain() -> None:
-        if not manager.sessions.workers:
+        if not manager.core.sessions.workers:
             manager.administration.drain(lambda outcome: log.logger.info("the engine has left: %r", outcome))
 
     def daemon_exited() -> None:
-        manager.on_empty = drain
+        manager.on_empty.subscribe(drain)
         manager.pages.when_saved(drain)
 
-    if not _watch_exit(manager, daemon, daemon_exited):
-        manager.loop.call_later(0, daemon_exited)
-
-
-def _watch_exit(manager: Manager, pid: int, then: Callable[[], None]) -> bool:
-    """Call `then` when a process exits.  Return False instead if there is no such process."""
-
-    def exited(_: int) -> None:
-        manager.loop.unwatch(pidfd)
-        os.close(pidfd)
-        then()
-
-    try:
-        pidfd = proc.open_pidfd(pid)
-    except ProcessLookupError:
-        return False
-    manager.loop.watch(pidfd, exited)
-    return True
+    if not manager.core.loop.watch_exit(daemon, daemon_exited):
+        manager.core.loop.call_later(0, daemon_exited)
 
 
 def _write_ready(fd: int | None, line: bytes) -> None:
@@ -207,10 +189,10 @@ def main(argv: list[str]) -> int:
         options.join = wait_for_join_address(options.guard_fd)
         if not options.join:
             return 1
+    settings = Settings(os.environ)
     try:
         log.configure(os.environ)
-        settings.direct_copy(os.environ)  # refuse invalid values before joining a cluster
-        settings.huge_pages(os.environ)
+        _ = settings.direct_copy, settings.huge_pages  # refuse invalid values before joining a cluster
     except DSMError as error:
         return _refuse(options.ready_fd, error, 2)
     name = f"@dsm-{options.name or secrets.token_hex(8)}"
@@ -224,13 +206,15 @@ def main(argv: list[str]) -> int:
         with contextlib.suppress(OSError):  # the rank that started this process may be bound to one core
             os.sched_setaffinity(0, os.sched_getaffinity(owner))
     try:
-        has_secret = options.listen or options.join or os.environ.get("DSM_SECRET")
+        has_secret = options.listen or options.join or os.environ.get(Settings.secret.name)
         secret = load_secret(os.environ) if has_secret else None
         tls = node_identity(os.environ) if options.listen or options.join else None
-        manager = Manager(name, secret, options.ranks, listener, tls)
+        _ = settings.memory_limit, settings.hints, settings.failure_timeout  # also before joining
         if options.join and not options.listen:
             options.listen = "127.0.0.1:0"
-        manager.start(options.listen, options.join)
+        manager = Manager(
+            Core(settings, name, secret, listener, tls), options.ranks, options.listen, options.join
+        )
     except (DSMError, OSError, MemoryError) as error:
         if not isinstance(error, DSMError):
             error = LimitError(shortage(error))
@@ -244,8 +228,10 @@ def main(argv: list[str]) -> int:
     if options.drain_after:
         _drain_after(manager, options.drain_after)
     if options.ranks and owner:
-        manager.follow_job(owner, options.rank_variable, options.host_plan)
-    _write_ready(options.ready_fd, ready_line(Ready(manager.members.node, name, manager.members.address)))
+        manager.job.follow(owner, options.rank_variable, options.host_plan, manager.on_empty)
+    _write_ready(
+        options.ready_fd, ready_line(Ready(manager.core.members.node, name, manager.core.members.address))
+    )
     # Exclude the objects that exist now from garbage collection, which would delay page faults.
     gc.freeze()
     gc.enable()

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dsm.base.limits import FAIR_SHARE
+from dsm.system.processes import proc
 
 IN: Final = select.EPOLLIN
 OUT: Final = select.EPOLLOUT
@@ -32,6 +33,8 @@ _SLEEP_MAX_NS = 1_000_000_000
 #: ``wait(epoll_fd, spin_ns, timeout_ns)`` returns a list of posted words and a list of (descriptor, events).
 #: If `epoll_fd` is -1, it only returns what has already been posted.
 Wait = Callable[[int, int, int], tuple[list[int], list[tuple[int, int]]]]
+#: ``call_later(seconds, callback)`` sets a timer, like `Loop.call_later`.
+CallLater = Callable[[float, Callable[[], None]], None]
 
 
 class Loop:
@@ -58,7 +61,7 @@ class Loop:
         self._timer_count = 0
         self._running = False
         self._reserves: dict[int, Reserve] = {}
-        self.on_posted: Callable[[list[int]], None] = lambda posted: None
+        self.on_posted: Callable[[list[int]], None]
         #: Called with the monotonic time at the end of each round.  Returns the time by which it must be
         #: called again, or None.
         self.on_round: Callable[[int], int | None] = lambda now_ns: None
@@ -87,6 +90,21 @@ class Loop:
             self._epoll.unregister(fd)
             if fd in self._reserves:
                 self._reserves.pop(fd).spend()
+
+    def watch_exit(self, pid: int, callback: Callable[[], None]) -> bool:
+        """Call `callback` when a process exits.  Return False instead if there is no such process."""
+
+        def exited(_events: int) -> None:
+            self.unwatch(pidfd)
+            os.close(pidfd)
+            callback()
+
+        try:
+            pidfd = proc.open_pidfd(pid)
+        except ProcessLookupError:
+            return False
+        self.watch(pidfd, exited)
+        return True
 
     def accept(
         self,
@@ -165,6 +183,10 @@ class Loop:
         heapq.heappush(self._timers, (due, self._timer_count, callback))
 
     # -- running -----------------------------------------------------------------------------------------
+
+    def drive(self, on_posted: Callable[[list[int]], None], on_round: Callable[[int], int | None]) -> None:
+        """Register the consumer of posted work.  A loop with its own `wait` needs one before it runs."""
+        self.on_posted, self.on_round = on_posted, on_round
 
     def stop(self) -> None:
         """Make `run` return after the current round."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import os
 import socket
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ from unittest import mock
 
 from msgspec import inspect
 
+from dsm.base.settings import Settings
 from dsm.errors import Status
 from dsm.manager.store import driver as driving
 from dsm.protocol.wire.store import pages
@@ -56,7 +58,14 @@ class StoreBench:
             free_block=lambda block: None,
             managed_bytes=lambda name: 0,
         )
-        self.driver = driving.StoreDriver(self, SimpleNamespace(warn=lambda kind, line: None), heaps, b"key")
+        self.driver = driving.StoreDriver(
+            self,
+            SimpleNamespace(warn=lambda kind, line: None),
+            heaps,
+            b"key",
+            Settings(os.environ).table_bytes,
+            lambda: None,
+        )
 
     def watch(self, fd: int, callback: Callable[[int], None]) -> None:
         self._watched[fd] = callback

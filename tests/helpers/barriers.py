@@ -23,7 +23,7 @@ import numpy as np
 from dsm._native import SLOTS, lib, node_control_block_bytes
 from dsm.base.types import SyncObject
 from dsm.errors import Status, WireError
-from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync

@@ -14,7 +14,9 @@ import pytest
 import dsm
 from dsm.base.settings import Settings
 from dsm.errors import UsageError
+from dsm.manager.core import Core
 from dsm.manager.manager import Manager
+from dsm.manager.pages.driver import PageDriver
 from dsm.protocol.coherence.messages import Send
 from dsm.protocol.wire.header import Family
 from dsm.system import log
@@ -176,17 +178,16 @@ def test_transactions_are_in_the_log_when_it_is_detailed(tmp_path, monkeypatch):
 def test_without_a_detailed_log_faults_have_no_overhead(level):
     log.configure({"DSM_LOG": level})
     log.redirect(lambda line: None)
-    manager = Manager("@dsm-" + os.urandom(8).hex(), None, 0)
-    manager.start(None, None)
-    pages, inbox = manager.pages, manager._inbox
+    manager = Manager(Core(Settings({}), "@dsm-" + os.urandom(8).hex()))
+    pages, inbox = manager.pages, manager.core.inbox
     on_the_way = [pages.fault, inbox.families[Family.COHERENCE], inbox.pages, pages.effects[Send]]
-    traced = [getattr(function, "__self__", None) is not pages for function in on_the_way]
+    traced = [function.__func__ not in vars(PageDriver).values() for function in on_the_way]
     assert traced == [level == "debug"] * 4
-    manager.sessions.close()
+    manager.core.sessions.close()
     manager.role.coordinator.close()
-    manager.control_block.close()
-    manager.loop.close()
-    for fd in (manager.node_fd, manager.doorbell_fd):
+    manager.core.control_block.close()
+    manager.core.loop.close()
+    for fd in (manager.core.node_fd, manager.core.doorbell_fd):
         os.close(fd)
 
 

@@ -71,11 +71,11 @@ class FileRequests:
             files.WriteStripes: self._write,
             files.ReadEdge: self._read,
         }
-        self.forwarded: Fanout[FileAnswer] = Fanout(
+        self._forwarded: Fanout[FileAnswer] = Fanout(
             members, loop.call_later, MetaKind.ASK_FILE, MetaKind.FILE, self._answer
         )
         sessions.on(files.AskAboutFile, self._ask)
-        pages.on_loaded = self._add_source
+        pages.events.on_loaded.subscribe(self._add_source)
 
     def _ask(self, session: WorkerSession, number: int, body: files.AskAboutFile) -> None:
         answered = False
@@ -90,7 +90,7 @@ class FileRequests:
         if body.node == self._node:
             self._answer(body.question, finish)
         else:
-            self.forwarded.ask_one(body.node, body.question, finish)
+            self._forwarded.ask_one(body.node, body.question, finish)
         if self._timeout and not answered:
             self._loop.call_later(self._timeout, finish)
 
@@ -105,7 +105,7 @@ class FileRequests:
         reply(FileAnswer(not source.problem))
 
     def _add_source(self, region: int, source: SourceReader) -> None:
-        source.on_failed = partial(self._loop.call_later, 0, partial(self._destroy, region, source))
+        source.on_failed.subscribe(partial(self._loop.call_later, 0, partial(self._destroy, region, source)))
         self._watch(source)
 
     def _watch(self, source: SourceReader) -> None:
@@ -119,7 +119,7 @@ class FileRequests:
             "destroying region %d: cannot read its pages from %r: %s", region, path, source.problem
         )
         request = control.DestroyRegion(region)
-        self._pages.drop_region(region, lambda: self._coordinator.ask(-1, request, lambda reply: None))
+        self._pages.drop_region(region, lambda: self._coordinator.tell(-1, request))
 
     # -- saving ------------------------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class FileRequests:
         def write() -> None:
             try:
                 with contextlib.suppress(OSError, ValueError):  # the worker's own attempt reports the error
-                    _write_draft(question, frames_fd)
+                    _write_stripes(question, frames_fd)
                     written.set()
             finally:
                 os.eventfd_write(done_fd, 1)
@@ -211,8 +211,8 @@ class FileRequests:
             finish(0)
 
 
-def _write_draft(question: files.WriteStripes, frames_fd: int) -> None:
-    length, mark = question.stop - question.start, files.DRAFT_PREFIX + question.token
+def _write_stripes(question: files.WriteStripes, frames_fd: int) -> None:
+    length, mark = question.stop - question.start, files.TEMPORARY_PREFIX + question.token
     with contextlib.ExitStack() as stack:
         found = open_regular(question.path, lambda status: status.st_size >= question.offset + length)
         stack.callback(os.close, found)
@@ -220,9 +220,9 @@ def _write_draft(question: files.WriteStripes, frames_fd: int) -> None:
         os.posix_fadvise(found, 0, 0, os.POSIX_FADV_RANDOM)
         if os.pread(found, len(mark), 0) != mark:
             raise FileNotFoundError(question.path)
-        stack.callback(os.close, draft := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))
-        copy_bytes(frames_fd, question.start, draft, question.offset, length)
+        stack.callback(os.close, fd := os.open(f"/proc/self/fd/{found}", os.O_WRONLY))
+        copy_bytes(frames_fd, question.start, fd, question.offset, length)
         if question.host == proc.host_identity():
-            libc.sync_file_range(draft, question.offset, length, _SYNC_FILE_RANGE_WRITE)
+            libc.sync_file_range(fd, question.offset, length, _SYNC_FILE_RANGE_WRITE)
         else:
-            os.fdatasync(draft)
+            os.fdatasync(fd)

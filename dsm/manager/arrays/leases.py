@@ -12,10 +12,10 @@ from typing import Final, get_args
 
 from dsm.errors import Status
 from dsm.manager.arrays.regions import RegionRequests
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.rpc import CoordinatorClient
-from dsm.manager.workers.session import Sessions, WorkerSession
-from dsm.protocol.wire import control
+from dsm.manager.storage.access import WorkerAccess
+from dsm.manager.storage.frames import Frames
+from dsm.manager.workers.session import Sessions, WorkerSession, relay
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import mapped_leases
 
@@ -38,8 +38,8 @@ class LeaseRequests:
         Makes the decisions about leases.
     regions
         Sends a worker the descriptors of a region.
-    pages
-        Knows which workers have mapped a region.
+    frames, access
+        The regions, and the workers that have mapped them.
     """
 
     def __init__(
@@ -47,12 +47,14 @@ class LeaseRequests:
         sessions: Sessions,
         coordinator: CoordinatorClient,
         regions: RegionRequests,
-        pages: PageDriver,
+        frames: dict[int, Frames],
+        access: WorkerAccess,
     ) -> None:
         self._sessions = sessions
         self._coordinator = coordinator
         self._regions = regions
-        self._pages = pages
+        self._frames = frames
+        self._access = access
         #: The pending `AwaitEnds` request of each worker, and the ended leases that have not been reported to
         #: it yet.
         self._waiting: dict[int, tuple[WorkerSession, int]] = {}
@@ -63,19 +65,17 @@ class LeaseRequests:
 
     def _ask(self, session: WorkerSession, number: int, body: mapped_leases.CoordinatorRequest) -> None:
         """Forward a request to the coordinator."""
-        self._coordinator.ask(session.worker, body, lambda reply: self._answer(session, number, reply))
 
-    def _answer(self, session: WorkerSession, number: int, reply: meta.Reply) -> None:
-        if isinstance(reply, mapped_leases.LeaseOpened):
-            if not self._regions.send_region(session, number, reply.region, reply):
+        def answer(reply: mapped_leases.CoordinatorReply) -> None:
+            if not isinstance(reply, mapped_leases.LeaseOpened):
+                session.answer(number, reply)
+            elif not self._regions.send_region(session, number, reply.region, reply):
                 message = "the lease ended while it was being opened. Take a new lease"
                 session.fail(number, Status.LEASE_EXPIRED, message)
-        elif isinstance(reply, meta.Finished):
-            session.answer(number, control.Done())
-        elif isinstance(reply, mapped_leases.CoordinatorReply):
-            session.answer(number, reply)
-        else:
-            session.refuse(number, reply)
+
+        relay(
+            self._coordinator, mapped_leases.CoordinatorReply | meta.Finished, session, number, body, answer
+        )
 
     # -- ended leases ------------------------------------------------------------------------------------
 
@@ -88,11 +88,11 @@ class LeaseRequests:
 
     def region_ends(self, number: int) -> None:
         """Tell the workers that have mapped a lease that it has ended, before they lose access to it."""
-        frames = self._pages.frames.get(number)
+        frames = self._frames.get(number)
         if frames is None or frames.region.options.use != "lease":
             return
         for worker in self._sessions.workers:
-            if self._pages.access.is_mapped(number, worker):
+            if self._access.is_mapped(number, worker):
                 self._ended.setdefault(worker, deque(maxlen=MAX_PENDING)).append(number)
                 self._report(worker)
 

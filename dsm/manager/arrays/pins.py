@@ -46,7 +46,7 @@ class RangeCalls:
         frames = self._pages.frames.get(region)
         if frames is not None and 1 <= count <= frames.region.pages - page:
             return False
-        self._pages.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
+        self._pages.waiters.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
         return True
 
     def _fetch(
@@ -70,9 +70,9 @@ class RangeCalls:
 
         def fetched(status: int, result: int) -> None:
             if status != Status.OK:
-                pages.wake(waiter, status, result)
+                pages.waiters.wake(waiter, status, result)
             elif part == count:
-                pages.wake(waiter, status, moved + result)
+                pages.waiters.wake(waiter, status, moved + result)
             else:
                 self._fetch(op, region, page + part, count - part, write, waiter, worker, moved + result)
 
@@ -82,9 +82,9 @@ class RangeCalls:
             if op == Op.PREFETCH:
                 pages.engine.prefetch(region, page, part, bool(write), waiter, time.monotonic_ns())
             elif not pages.engine.rehome(region, page, part, waiter, time.monotonic_ns()):
-                pages.wake(waiter, Status.USAGE)
+                pages.waiters.wake(waiter, Status.USAGE)
                 return
-            pages.instead_of_wake[waiter] = fetched
+            pages.waiters.instead_of_wake[waiter] = fetched
             pages.perform()
 
         self._residency.admit(region, page, part, bool(write), waiter, begin)
@@ -99,7 +99,7 @@ class RangeCalls:
 
         def begin() -> None:
             if not self._refuse(region, page, count, waiter):
-                self._pages.on_success[waiter] = granted
+                self._pages.waiters.on_success[waiter] = granted
                 self._pages.engine.pin(*pin, waiter, time.monotonic_ns())
                 self._pages.perform()
 
@@ -113,7 +113,7 @@ class RangeCalls:
         at = next((i for i, (other, _) in enumerate(held) if other == pin), -1)
         if at >= 0:
             self._end(held.pop(at)[0])
-        self._pages.wake(waiter, Status.OK)
+        self._pages.waiters.wake(waiter, Status.OK)
 
     def _end(self, pin: Pin) -> None:
         if pin[0] in self._pages.frames:

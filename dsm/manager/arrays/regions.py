@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 
 from dsm.base.limits import MAX_CONTROL_BYTES
 from dsm.base.types import RegionInfo
@@ -15,7 +16,7 @@ from dsm.errors import Status
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.manager.storage.resources import shortage
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.workers.session import Sessions, WorkerSession, relay
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 
@@ -39,23 +40,20 @@ class RegionRequests:
     def __init__(self, sessions: Sessions, coordinator: CoordinatorClient, pages: PageDriver) -> None:
         self._coordinator = coordinator
         self._pages = pages
-        #: ``on_block(region, then)`` prepares a region that is a block of a heap, then calls ``then()``.
-        self.on_block: Callable[[RegionInfo, Callable[[], None]], None] = lambda region, then: then()
+        #: Use of a region -> ``prepare(region, then)``, which runs before its creator gets a new region.
+        self.preparers: dict[str, Callable[[RegionInfo, Callable[[], None]], None]] = {}
         sessions.on(control.CreateRegion, self._open)
         sessions.on(control.OpenRegion, self._open)
         sessions.on(control.RegionReady, self._change)
         sessions.on(control.DestroyRegion, self._change)
         sessions.on(control.CloseRegion, self._close)
         sessions.on(control.ListRegions, self._list)
-        sessions.on(control.ListInventory, self._list_inventory)
+        sessions.on(control.ListInventory, partial(relay, coordinator, control.Inventory))
 
     def _open(
         self, session: WorkerSession, number: int, body: control.CreateRegion | control.OpenRegion
     ) -> None:
-        def opened(reply: meta.Reply) -> None:
-            if not isinstance(reply, meta.KnownRegion):
-                session.refuse(number, reply)
-                return
+        def opened(reply: meta.KnownRegion) -> None:
             region, created = reply.region, reply.created
 
             def send() -> None:
@@ -63,12 +61,12 @@ class RegionRequests:
                     why = f"region {region.region} was destroyed while it was being opened; try again"
                     session.fail(number, Status.CLOSED, why)
 
-            if created and region.options.use == "block":
-                self.on_block(region, send)
+            if created and region.options.use in self.preparers:
+                self.preparers[region.options.use](region, send)
             else:
                 send()
 
-        self._coordinator.ask(session.worker, body, opened)
+        relay(self._coordinator, meta.KnownRegion, session, number, body, opened)
 
     def send_region(
         self, session: WorkerSession, number: int, region: RegionInfo, body: control.Reply
@@ -107,38 +105,21 @@ class RegionRequests:
     def _change(
         self, session: WorkerSession, number: int, body: control.RegionReady | control.DestroyRegion
     ) -> None:
-        def changed(reply: meta.Reply) -> None:
-            if isinstance(reply, meta.Finished):
-                session.answer(number, control.Done())
-            else:
-                session.refuse(number, reply)
-
+        ask = partial(relay, self._coordinator, meta.Finished, session, number, body)
         self._pages.engine.fence.count_synchronization()  # other nodes wait until the region is filled
         frames = self._pages.frames.get(body.region) if isinstance(body, control.RegionReady) else None
         if frames and frames.region.options.replicas and frames.region.options.use != "block":
             # The initial contents must survive their creator.  A heap's block has none.
-            self._pages.when_saved(lambda: self._coordinator.ask(session.worker, body, changed))
+            self._pages.when_saved(ask)
         else:
-            self._coordinator.ask(session.worker, body, changed)
+            ask()
 
     def _close(self, session: WorkerSession, number: int, body: control.CloseRegion) -> None:
         self._pages.access.unmap_region(body.region, session.worker)
         session.answer(number, control.Done())
 
-    def _list_inventory(self, session: WorkerSession, number: int, body: control.ListInventory) -> None:
-        def listed(reply: meta.Reply) -> None:
-            if isinstance(reply, control.Inventory):
-                session.answer(number, reply)
-            else:
-                session.refuse(number, reply)
-
-        self._coordinator.ask(session.worker, body, listed)
-
     def _list(self, session: WorkerSession, number: int, body: control.ListRegions) -> None:
-        def listed(reply: meta.Reply) -> None:
-            if not isinstance(reply, meta.FoundRegions):
-                session.refuse(number, reply)
-                return
+        def listed(reply: meta.FoundRegions) -> None:
             regions, size = [], 0
             for region in reply.regions:
                 if region.region > body.after:
@@ -148,4 +129,4 @@ class RegionRequests:
                     regions.append(region)
             session.answer(number, control.RegionList(regions, more=size > _LIST_BYTES))
 
-        self._coordinator.ask(session.worker, meta.ListNamed(), listed)
+        relay(self._coordinator, meta.FoundRegions, session, number, meta.ListNamed(), listed)

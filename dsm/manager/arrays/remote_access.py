@@ -11,9 +11,10 @@ import numpy.typing as npt
 from dsm._native import OP_REMOTE_LOAD, OP_REMOTE_STORE, ControlBlock, ffi, lib
 from dsm.errors import Status
 from dsm.manager.eviction.memory_limit import MemoryLimit
-from dsm.manager.pages.driver import SLOT_BITS, PageDriver
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.link import Link
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Messenger
 from dsm.protocol.coherence.messages import RemoteAnswer, RemoteRequest
 from dsm.protocol.coherence.remote_access import Numbers, RemoteAccess, RowCall
 from dsm.protocol.wire.membership import MetaKind
@@ -51,13 +52,13 @@ class RemoteDriver:
     """Serves the remote accesses of this node's workers, and those of other nodes."""
 
     def __init__(
-        self, control_block: ControlBlock, members: Membership, pages: PageDriver, memory_limit: MemoryLimit
+        self, control_block: ControlBlock, members: Messenger, pages: PageDriver, memory_limit: MemoryLimit
     ) -> None:
         self._control_block = control_block
         self._members = members
         self._pages = pages
         self._memory_limit = memory_limit
-        self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.wake)
+        self.access = RemoteAccess(pages.engine, self._memory, self._room, self._send, pages.waiters.wake)
         pages.calls[OP_REMOTE_LOAD] = pages.calls[OP_REMOTE_STORE] = self._called
         members.on(MetaKind.ASK_REMOTE, self._asked)
         members.on(MetaKind.REMOTE, self._answered)
@@ -71,7 +72,7 @@ class RemoteDriver:
         area = self._control_block.remote_area(worker)
         fits = area and count <= len(area.offsets) and 0 < count * size <= len(area.rows)
         if not fits:
-            self._pages.wake(waiter, Status.CANCELLED)
+            self._pages.waiters.wake(waiter, Status.CANCELLED)
             return
         offsets = np.frombuffer(ffi.buffer(area.offsets), np.int64, count).copy()
         rows = np.frombuffer(ffi.buffer(area.rows), f"V{size}", count)

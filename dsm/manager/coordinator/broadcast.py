@@ -14,6 +14,7 @@ from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
+from dsm.system.loop import CallLater
 
 #: The most seconds by which the announcement of a new member is delayed.
 _DELAY_S = 0.25
@@ -32,12 +33,7 @@ class MembershipBroadcast:
         Returns whether further nodes are waiting to join.
     """
 
-    def __init__(
-        self,
-        members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
-        is_busy: Callable[[], bool],
-    ) -> None:
+    def __init__(self, members: Membership, call_later: CallLater, is_busy: Callable[[], bool]) -> None:
         self._members = members
         self._call_later = call_later
         self._is_busy = is_busy
@@ -45,10 +41,10 @@ class MembershipBroadcast:
         #: Node -> the first member that it has yet to hear of.  It also lacks all later ones.
         self._behind: dict[int, int] = {}
         self._has_timer = False
-        members.publish = self._publish
-        members.before_send = self._catch_up
+        members.before_send.subscribe(self._catch_up)
 
-    def _publish(self, latest: meta.Members) -> None:
+    def publish(self, latest: meta.Members) -> None:
+        """Send a new list of members, or the changes to it."""
         members, known = self._members, set(self._latest.nodes)
         joined, dead = set(latest.nodes) - known, sorted(known.difference(latest.nodes))
         is_whole = members.etcd or latest.group_config.replicas or latest.decided <= members.mesh

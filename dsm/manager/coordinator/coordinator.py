@@ -10,7 +10,6 @@ unfinished creations; the nodes then repeat their unanswered questions.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
@@ -18,7 +17,6 @@ from typing import Any, get_args
 from msgspec.structs import replace
 
 from dsm.base.limits import MAX_CONTROL_BYTES
-from dsm.base.settings import spill_directory
 from dsm.base.types import RegionInfo, RegionOptions
 from dsm.errors import DSMError, NotPermittedError, Status, UnknownNameError, UsageError, status_of
 from dsm.manager.coordinator.answers import Answer, AnswerBook
@@ -42,6 +40,7 @@ from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import heaps, mapped_leases
 from dsm.protocol.wire.monitoring import administration
+from dsm.system.loop import CallLater
 
 #: ``handler(worker, question, answer)`` calls ``answer(reply)`` once, immediately or later, or raises
 #: `DSMError`.
@@ -69,6 +68,8 @@ class Coordinator:
         Maximum size of one lease in bytes, which depends on the address range.
     replicas
         Default number of backups.
+    spills
+        Whether the nodes keep pages on disk.
     """
 
     def __init__(
@@ -76,11 +77,12 @@ class Coordinator:
         store: MetadataStore,
         members: Membership,
         acceptor: PeerAcceptor,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         ranks: int,
         lease_bytes: int | None,
         lease_space: int,
         replicas: int = 0,
+        spills: bool = False,
     ) -> None:
         self._store = store
         self._members = members
@@ -97,7 +99,9 @@ class Coordinator:
         #: Extent without a heap -> the worker that allocates blocks in it.  The extent is destroyed when that
         #: worker exits.
         self._extent_owners = store.records("extent-owners", dict[int, WorkerId])
-        self.leases = MappedLeases(self._regions(call_later), lease_bytes, lease_space, members.clock_ns)
+        is_unready = self._creators.__contains__
+        regions = Regions(self._create, self._destroy, self._when_ready, is_unready, call_later)
+        self.leases = MappedLeases(regions, lease_bytes, lease_space, members.clock_ns)
         if members.etcd:
             self.leases.keep_in(store)
         admission = Admission(
@@ -107,9 +111,9 @@ class Coordinator:
         self._replicas = replicas
         self._call_later = call_later
         self._switches = SwitchSequencer(self._announce_step)
-        admission.on_welcomed = self._send_steps
+        admission.on_welcomed.subscribe(self._send_steps)
         #: A switch would stop running work while etcd is unreachable, and wait for the disks of other nodes.
-        self._can_switch = not (members.etcd or spill_directory(os.environ))
+        self._can_switch = not (members.etcd or spills)
         #: Handlers by type of question.
         self._questions: dict[type, QuestionHandler] = {
             control.CreateRegion: self._create_region,
@@ -140,15 +144,6 @@ class Coordinator:
             **dict.fromkeys(get_args(mapped_leases.CoordinatorRequest), self.leases.ask),
         }
         members.on(MetaKind.ASK, self._asked)
-
-    def _regions(self, call_later: Callable[[float, Callable[[], None]], None]) -> Regions:
-        regions = Regions()
-        regions.create = self._create
-        regions.destroy = self._destroy
-        regions.when_ready = self._when_ready
-        regions.is_unready = lambda number: number in self._creators
-        regions.after = call_later
-        return regions
 
     def take_over(self) -> None:
         """Announce this node as the coordinator, and complete or undo what its predecessor had begun."""

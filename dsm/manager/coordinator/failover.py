@@ -14,6 +14,7 @@ from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.peers.membership import Membership
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 
 
 class Failover:
@@ -38,7 +39,7 @@ class Failover:
 
     def __init__(
         self,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         keys: Keyspace,
         members: Membership,
         succeed: Callable[[MetadataStore], None],
@@ -47,20 +48,19 @@ class Failover:
         self._members = members
         self._succeed = succeed
         self._has_ended = False
-        self._keys = keys
-        if members.node != members.coordinator and not self._keys.read_head(HANDSHAKE_TIMEOUT_S).serial:
+        self.keys = keys
+        if members.node != members.coordinator and not self.keys.read_head(HANDSHAKE_TIMEOUT_S).serial:
             raise UsageError(
                 f"cannot join: the etcd at {keys.url} does not have this cluster's metadata. Give all nodes "
                 "the same etcd with --metadata or DSM_METADATA."
             )
-        election = self._election = Election(members.node, members.nodes, self._keys.send, self)
+        election = self._election = Election(members.node, members.nodes, self.keys.send, self)
         members.etcd = keys.url
-        members.etcd_trouble = lambda: self._keys.trouble
-        members.on_suspect = lambda node, has_left: self.soon(lambda: election.lose(node, has_left))
-        members.on_adopted.append(lambda: self.soon(lambda: election.set_members(members.nodes)))
+        members.on_suspect.subscribe(lambda node, has_left: self.soon(lambda: election.lose(node, has_left)))
+        members.on_adopted.subscribe(lambda: self.soon(lambda: election.set_members(members.nodes)))
         members.on(MetaKind.CANVASS, lambda link, ballot, _: election.canvassed(link.node, ballot))
         members.on(MetaKind.SUPPORT, lambda link, ballot, _: election.supported(link.node, ballot))
-        self._keys.start(election.survey)
+        self.keys.start(election.survey)
         self.soon(self._tick)
 
     def create_store(self, ranks: int, address_low: int, address_high: int) -> MetadataStore:
@@ -69,7 +69,7 @@ class Failover:
 
     def close(self) -> None:
         """Disconnect from etcd.  The last node deletes the cluster's keys."""
-        self._keys.close({self._members.node, *self._election.left})
+        self.keys.close({self._members.node, *self._election.left})
 
     def _tick(self) -> None:
         self._election.tick()

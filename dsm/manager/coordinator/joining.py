@@ -26,18 +26,20 @@ from dsm.base.version import mismatch
 from dsm.errors import DSMError, NodeLostError, Status, WireError, error_for, status_of
 from dsm.manager.coordinator.broadcast import MembershipBroadcast
 from dsm.manager.coordinator.group_config import GroupConfigKeeper
+from dsm.manager.events import Event
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.peers.acceptor import PeerAcceptor, announced_address, numeric_address
 from dsm.manager.peers.dialing import Dialer
 from dsm.manager.peers.link import Inbox, Link
-from dsm.manager.peers.membership import Membership, Sender
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Sender
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.control import Failed, NodeAddress
 from dsm.protocol.wire.handshake import NO_NODE
 from dsm.protocol.wire.header import Family, Fields
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
-from dsm.system.loop import Loop
+from dsm.system.loop import CallLater, Loop
 from dsm.system.processes import proc
 
 _Body = TypeVar("_Body", meta.Welcome, meta.Members)
@@ -227,7 +229,7 @@ class Admission:
         store: MetadataStore,
         members: Membership,
         acceptor: PeerAcceptor,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         ranks: int,
         missing: Callable[[], Mapping[int, int]],
         on_lost: Callable[[int], None],
@@ -242,11 +244,10 @@ class Admission:
         self._joining: Link | None = None
         self._queue: deque[tuple[Link, meta.Join]] = deque()
         #: Called with the link of a new node, to send what it must know in addition to its `Welcome`.
-        self.on_welcomed: Callable[[Link], None] = lambda link: None
+        self.on_welcomed: Event[Link] = Event()
         self.companies = GroupConfigKeeper(store, self._announce)
-        MembershipBroadcast(members, call_later, lambda: bool(self._queue))
-        members.on_unreachable = self._lost
-        members.expel = self._expel
+        self._broadcast = MembershipBroadcast(members, call_later, lambda: bool(self._queue))
+        members.coordinate(self)
         members.on(MetaKind.JOIN, lambda link, _, body: self._join(link, body), Sender.ANYONE)
         members.on(MetaKind.READY, lambda link, *_: self._ready(link))
         members.on(MetaKind.LOST, lambda link, _, node: self._unreachable(link, node))
@@ -289,7 +290,7 @@ class Admission:
         members = self._members
         if link.closed:
             link.node = welcome.node
-            self._expel([link.node])
+            self.expel([link.node])
             return
         members.adopt(welcome.node, link)
         self._acceptor.set_deadline(
@@ -325,15 +326,15 @@ class Admission:
         if other is not None:
             other.lose(f"node {link.node} cannot reach it")
 
-    def _lost(self, link: Link, reason: str) -> None:
+    def link_lost(self, link: Link, reason: str) -> None:
         """Handle a link that has closed.  With etcd, the election decides when to expel a member."""
         is_member = link.node in self._store.nodes()
         if is_member and not link.leaving:
             logger.warning("node %d is lost: %s", link.node, reason)
         if link is self._joining or (is_member and not self._members.etcd):
-            self._expel([link.node])
+            self.expel([link.node])
 
-    def _expel(self, nodes: list[int]) -> None:
+    def expel(self, nodes: list[int]) -> None:
         """Declare nodes dead."""
         for node in nodes:
             self._store.remove_member(node)
@@ -359,3 +360,7 @@ class Admission:
         decided = store.next_node() - (self._joining is not None)
         body = meta.Members(store.epoch(), list(store.nodes()), decided, store.group_config())
         store.when_durable(lambda: self._members.update(body))
+
+    def publish(self, members: meta.Members) -> None:
+        """Pass on the list that this node has just adopted."""
+        self._broadcast.publish(members)

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from dsm.base.limits import LEASE_SERVER_WAIT_S
 from dsm.errors import Status, UsageError
@@ -19,6 +18,7 @@ from dsm.manager.metadata.store import MetadataStore
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import mapped_leases
+from dsm.system.loop import CallLater
 
 #: Identifies a worker in the cluster: (node number, worker number on that node).
 WorkerId = tuple[int, int]
@@ -26,12 +26,6 @@ WorkerId = tuple[int, int]
 #: argument is None, which means either that the lease is now mapped or that no server has it.
 Then = Callable[[control.Failed | None], None]
 _MAX_MESSAGE = 1000
-
-
-class Timers(Protocol):
-    """Sets timers."""
-
-    after: Callable[[float, Callable[[], None]], None]
 
 
 @dataclass
@@ -60,12 +54,12 @@ class LeaseServers:
 
     Parameters
     ----------
-    timers
-        Timers of the event loop.
+    call_later
+        Schedules a callback on the event loop.
     """
 
-    def __init__(self, timers: Timers) -> None:
-        self._timers = timers
+    def __init__(self, call_later: CallLater) -> None:
+        self._call_later = call_later
         self._servers: dict[WorkerId, _Server] = {}
         #: Searches in progress, by lease id and key.
         self._searches: dict[tuple[bytes, bytes], _Search] = {}
@@ -196,6 +190,6 @@ class LeaseServers:
                     search.silent = worker
                     self._has_no_lease(worker, key)
             if self._searches.get(key) is search:
-                self._timers.after(LEASE_SERVER_WAIT_S, look)
+                self._call_later(LEASE_SERVER_WAIT_S, look)
 
-        self._timers.after(LEASE_SERVER_WAIT_S, look)
+        self._call_later(LEASE_SERVER_WAIT_S, look)

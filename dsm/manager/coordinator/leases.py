@@ -41,6 +41,7 @@ from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.memory import mapped_leases
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 
 #: Answers a request, or raises the `DSMError` that refuses it.
 Handler = Callable[[WorkerId, Any, Answer], None]
@@ -53,6 +54,7 @@ _TIMER_MAX_S = 3600.0
 _SAVED_ENDINGS = 1024
 
 
+@dataclass
 class Regions:
     """Functions of the coordinator that `MappedLeases` calls."""
 
@@ -66,7 +68,7 @@ class Regions:
     #: ``is_unready(number)`` returns True until the region's creator has filled it.
     is_unready: Callable[[int], bool]
     #: ``after(seconds, callback)`` sets a timer.
-    after: Callable[[float, Callable[[], None]], None]
+    after: CallLater
 
 
 @dataclass
@@ -117,7 +119,7 @@ class MappedLeases:
         self.used = 0
         #: When the timer fires, or None.
         self._timer_ns: int | None = None
-        self.servers = LeaseServers(regions)
+        self.servers = LeaseServers(regions.after)
         self._handlers: dict[type, Handler] = {
             mapped_leases.CreateLease: self._create,
             mapped_leases.OpenLease: self._open,

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from typing import TYPE_CHECKING
 
 from dsm.base.limits import ADDRESS_ALIGNMENT
-from dsm.base.settings import (
-    address_range,
-    default_replicas,
-    lease_bytes,
-    metadata,
-)
+from dsm.base.settings import Settings
 from dsm.errors import UsageError
 from dsm.manager.coordinator.coordinator import Coordinator
 from dsm.manager.metadata.embedded import EmbeddedStore
@@ -44,10 +38,18 @@ class CoordinatorRole:
         Sends this node's questions to the coordinator.
     ranks
         Ranks of the job; 0 without a launcher.  A joining node uses the cluster's number instead.
+    settings
+        This node's settings.
     """
 
     def __init__(
-        self, loop: Loop, members: Membership, acceptor: PeerAcceptor, client: CoordinatorClient, ranks: int
+        self,
+        loop: Loop,
+        members: Membership,
+        acceptor: PeerAcceptor,
+        client: CoordinatorClient,
+        ranks: int,
+        settings: Settings,
     ) -> None:
         self._loop = loop
         self._members = members
@@ -56,17 +58,20 @@ class CoordinatorRole:
         self._ranks = ranks
         #: None while another node is the coordinator.
         self.coordinator: Coordinator | None = None
-        self._metadata = metadata(os.environ)
+        self._settings = settings
+        self._metadata = settings.metadata
         self._failover: Failover | None = None
 
     def found_cluster(self) -> None:
         """Become the coordinator of a new cluster."""
-        low, high = _addresses()
+        low, high = _addresses(self._settings)
         create = self._failover.create_store if self._failover else EmbeddedStore
         store = create(self._ranks, low, high)
         store.add_member(self._members.address, proc.host_identity())
-        replicas = default_replicas(os.environ) or 0
-        coordinator = self._take_role(store, (lease_bytes(os.environ), largest_region(low, high), replicas))
+        replicas = self._settings.default_replicas or 0
+        coordinator = self._take_role(
+            store, (self._settings.lease_bytes, largest_region(low, high), replicas)
+        )
         coordinator.companies.require(replicas, lambda: None)
 
     def _take_role(self, store: MetadataStore, settings: _Settings | None = None) -> Coordinator:
@@ -74,10 +79,11 @@ class CoordinatorRole:
         saved = store.records("settings", dict[int, _Settings])
         if settings is not None:
             saved[0] = settings
+        spills = bool(self._settings.spill_directory)
         self.coordinator = Coordinator(
-            store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0]
+            store, self._members, self._acceptor, self._loop.call_later, self._ranks, *saved[0], spills
         )
-        self._client.local = self.coordinator.ask
+        self._client.connect_locally(self.coordinator.ask)
         return self.coordinator
 
     def prepare(self, welcome: meta.Welcome | None) -> None:
@@ -102,6 +108,10 @@ class CoordinatorRole:
                 self._loop.call_later, keys, self._members, lambda store: self._take_role(store).take_over()
             )
 
+    def etcd_trouble(self) -> str:
+        """Return why this node cannot reach etcd; empty if it can, or does not use etcd."""
+        return self._failover.keys.trouble if self._failover else ""
+
     def close(self) -> None:
         """Stop coordinating, and disconnect from etcd."""
         if self.coordinator is not None:
@@ -110,14 +120,14 @@ class CoordinatorRole:
             self._failover.close()
 
 
-def _addresses() -> tuple[int, int]:
+def _addresses(settings: Settings) -> tuple[int, int]:
     """Return an address range for regions, with a random start address.
 
     A program may still have addresses reserved for the arrays of an earlier cluster, so a new cluster must
     use different ones.  A cluster with checkpoints starts at the bottom, below every saved heap.
     """
-    low, high = address_range(os.environ)
-    if os.environ.get("DSM_CHECKPOINT"):
+    low, high = settings.address_range
+    if settings.checkpoint:
         return low, high
     units = (high - low) // 2 // ADDRESS_ALIGNMENT
     return low + secrets.randbelow(max(1, units)) * ADDRESS_ALIGNMENT, high

@@ -11,11 +11,14 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sized
 
-from dsm.base.settings import MIN_MEMORY_BYTES
-from dsm.manager.peers.membership import Membership, Sender
+from dsm.base.limits import MIN_MEMORY_BYTES
+from dsm.manager.events import Event
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Sender
 from dsm.protocol.wire.membership import MemorySource, MetaKind
 from dsm.protocol.wire.monitoring.status import MemoryStatus
 from dsm.system.capacity import Capacity
+from dsm.system.loop import CallLater
 from dsm.system.processes import proc
 
 #: The limit of a node with ``--memory 0``.
@@ -37,9 +40,11 @@ class MemoryLimit:
         DSM_MEMORY in bytes: 0 for no limit, None for the default.
     capacity
         The machine or cgroup.
+    used
+        Returns how many bytes the node holds in memory.
     """
 
-    def __init__(self, setting: int | None, capacity: Capacity) -> None:
+    def __init__(self, setting: int | None, capacity: Capacity, used: Callable[[], int]) -> None:
         self._setting = setting
         self.capacity = capacity
         #: The nodes that share `capacity`, including this one, and this node's workers.
@@ -50,9 +55,8 @@ class MemoryLimit:
         self._stalled_use = self._eighths = 0
         self.limit = self.target = 0
         #: Called when `limit` or `target` has changed.
-        self.on_change: Callable[[], None] = lambda: None
-        #: Returns how many bytes the node holds in memory.
-        self.used: Callable[[], int] = lambda: 0
+        self.on_change: Event[[]] = Event()
+        self.used = used
         self._update()
 
     def divide(self, nodes: int, workers: int) -> None:
@@ -96,11 +100,7 @@ class MemoryWatch:
     """Keeps a memory limit up to date: counts the nodes that share its memory, and samples that memory."""
 
     def __init__(
-        self,
-        memory_limit: MemoryLimit,
-        members: Membership,
-        workers: Sized,
-        call_later: Callable[[float, Callable[[], None]], None],
+        self, memory_limit: MemoryLimit, members: Membership, workers: Sized, call_later: CallLater
     ) -> None:
         self._memory_limit = memory_limit
         self._members = members
@@ -116,9 +116,9 @@ class MemoryWatch:
         self._sampled_at, self._stalled_s = time.monotonic(), memory_limit.capacity.stalled_s()
         members.on(MetaKind.MEMORY_SOURCE, lambda link, _, source: self._heard(link.node, source))
         members.on(MetaKind.MEMORY_SHARERS, lambda link, _, count: self._counted(count), Sender.COORDINATOR)
-        members.on_adopted.append(self._members_changed)
+        members.on_adopted.subscribe(self._members_changed)
         #: Called after each sample.  A second timer would interrupt the fast path twice as often.
-        self.on_sample: Callable[[], None] = lambda: None
+        self.on_sample: Event[[]] = Event()
         self._sample()
 
     def recount(self) -> None:

@@ -153,7 +153,7 @@ class PageOffers:
                 return
             budget.arriving += 1
             for offset, length in runs:
-                waiter = pages.own_waiter(fetched)
+                waiter = pages.waiters.own_waiter(fetched)
                 pages.engine.take_over(region, first + offset, length, waiter, time.monotonic_ns())
                 pages.perform()
 

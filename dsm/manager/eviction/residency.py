@@ -6,7 +6,6 @@ regions are *gated*: a fault, prefetch or pin reaches the engine only after its 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -14,14 +13,17 @@ from typing import Any
 import numpy as np
 
 from dsm.base.limits import READ_AHEAD_MIN_BYTES
-from dsm.base.settings import huge_pages
+from dsm.base.settings import Settings
 from dsm.base.units import show_bytes
 from dsm.manager.eviction.evictor import Evictor
 from dsm.manager.eviction.memory_limit import MemoryLimit
 from dsm.manager.eviction.sections import RegionSections
-from dsm.manager.pages.driver import SLOT_BITS, PageDriver
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.protocol.coherence.messages import Apply, Discard, Fill, Raise, ReadFrames, SendDiff, SendPages, Twin
 from dsm.protocol.memory.eviction_policy import Demand, FaultCycles, SectionKey
+from dsm.system.capacity import find_capacity
+from dsm.system.loop import CallLater
 
 #: Seconds between two ticks of the budget.
 TICK_S = 0.02
@@ -46,30 +48,22 @@ class ResidencyDriver:
     ----------
     pages
         This node's pages, before any region is added.
-    memory_limit
-        The limit.
+    settings
+        The limit, and the time for which a thread waits for evictions in flight.
     call_later
         Schedules a callback on the event loop.
-    timeout
-        Seconds for which a thread waits for evictions in flight; 0 for no limit.
     """
 
-    def __init__(
-        self,
-        pages: PageDriver,
-        memory_limit: MemoryLimit,
-        call_later: Callable[[float, Callable[[], None]], None],
-        timeout: float,
-    ) -> None:
+    def __init__(self, pages: PageDriver, settings: Settings, call_later: CallLater) -> None:
         self._pages = pages
-        self._memory_limit = memory_limit
+        self.memory_limit = MemoryLimit(settings.memory_limit, find_capacity(), self._used)
         self._call_later = call_later
-        self.evictor = Evictor(pages, int(-(-timeout // TICK_S)), self._schedule)
+        self.evictor = Evictor(pages, int(-(-settings.page_timeout // TICK_S)), self._schedule)
         self._budget, self._gated = self.evictor.budget, self.evictor.gated
         self._regions: dict[int, RegionSections] = {}
         #: Sums over all regions: `RegionSections.potential`, locked bytes, and the number with replicas.
         self._potential = self._locked = self._replicated = 0
-        self._wants_huge = huge_pages(os.environ)
+        self._wants_huge = settings.huge_pages
         self._cycles = FaultCycles()
         #: Sections that were not open when the manager used their frames.
         self._stale: set[SectionKey] = set()
@@ -82,20 +76,23 @@ class ResidencyDriver:
         }
         if not pages.spill:  # reading an untouched frame allocates it
             self._observers[SendPages] = lambda effect: self._saw_range(effect.message)
-        pages.on_region = self._region_changed
-        pages.may_lock = self._may_lock
+        pages.events.on_added.subscribe(partial(self._region_changed, exists=True))
+        pages.events.on_dropping.subscribe(partial(self._region_changed, exists=False))
         pages.engine.has_room = self._has_room
         pages.engine.is_limited = lambda region: region in self._gated
-        pages.engine.fence.limit_diffs(memory_limit.limit // 8)
-        memory_limit.used = lambda: self._overhead() + sum(it.resident_bytes for it in pages.frames.values())
-        memory_limit.on_change = self._resize
+        pages.engine.fence.limit_diffs(self.memory_limit.limit // 8)
+        pages.limit_backup_batches(self.memory_limit.limit)
+        self.memory_limit.on_change.subscribe(self._resize)
         self._resize()
+
+    def _used(self) -> int:
+        return self._overhead() + sum(it.resident_bytes for it in self._pages.frames.values())
 
     # -- gating ------------------------------------------------------------------------------------------
 
     def _resize(self) -> None:
-        self._budget.resize(_usable(self._memory_limit.limit), _usable(self._memory_limit.target))
-        self._reserve = self._memory_limit.limit - self._budget.limit
+        self._budget.resize(_usable(self.memory_limit.limit), _usable(self.memory_limit.target))
+        self._reserve = self.memory_limit.limit - self._budget.limit
         self._review()
 
     def _region_changed(self, number: int, exists: bool) -> None:
@@ -112,18 +109,18 @@ class ResidencyDriver:
                 budget = self._budget
                 fits = budget.used + info.size + budget.batch_bytes <= budget.target
                 self._gate(sections, is_open=fits and not self._pages.spill)
-            elif self._wants_huge and self._memory_limit.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
+            elif self._wants_huge and self.memory_limit.limit >= _MIN_LIMIT_FOR_HUGE_PAGES:
                 sections.allow_huge_pages()
 
     def _review(self) -> None:
         """Gate all regions or none.  The margin avoids repeated changes near the limit."""
         pages, target = self._pages, self._budget.target
         if not pages.gate and (pages.spill or self._potential > target):
-            pages.gate = self
+            pages.set_gate(self)
             for sections in self._regions.values():
                 self._gate(sections, is_open=True)
         elif pages.gate and self._potential <= target * 3 // 4 and not self._needs_gate():
-            pages.gate = None
+            pages.set_gate(None)
             for number, sections in self._regions.items():
                 sections.tables.set_gate(0)
                 self.evictor.forget(number)
@@ -201,7 +198,7 @@ class ResidencyDriver:
         # Written pages become last copies, which a full cluster cannot evict to restore the reserve.
         return budget.try_open(keys, 0 if write and not self._pages.spill else self._reserve // 2)
 
-    def _may_lock(self, region: int, page: int, count: int) -> bool:
+    def may_lock(self, region: int, page: int, count: int) -> bool:
         """Keep the next pages of an eager heap in memory, unless that would leave too little for the rest."""
         sections = self._regions[region]
         nbytes = count * sections.frames.page_size
@@ -233,7 +230,7 @@ class ResidencyDriver:
         nbytes = count * sections.frames.page_size
         extra = sections.twin_bytes(page, count) if write and nbytes <= budget.limit else 0
         if nbytes + extra > budget.limit:
-            self._pages.refuse(
+            self._pages.waiters.refuse(
                 waiter,
                 f"they need {show_bytes(nbytes + extra)}, but {self._limit_text()} leaves only "
                 f"{show_bytes(budget.limit)} for pages. Pin a part of the array at a time, or raise --memory",
@@ -297,7 +294,7 @@ class ResidencyDriver:
         budget.set_overhead(self._overhead() if is_gated else 0)
         budget.step()
         self._pace_releases()
-        self.evictor.offers.warn_if_above(self._memory_limit.limit)
+        self.evictor.offers.warn_if_above(self.memory_limit.limit)
         # Backups grow without any effect, so they are polled.
         if not self._is_ticking and (
             budget.needs_ticks or self._is_paused or (is_gated and self._replicated)
@@ -323,10 +320,10 @@ class ResidencyDriver:
     # -- errors ------------------------------------------------------------------------------------------
 
     def _limit_text(self) -> str:
-        return f"node {self._pages.engine.node}'s memory limit of {show_bytes(self._memory_limit.limit)}"
+        return f"node {self._pages.engine.node}'s memory limit of {show_bytes(self.memory_limit.limit)}"
 
     def _refuse(self, demand: Demand) -> None:
-        self._pages.refuse(demand.waiter, self._reason(demand))
+        self._pages.waiters.refuse(demand.waiter, self._reason(demand))
 
     def _reason(self, demand: Demand) -> str:
         pages, budget = self._pages, self._budget

@@ -9,9 +9,10 @@ again.  The manager cannot check the block itself, because its pages may be on a
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from dsm.errors import DSMError, HeapCorruptionError, UsageError
+from dsm.manager.events import Event
 from dsm.protocol.wire.memory.heaps import MAX_PLACE, DebugBlock
 
 #: Limits of the quarantine.
@@ -42,7 +43,7 @@ class DebugBlocks:
         #: Allocated blocks whose guards are incomplete, because a worker is writing or removing them.
         self._open: set[int] = set()
         #: Called with the address of each block that changes.
-        self.on_change: Callable[[int], None] = lambda address: None
+        self.on_change: Event[int] = Event()
 
     def addresses(self) -> list[int]:
         """Return the addresses of all blocks."""

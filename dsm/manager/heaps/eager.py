@@ -16,6 +16,7 @@ from typing import Final
 from dsm.manager.storage.frames import Frames
 from dsm.system.libc import libc
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 
 #: Time budget of one step.  A step allocates pieces until it has used up this time.
 STEP_NS: Final = 2_000_000
@@ -57,8 +58,8 @@ class Backing:
         self,
         frames: dict[int, Frames],
         claim: Callable[[int, int, int], None],
-        call_later: Callable[[float, Callable[[], None]], None],
-        may_lock: Callable[[int, int, int], bool] = lambda region, page, count: True,
+        call_later: CallLater,
+        may_lock: Callable[[int, int, int], bool],
     ) -> None:
         self._frames = frames
         self._claim = claim

@@ -90,7 +90,8 @@ class NodePool:
         }
         journal.keep("unrequested", int, self.unrequested)
         journal.mark("heap")
-        pool.on_change, blocks.on_change = partial(journal.mark, "block"), partial(journal.mark, "debug")
+        pool.on_change = partial(journal.mark, "block")
+        blocks.on_change.subscribe(partial(journal.mark, "debug"))
 
     def changes(self) -> list[Record]:
         """Return the records that have changed since the last call."""

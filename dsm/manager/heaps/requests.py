@@ -8,7 +8,7 @@ Workers request memory from the pool of their own node.  A request about another
 that node's manager.  When a worker frees small blocks that belong to another node, they accumulate in the
 worker's cache, and this manager returns them to their pools in batches.
 
-With replicas, this node also serves the pools of dead nodes (`heapbackups`), and every answer waits until the
+With replicas, this node also serves the pools of dead nodes (`backups`), and every answer waits until the
 backups have the change.
 """
 
@@ -35,17 +35,19 @@ from dsm.manager.heaps.eager import Backing
 from dsm.manager.heaps.extents import HeapExtents
 from dsm.manager.heaps.pool import NodePool, closed
 from dsm.manager.heaps.routing import PoolRouter
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import CoordinatorClient
+from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.resources import shortage
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.workers.session import Sessions, WorkerSession, relay
+from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.store.objects import ObjectBlock
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 from dsm.system.processes import proc
 
 #: Answers a request about a pool of this node: ``handler(pool, body, then)``.
@@ -77,30 +79,32 @@ class HeapRequests:
         For requests to other nodes.
     coordinator
         Keeps the list of heaps.
-    pages
-        Has the frames of all regions.
+    frames, replicator, backing
+        The frames of all regions, the backups of pools, and the memory of eager heaps.
     """
 
     def __init__(
         self,
         sessions: Sessions,
         members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         coordinator: CoordinatorClient,
-        pages: PageDriver,
+        frames: dict[int, Frames],
+        replicator: Replicator,
+        backing: Backing,
     ) -> None:
-        self._members = members
+        self._node = members.node
         self._call_later = call_later
         self._coordinator = coordinator
-        self._frames = pages.frames
-        self._replicator = pages.replicator
+        self._frames = frames
+        self._replicator = replicator
         self._backups = HeapBackups(self._replicator, self._make_pool)
         self._pools = self._backups.companies[members.node].pools
         self._router = PoolRouter(members, call_later, self._replicator, self._answer_node)
-        self._backing = Backing(pages.frames, pages.claim, call_later, pages.may_lock)
+        self._backing = backing
         sessions.on(heaps.OpenHeap, self._open)
         sessions.on(heaps.FindHeap, self._open)
-        sessions.on(heaps.DestroyHeap, self._destroy)
+        sessions.on(heaps.DestroyHeap, partial(relay, coordinator, meta.Finished))
         sessions.on(heaps.HeapTake, self._take)
         sessions.on(heaps.HeapAllocate, self._allocate)
         sessions.on(heaps.HeapReturn, self._return)
@@ -147,10 +151,6 @@ class HeapRequests:
         }
         members.on_announcement(MetaKind.HEAP_DROP, self._dropped)
 
-    @property
-    def _node(self) -> int:
-        return self._members.node
-
     def _pool(self, heap: int) -> NodePool:
         pool = self._pools.get(heap)
         if pool is None:
@@ -160,13 +160,8 @@ class HeapRequests:
     # -- opening and destroying --------------------------------------------------------------------------
 
     def _open(self, session: WorkerSession, number: int, body: heaps.OpenHeap | heaps.FindHeap) -> None:
-        def found(reply: meta.Reply) -> None:
-            if isinstance(reply, heaps.FoundHeap):
-                self._attach(session, number, body, reply)
-            else:
-                session.refuse(number, reply)
-
-        self._coordinator.ask(session.worker, body, found)
+        found = partial(self._attach, session, number, body)
+        relay(self._coordinator, heaps.FoundHeap, session, number, body, found)
 
     def _attach(
         self,
@@ -246,12 +241,6 @@ class HeapRequests:
             if (options.use, options.heap, options.home) == ("extent", heap.options.name, company):
                 extents.add(frames.region, 0)
         return pool
-
-    def _destroy(self, session: WorkerSession, number: int, body: heaps.DestroyHeap) -> None:
-        def destroyed(reply: meta.Reply) -> None:
-            session.answer(number, reply if isinstance(reply, control.Failed) else control.Done())
-
-        self._coordinator.ask(session.worker, body, destroyed)
 
     def _dropped(self, number: int, done: Callable[[], None]) -> None:
         self.drop(number)
@@ -354,15 +343,15 @@ class HeapRequests:
 
     def _forward(self, session: WorkerSession, number: int, body: Any) -> None:
         """Pass a request on to the pool that owns the block, here or on another node."""
-        pool, relay = self._pool(body.heap), partial(self._relay, session, number, body)
+        pool, pass_on = self._pool(body.heap), partial(self._pass_on, session, number, body)
         if body.node == self._node and not pool.journal.active:
-            self._answer(pool, body, relay)
+            self._answer(pool, body, pass_on)
         elif isinstance(body, heaps.HeapBlocks) and not body.patient:
-            self._router.ask_briefly(body.node, body, relay)
+            self._router.ask_briefly(body.node, body, pass_on)
         else:
-            self._router.ask(body.node, body, relay)
+            self._router.ask(body.node, body, pass_on)
 
-    def _relay(self, session: WorkerSession, number: int, body: Any, reply: heaps.NodeReply | None) -> None:
+    def _pass_on(self, session: WorkerSession, number: int, body: Any, reply: heaps.NodeReply | None) -> None:
         """Pass a pool's reply on to a worker.  `reply` is None if no reply arrived."""
         if reply is None:
             self._report_no_reply(session, number, body)
@@ -383,10 +372,6 @@ class HeapRequests:
             session.fail(number, Status.PAGE_TIMEOUT, why)
         else:
             session.fail(number, Status.PAGE_LOST, f"the block is lost, because node {body.node} is lost")
-
-    def node_lost(self, node: int) -> None:
-        """Stop waiting for a node that is lost."""
-        self._router.node_lost(node)
 
     # -- requests to all nodes ---------------------------------------------------------------------------
 

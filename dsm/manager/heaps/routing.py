@@ -13,6 +13,7 @@ from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.memory import heaps
 from dsm.protocol.wire.monitoring.status import SilentNode
+from dsm.system.loop import CallLater
 
 #: Called with a pool's reply, or with None if the pool is lost or did not reply in time.
 OnReply = Callable[[heaps.NodeReply | None], None]
@@ -24,7 +25,7 @@ class PoolRouter:
     def __init__(
         self,
         members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         replicator: Replicator,
         answer: Callable[[heaps.PoolRequest, Callable[[heaps.PoolReply], None]], None],
     ) -> None:
@@ -39,6 +40,7 @@ class PoolRouter:
         self._unanswered: OrderedDict[int, None] = OrderedDict()
         #: Requests whose link broke.  They wait for the coordinator to declare one of its ends dead.
         self._retries: list[Callable[[], None]] = []
+        members.on_node_lost.subscribe(self._retry)  # after the fanout, whose failed requests it repeats
 
     def ask(
         self,
@@ -111,9 +113,8 @@ class PoolRouter:
 
         self._requests.ask(asked, heaps.PoolRequest(body), gathered)
 
-    def node_lost(self, node: int) -> None:
-        """Stop waiting for a dead node, and ask its successors instead."""
-        self._requests.node_lost(node)
+    def _retry(self, _dead: int) -> None:
+        """Ask the successors of a dead node."""
         retries, self._retries = self._retries, []
         for retry in retries:
             retry()

@@ -38,7 +38,7 @@ class EtcdStore(EmbeddedStore):
         self._journal = journal
         #: Changed key -> a function that returns its value, or None if it was deleted.
         self._changed: dict[str, Callable[[], object]] = {}
-        journal.collect = self._collect
+        journal.follow(self._collect)
         database = self._database
         query = "SELECT name FROM sqlite_master WHERE type = 'table' AND name != 'sqlite_sequence'"
         tables = [name for (name,) in database.execute(query)]

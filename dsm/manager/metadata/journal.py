@@ -118,6 +118,10 @@ class EtcdJournal:
         self._steps: deque[tuple[tuple[int, ...], bool, Changes]] = deque()
         self._recover({key: value or None for key, value in below(_STAGED, entries).items()})
 
+    def follow(self, collect: Callable[[], tuple[tuple[int, ...], Changes]]) -> None:
+        """Start recording the changes of the store that was restored from `data`."""
+        self.collect = collect
+
     def touch(self) -> None:
         """Note that `collect` has a change to report."""
         self.version += 1

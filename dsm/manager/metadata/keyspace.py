@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm.base.settings import etcd_endpoints
+from dsm.base.parsers import etcd_endpoints
 from dsm.errors import NodeLostError
 from dsm.manager.metadata.election import REPORTS
 from dsm.manager.metadata.journal import HEAD, Entries, EtcdRequest, Head, head_of

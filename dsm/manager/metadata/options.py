@@ -8,6 +8,9 @@ from __future__ import annotations
 import msgspec
 
 from dsm.base.limits import (
+    HEAP_CONSISTENCIES,
+    HEAP_KINDS,
+    HEAP_MANAGERS,
     MAX_DIMENSIONS,
     MAX_NAME_BYTES,
     MAX_PAGE_BYTES,
@@ -20,9 +23,6 @@ from dsm.base.limits import (
 )
 from dsm.base.types import (
     CONSISTENCIES,
-    HEAP_CONSISTENCIES,
-    HEAP_KINDS,
-    HEAP_MANAGERS,
     MAX_PARTIES,
     MAX_UNITS,
     PLACEMENTS,

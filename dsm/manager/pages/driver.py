@@ -8,14 +8,13 @@ engine.  The engine then returns `Raise`, which grants access, and `Wake`, which
 
 `perform` carries out the effects strictly in the engine's order.
 
-Simple faults never get here, because the fast path serves them in C (`shortpages`).
+Simple faults never get here, because the fast path serves them in C (`fast_path`).
 """
 
 from __future__ import annotations
 
 import bisect
 import itertools
-import os
 import time
 from collections.abc import Callable
 from functools import partial
@@ -29,16 +28,17 @@ from dsm._native import (
     OP_FAULT_WRITE,
     OP_NO_REPLY,
     OP_TOUCHED,
-    ControlBlock,
 )
-from dsm.base.settings import direct_copy, spill_directory
 from dsm.base.types import RegionInfo
 from dsm.errors import LimitError, Status, WireError
+from dsm.manager.core import Core
+from dsm.manager.events import Event
 from dsm.manager.pages.direct_copy import FrameLoans
 from dsm.manager.pages.fast_path import FastPages
 from dsm.manager.pages.payloads import Payloads
+from dsm.manager.pages.waiters import NO_WAITER, SLOT_BITS, SLOT_MASK, Waiters
 from dsm.manager.peers import validation
-from dsm.manager.peers.link import Inbox, Link
+from dsm.manager.peers.link import Link
 from dsm.manager.storage import resources
 from dsm.manager.storage.access import WorkerAccess
 from dsm.manager.storage.backup_pages import BackupPages
@@ -66,20 +66,13 @@ from dsm.protocol.coherence.messages import (
 )
 from dsm.protocol.replication.pages.service import BackupBatchService
 from dsm.protocol.replication.replicator import Replicator
-from dsm.protocol.wire.header import Family, Fields, pack_coherence, unpack_coherence
+from dsm.protocol.wire.header import Fields, pack_coherence, unpack_coherence
 from dsm.system.log import logger
 
 # Plain integers: comparing members of an IntEnum costs up to a microsecond.
 _FETCH, _INVALIDATE = int(Kind.FETCH), int(Kind.INVALIDATE)
 _DATA, _CONFIRM = int(Kind.DATA), int(Kind.CONFIRM)
 
-#: A waiter is a thread that is waiting in a slot of the control block: ``worker << SLOT_BITS | slot``.
-SLOT_BITS = 16
-_SLOT_MASK = (1 << SLOT_BITS) - 1
-#: Placeholder waiter for requests that no thread is waiting for.
-_NO_WAITER = 0xFFFF << SLOT_BITS
-#: The first of the waiters that stand for callbacks.
-_OWN_WAITERS = 0x8000 << SLOT_BITS
 #: Pause between freeing two parts of a large region, so that the loop can do other work.
 _FREE_PAUSE_NS = 1_000_000
 #: The shortest wait for a woken thread to map its page.  A retry can take longer than the engine's delay, and
@@ -124,38 +117,40 @@ class MemoryGate(Protocol):
         """Account for effects."""
 
 
+class RegionEvents:
+    """The life of a region on this node, in order.  The argument is the region's number."""
+
+    def __init__(self) -> None:
+        #: The region has a source file, which has not been read yet.
+        self.on_loaded: Event[int, SourceReader] = Event()
+        self.on_added: Event[int] = Event()
+        #: The coordinator has announced the end of the region, which workers can still access.
+        self.on_ending: Event[int] = Event()
+        #: Before and after the engine drops the region.
+        self.on_dropping: Event[int] = Event()
+        self.on_dropped: Event[int] = Event()
+        #: The set of regions that releases and acquires cover may have changed.
+        self.on_fence_changed: Event[[]] = Event()
+
+
 class PageDriver:
     """Drives the coherence engine of one node.
 
     Parameters
     ----------
-    node
-        This node's number.
-    control_block
-        The node's control block.
-    links
-        Open links by node number.  `Membership` updates them.
-    inbox
-        Delivers the coherence messages of all links.
-    timeout_ticks
-        See `Engine`.
+    core
+        The node's control block, links and settings.
     replicator
         Knows the leaders, and when recorded changes are safe.
     """
 
-    def __init__(
-        self,
-        node: int,
-        control_block: ControlBlock,
-        links: dict[int, Link],
-        inbox: Inbox,
-        timeout_ticks: int,
-        replicator: Replicator,
-    ) -> None:
-        self.engine = Engine(node, timeout_ticks)
+    def __init__(self, core: Core, replicator: Replicator) -> None:
+        control_block, links = core.control_block, core.members.links
+        self.engine = Engine(core.members.node, core.timeout_ticks)
+        self.engine.interval = control_block.interval
         self.engine.leader = replicator.leader
         self.engine.is_lost = replicator.is_lost
-        self.engine.turns.detector.fault_ns = self._fault_ns
+        self.engine.turns.detector.fault_ns = self._time_in_faults
         self.replicator = replicator
         #: Number of worker events and coherence messages that no fast path has handled.
         self.python_events = 0
@@ -168,7 +163,7 @@ class PageDriver:
         self.access = WorkerAccess(control_block, self._lowered)
         self.frames: dict[int, Frames] = {}
         #: The directory of ``--spill``; None if frames and backups are in memory.
-        self.spill = spill_directory(os.environ)
+        self.spill = core.settings.spill_directory
         self._disk = SpillDisk(self.spill) if self.spill else None
         self.backups = BackupPages(self.frames, self._disk)
         self._backup_batch_bytes = _MAX_BACKUP_BATCH_BYTES
@@ -177,11 +172,11 @@ class PageDriver:
         #: Epoch of the cluster, which goes into every header.
         self.epoch = 0
         self.links = links
-        #: Returns the link for sending to a node; see `Membership.reach`.
-        self.reach: Callable[[int], Link | None] = links.get
+        #: Returns the link for sending to a node; see `Messenger.reach`.
+        self.reach = core.members.reach
         self._control_block = control_block
         self._payloads = Payloads(self.engine, self.frames)
-        self.loans = FrameLoans(self.frames, direct_copy(os.environ), self._borrow)
+        self.loans = FrameLoans(self.frames, core.settings.direct_copy, self._borrow)
         self.fast = FastPages(
             self.engine, self.access, links, self.loans, lambda: self.gate is not None, self.perform
         )
@@ -195,18 +190,11 @@ class PageDriver:
         self._numbers = itertools.count(1)
         #: Set while the regions may exceed the memory limit.
         self.gate: MemoryGate | None = None
-        #: ``on_region(number, exists)`` follows the creation and precedes the destruction of a region.
-        self.on_region: Callable[[int, bool], None]
-        #: See `Backing`.
-        self.may_lock: Callable[[int, int, int], bool]
-        self._refusals = 0
-        #: Waiter -> what to call with the status and result, instead of waking a thread.
-        self.instead_of_wake: dict[int, Callable[[int, int], None]] = {}
+        self.waiters = Waiters(control_block)
+        self.events = RegionEvents()
         self._performing = False
         #: Handlers of the workers' calls by operation.  Other parts of the manager add their own handlers.
         self.calls: dict[int, CallHandler] = {}
-        #: What to do when a waiter's call succeeds, just before its thread is woken.
-        self.on_success: dict[int, Callable[[], None]] = {}
         self._past_invalidations = 0
         self.pages_in = self.pages_out = self.bytes_in = self.bytes_out = 0
         #: How to carry out each type of effect.  `ReleaseDriver` adds the effects of release consistency.
@@ -217,23 +205,20 @@ class PageDriver:
             Fill: self._fill,
             Raise: self._raise,
             SetExpiry: self._set_expiry,
-            Wake: self._wake,
+            Wake: self.waiters.finish,
             Discard: self._discard,
             WhenSafe: self._when_safe,
         }
-        #: Called with the sender, header and payload of each diff, and the frames of its region.
-        self.on_diff: Callable[[int, Message, memoryview, Frames], None]
-        #: Called with the number of each region that was dropped.
-        self.on_dropped: Callable[[int], None]
-        #: Called with the number and the source of each new region that has one.
-        self.on_loaded: Callable[[int, SourceReader], None]
-        inbox.families[Family.COHERENCE] = self.message
-        inbox.families[Family.BACKUP_BATCHES] = lambda link, _, data: self.backup_batches.receive(
-            link.node, data
-        )
-        inbox.families[Family.LOANS] = self.loans.receive
-        inbox.pages = self.pages
-        inbox.received = self.received
+        #: Kind of diff -> its handler, which takes the sender, header and payload, and the region's frames.
+        self.diffs: dict[int, Callable[[int, Message, memoryview, Frames], None]] = {}
+
+    def set_epoch(self, epoch: int) -> None:
+        """Put a new epoch into all later messages."""
+        self.epoch = epoch
+
+    def set_gate(self, gate: MemoryGate | None) -> None:
+        """Start or stop passing the work that needs memory through a gate."""
+        self.gate = gate
 
     # -- regions -----------------------------------------------------------------------------------------
 
@@ -265,9 +250,9 @@ class PageDriver:
                 raise LimitError(reason) from None
             self.frames[region.region] = frames
             if frames.source:
-                self.on_loaded(region.region, frames.source)
+                self.events.on_loaded(region.region, frames.source)
             self.perform()
-            self.on_region(region.region, True)
+            self.events.on_added(region.region)
             name = region.options.name
             logger.info("region %d (%s): %d bytes", region.region, name or "anonymous", region.size)
 
@@ -277,14 +262,14 @@ class PageDriver:
         if frames is None:
             done()
             return
-        self.on_region(number, False)
+        self.events.on_dropping(number)
         self._payloads.drop_region(number)
         self.loans.drop_region(frames)
         self._past_invalidations += self.engine.regions[number].invalidations
         self.fast.drop_region(number)
         self.engine.drop_region(number)
         self.perform()
-        self.on_dropped(number)
+        self.events.on_dropped(number)
         self.backups.drop_region(number)
 
         def free() -> None:
@@ -323,24 +308,24 @@ class PageDriver:
                 else:
                     self.gate.when_calm(partial(self._touched, number, a, worker))
             elif op == OP_ANNOUNCE:  # only C serves these; after OK, the worker announces its pages again
-                self.wake(worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED)
+                self.waiters.wake(
+                    worker << SLOT_BITS | slot, Status.OK if self.fast.is_on else Status.CANCELLED
+                )
             elif op in self.calls:
                 self.calls[op](op, number, a, b, c, worker << SLOT_BITS | slot, worker)
-            elif (
-                not op & OP_NO_REPLY
-            ):  # workers can write to the control block, so the operation may be any number
-                self.wake(worker << SLOT_BITS | slot, Status.USAGE)
+            elif not op & OP_NO_REPLY:  # a worker can write any number to its control block
+                self.waiters.wake(worker << SLOT_BITS | slot, Status.USAGE)
 
     def fault(self, region: int, page: int, write: bool, waiter: int, worker: int, ip: int) -> None:
         """Fetch a page for a worker's thread that is waiting in a page fault."""
         frames = self.frames.get(region)
         if frames is None or page >= frames.region.pages:
-            self.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
+            self.waiters.wake(waiter, Status.CLOSED if frames is None else Status.USAGE)
             return
         self.engine.fault(region, page, write, waiter, worker, ip, time.monotonic_ns())
         self.perform()
 
-    def _fault_ns(self, worker: int) -> int:
+    def _time_in_faults(self, worker: int) -> int:
         """Return the time that a worker has spent in faults; 0 if it has left."""
         try:
             return self._control_block.statistics(worker)[0]["fault_ns"]
@@ -355,14 +340,8 @@ class PageDriver:
 
     def claim(self, region: int, page: int, count: int) -> None:
         """Prefetch pages for writing; no thread waits for the result."""
-        self.engine.prefetch(region, page, count, True, _NO_WAITER, time.monotonic_ns())
+        self.engine.prefetch(region, page, count, True, NO_WAITER, time.monotonic_ns())
         self.perform()
-
-    def own_waiter(self, then: Callable[[int, int], None]) -> int:
-        """Return a waiter for a request to the engine that ends with ``then(status, result)``."""
-        waiter = _OWN_WAITERS + next(self._numbers) % (1 << 30)
-        self.instead_of_wake[waiter] = then
-        return waiter
 
     def cancel(self, waiter: int) -> None:
         """Cancel the request of a thread that was interrupted while waiting."""
@@ -371,8 +350,7 @@ class PageDriver:
 
     def remove_worker(self, worker: int) -> None:
         """Drop the pending requests, page holds and access rights of a worker that has exited."""
-        self.on_success = {w: then for w, then in self.on_success.items() if w >> SLOT_BITS != worker}
-        self.instead_of_wake = {w: f for w, f in self.instead_of_wake.items() if w >> SLOT_BITS != worker}
+        self.waiters.remove_worker(worker)
         self.engine.worker_gone(lambda waiter: waiter >> SLOT_BITS == worker, worker, time.monotonic_ns())
         self.access.remove_worker(worker)
         self.perform()
@@ -392,7 +370,7 @@ class PageDriver:
         if kind in DIFF_KINDS:
             frames = self.frames.get(message.region)
             if frames is not None:
-                self.on_diff(link.node, message, payload, frames)
+                self.diffs[message.kind](link.node, message, payload, frames)
             return
         if kind in (_FETCH, _INVALIDATE):
             self.poll_applied()
@@ -434,7 +412,7 @@ class PageDriver:
         if diff is None:
             self._installed(message, frames)
         else:
-            self.on_diff(link.node, message, diff, frames)
+            self.diffs[message.kind](link.node, message, diff, frames)
 
     def _borrow(self, link: Link, fields: Fields) -> None:
         """Handle a `DATA` message whose pages are still in the frames of a node on this host."""
@@ -518,7 +496,7 @@ class PageDriver:
         if unapplied:
             now = time.monotonic_ns()
             for waiter in list(unapplied):
-                if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & _SLOT_MASK):
+                if not self._control_block.unapplied(waiter >> SLOT_BITS, waiter & SLOT_MASK):
                     self.engine.applied(waiter, now)
 
     # -- effects -----------------------------------------------------------------------------------------
@@ -573,9 +551,8 @@ class PageDriver:
     def send_data(self, node: int, message: Message, payload: bytes | memoryview) -> None:
         """Send a `DATA` message, unless the link to `node` has closed."""
         link = self.reach(node)
-        frames = self.frames.get(
-            message.region
-        )  # pages that waited for a backup batch can outlive their region
+        # Pages that waited for a backup batch can outlive their region.
+        frames = self.frames.get(message.region)
         if link is None or frames is None or frames.failed:
             return
         self.pages_out += message.count
@@ -609,26 +586,6 @@ class PageDriver:
 
     def _set_expiry(self, effect: SetExpiry) -> None:
         self.access.tables[effect.region].set_expiry(effect.page, effect.count, effect.expiry)
-
-    def _wake(self, effect: Wake) -> None:
-        if effect.waiter in self.instead_of_wake:
-            self.instead_of_wake.pop(effect.waiter)(effect.status, effect.peer + 1)
-            return
-        if self.on_success:
-            then = self.on_success.pop(effect.waiter, None)
-            if then is not None and effect.status == Status.OK:
-                then()
-        self.wake(effect.waiter, effect.status, effect.peer + 1)
-
-    def wake(self, waiter: int, status: int, result: int = 0) -> None:
-        """Wake a thread that is waiting in a page fault or a call."""
-        self._control_block.complete(waiter >> SLOT_BITS, waiter & _SLOT_MASK, status, result)
-
-    def refuse(self, waiter: int, reason: str) -> None:
-        """End a fault or call with a `LimitError` that states `reason`."""
-        self._refusals = self._refusals % (1 << 16) + 1
-        self._control_block.set_refusal(self._refusals, reason)
-        self.wake(waiter, Status.LIMIT, self._refusals)
 
     def _discard(self, effect: Discard) -> None:
         if self.frames[effect.region].discard(effect.count):

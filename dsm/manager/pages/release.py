@@ -14,6 +14,7 @@ from dsm.manager.pages.driver import PageDriver
 from dsm.manager.storage.frames import Frames
 from dsm.manager.storage.twins import Twins
 from dsm.protocol.coherence.messages import (
+    DIFF_KINDS,
     Acquired,
     Apply,
     DropTwins,
@@ -64,8 +65,8 @@ class ReleaseDriver:
                 Acquired: self._acquired,
             }
         )
-        pages.on_diff = self._arrived
-        pages.on_dropped = self._drop_region
+        pages.diffs.update(dict.fromkeys(DIFF_KINDS, self._arrived))
+        pages.events.on_dropped.subscribe(self._drop_region)
 
     # -- releases and acquires ---------------------------------------------------------------------------
 

@@ -13,17 +13,15 @@ from dsm.manager.storage.backup_pages import Shelf
 from dsm.protocol.coherence.messages import HomeClaimReport, Message, Replicate, Runs
 from dsm.protocol.coherence.release.replicas.home_recovery import HomeRecovery
 from dsm.protocol.coherence.release.runs import count_of
-from dsm.protocol.wire.companies import Topic
+from dsm.protocol.wire.companies import GroupConfig, Topic
 from dsm.protocol.wire.membership import MetaKind
+from dsm.system.loop import CallLater
 
 
 def connect_home_recovery(
-    members: Membership,
-    pages: PageDriver,
-    release: ReleaseDriver,
-    call_later: Callable[[float, Callable[[], None]], None],
-) -> HomeRecovery:
-    """Return a home recovery that is registered with the replicator and exchanges reports over the links."""
+    members: Membership, pages: PageDriver, release: ReleaseDriver, call_later: CallLater
+) -> None:
+    """Register a home recovery with the replicator, and exchange its reports over the links."""
 
     def send(node: int, report: HomeClaimReport) -> None:
         if node in members.links:
@@ -31,6 +29,9 @@ def connect_home_recovery(
 
     def soon(step: Callable[[], None]) -> None:
         call_later(0, partial(pages.run, step))
+
+    def take_epoch(config: GroupConfig) -> None:
+        pages.run(partial(home_recovery.take_epoch, members.epoch, tuple(members.nodes), config.replicas > 0))
 
     memory = partial(ReplicaMemory, pages, release, soon)
     home_recovery = HomeRecovery(pages.engine, memory, send, soon)
@@ -40,7 +41,7 @@ def connect_home_recovery(
     )
     pages.effects[Replicate] = lambda effect: effect.action(memory(effect.region))
     pages.replicator.register(Topic.RELEASE_PAGES, home_recovery)
-    return home_recovery
+    members.on_group_config.subscribe(take_epoch)
 
 
 class ReplicaMemory:

@@ -8,12 +8,13 @@ from functools import partial
 
 from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.link import Link
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Messenger
 from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.protocol.coherence.messages import HomeReport, SendHomeReport, StepDone, SwitchStep, SwitchWanted
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 
 
 class SwitchDriver:
@@ -31,10 +32,10 @@ class SwitchDriver:
 
     def __init__(
         self,
-        members: Membership,
+        members: Messenger,
         coordinator: CoordinatorClient,
         pages: PageDriver,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         start_fencing: Callable[[], None],
     ) -> None:
         self._members = members
@@ -51,7 +52,7 @@ class SwitchDriver:
     def _ask(self, effect: SwitchWanted) -> None:
         question = meta.SwitchRegion(effect.region)
         # On the coordinator, the first step would otherwise begin between two effects.
-        self._call_later(0, partial(self._coordinator.ask, -1, question, lambda reply: None))
+        self._call_later(0, partial(self._coordinator.tell, -1, question))
 
     def _announced(self, body: meta.NextStep, done: Callable[[], None]) -> None:
         pages = self._pages

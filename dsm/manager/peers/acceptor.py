@@ -11,6 +11,7 @@ declared dead while it was stopped.  Links that open on first use are the except
 from __future__ import annotations
 
 import contextlib
+import hmac
 import secrets
 import socket
 from collections.abc import Callable
@@ -20,7 +21,6 @@ from dsm.base.limits import HANDSHAKE_TIMEOUT_S, JOIN_TIMEOUT_S, MAX_HALF_OPEN, 
 from dsm.errors import DSMError, Status, UsageError, WireError
 from dsm.manager.peers.link import Inbox, Link, avoid_pacing
 from dsm.manager.peers.membership import Membership
-from dsm.manager.store.driver import store_key
 from dsm.protocol.wire import address
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.address import show_address
@@ -30,7 +30,6 @@ from dsm.protocol.wire.handshake import (
     NONCE_BYTES,
     NodeHandshake,
     StoreHandshake,
-    StreamHandshake,
     bound_secret,
 )
 from dsm.protocol.wire.membership import MetaKind
@@ -42,6 +41,11 @@ if TYPE_CHECKING:
 
 #: Every other node may dial while this one is stopped.
 _BACKLOG = MAX_HALF_OPEN + MAX_NODES
+
+
+def store_key(secret: bytes) -> bytes:
+    """Return the key that authenticates workers to the store.  It does not reveal the cluster's secret."""
+    return hmac.digest(secret, b"dsm depot key", "sha256")
 
 
 class _HalfOpen:
@@ -74,6 +78,8 @@ class PeerAcceptor:
         For warnings about refused connections.
     tls
         If set, every connection begins with a TLS handshake.
+    to_peering
+        Takes the connections of links that open on first use; see `Peering.accepted`.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class PeerAcceptor:
         inbox: Inbox,
         log: LimitedLog,
         tls: TlsIdentity | None,
+        to_peering: Callable[[int, socket.socket, bytes], None],
     ) -> None:
         self._loop = loop
         certificate = tls.certificate if tls else b""
@@ -105,12 +112,9 @@ class PeerAcceptor:
         #: Link with a deadline for its next step -> the number of the deadline.
         self._deadlines: dict[Link, int] = {}
         self._deadline_count = 0
-        #: On the first node: takes the connections of workers that want the store.
-        self.to_store: Callable[[socket.socket], object] | None = None
-        #: Takes the connections of workers that want to read a data object.
-        self.to_stream: Callable[[socket.socket], object] = socket.socket.close
-        #: Takes connections for links that open on first use: ``to_peering(node, sock, leftover)``.
-        self.to_peering: Callable[[int, socket.socket, bytes], None]
+        self._to_peering = to_peering
+        #: Type of handshake -> the service that takes the connections of workers that have completed it.
+        self.services: dict[type[StoreHandshake], Callable[[socket.socket], object]] = {}
 
     def listen(self, text: str) -> None:
         """Bind ``host:port``; port 0 picks a free one.
@@ -191,10 +195,9 @@ class PeerAcceptor:
             if not data:
                 self._refuse(half, "it closed the connection before it was authenticated")
                 return
-            if half.silent and self.to_store and data.startswith(StoreHandshake.magic):
-                half.engine = StoreHandshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
-            elif half.silent and data.startswith(StreamHandshake.magic):
-                half.engine = StreamHandshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
+            for handshake in self.services:
+                if half.silent and data.startswith(handshake.magic):
+                    half.engine = handshake(self._store_key, secrets.token_bytes(NONCE_BYTES))
             half.silent = False
             reply = half.engine.feed(data)
             if reply:
@@ -223,19 +226,13 @@ class PeerAcceptor:
     # -- nodes without a number --------------------------------------------------------------------------
 
     def _authenticated(self, half: _HalfOpen) -> None:
-        if self._tls and isinstance(half.engine, StoreHandshake):
-            half.sock = self._tls.unwrap(half.sock)
-        if isinstance(half.engine, StreamHandshake):
-            self.to_stream(half.sock)
-            return
         if isinstance(half.engine, StoreHandshake):
-            assert self.to_store is not None
-            self.to_store(half.sock)
+            self.services[type(half.engine)](self._tls.unwrap(half.sock) if self._tls else half.sock)
             return
         assert half.engine.peer is not None
         node = half.engine.peer.node
         if self._members.is_on_demand(node):
-            self.to_peering(node, half.sock, half.engine.leftover)
+            self._to_peering(node, half.sock, half.engine.leftover)
             return
         link = Link(self._loop, half.sock, self._inbox, half.engine.leftover)
         link.name = half.name

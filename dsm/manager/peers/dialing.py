@@ -19,7 +19,7 @@ from dsm.base.limits import HANDSHAKE_TIMEOUT_S, MAX_NODES, PEER_SILENCE_S
 from dsm.errors import AuthenticationError, DSMError, LimitError
 from dsm.manager.peers.acceptor import parse_address
 from dsm.manager.peers.link import avoid_pacing, notice_silence
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import ClusterView
 from dsm.protocol.wire.handshake import (
     NO_CLUSTER,
     NO_NODE,
@@ -56,7 +56,7 @@ _Steps = Generator[int, None, Dialed]
 class Dialer:
     """Connects to other nodes."""
 
-    def __init__(self, loop: Loop, secret: bytes, members: Membership, tls: TlsIdentity | None) -> None:
+    def __init__(self, loop: Loop, secret: bytes, members: ClusterView, tls: TlsIdentity | None) -> None:
         self._tls = tls
         self._loop = loop
         self._secret = secret

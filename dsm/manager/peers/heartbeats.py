@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dsm.base.limits import FAILURE_TIMEOUT_S
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Messenger
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire.membership import MetaKind
+from dsm.system.loop import CallLater
 
 #: Ticks in one timeout.
 TICKS = 10
@@ -34,8 +35,8 @@ class Heartbeats:
 
     def __init__(
         self,
-        members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
+        members: Messenger,
+        call_later: CallLater,
         timeout_s: float,
         is_essential: Callable[[int], bool],
     ) -> None:

@@ -29,6 +29,7 @@ from dsm import _native
 from dsm._native import ControlBlock, ffi, lib
 from dsm.base.limits import MAX_NODES, MAX_UNREAD_BYTES, PEER_SILENCE_S
 from dsm.errors import InternalError, WireError
+from dsm.manager.events import Event
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.handshake import VERSION
 from dsm.protocol.wire.header import HEADER_BYTES, LENGTH_LIMITS, Family, Fields, check, unpack
@@ -73,7 +74,7 @@ class Traffic:
 class Inbox:
     """The functions to which every link of this node delivers its messages.
 
-    The parts of the manager set them before the loop runs.
+    The parts of the manager register them before the loop runs.
     """
 
     __slots__ = ("families", "links", "lost", "pages", "received")
@@ -87,7 +88,7 @@ class Inbox:
         #: Called as ``received(link, fields)`` when that payload is complete.
         self.received: Callable[[Link, Fields], None]
         #: Called once as ``lost(link, reason)`` when a connection has closed.
-        self.lost: Callable[[Link, str], None]
+        self.lost: Event[Link, str] = Event()
         #: The `struct dsm_links` with which new links register.
         self.links: Any
 
@@ -97,6 +98,12 @@ class Inbox:
         _native.check(lib.dsm_links_configure(links, VERSION, MAX_NODES, MAX_UNREAD_BYTES), "prepare links")
         for key, limit in LENGTH_LIMITS.items():
             _native.check(lib.dsm_links_allow(links, key >> 8, key & 0xFF, limit), "prepare links")
+
+    def on_long_pages(
+        self, pages: Callable[[Link, Fields], None], received: Callable[[Link, Fields], None]
+    ) -> None:
+        """Register the handlers for the start and end of a long page message."""
+        self.pages, self.received = pages, received
 
     def route_pending_messages(self, reach: Callable[[int], object]) -> None:
         """Open links for the messages that fast paths have sent without one, or drop these messages."""

@@ -1,4 +1,4 @@
-"""Keeps this node's view of the cluster and the links to other nodes, and dispatches metadata messages.
+"""Keeps this node's view of the cluster and its links up to date.
 
 Only the coordinator decides which nodes are alive, and it announces the list with MEMBERS.  A node
 that loses its link to another member reports the loss and waits for the coordinator's decision.  If each node
@@ -6,51 +6,41 @@ decided for itself, some would consider a node dead while others were still serv
 write to the same page.
 
 The coordinator is the live node with the lowest number.  Without etcd, the cluster ends with node 0.
-
-In a large cluster, `links` lacks the members that this node has not talked to.  Use `nodes` to list the
-members, and `reach` to send to one.
-
-Other parts of the manager register a handler for each kind of metadata message.
 """
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Callable
-from enum import Enum
-from typing import Any
+from typing import Protocol
 
-import msgspec
-
-from dsm.base.limits import MAX_NODES, MESH_NODES
-from dsm.errors import InternalError, LimitError, WireError
+from dsm.base.limits import MESH_NODES
+from dsm.errors import InternalError, WireError
+from dsm.manager.events import Event
 from dsm.manager.peers import validation
 from dsm.manager.peers.link import Inbox, Link, Traffic
+from dsm.manager.peers.messaging import Messenger, Sender
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.companies import GroupConfig
 from dsm.protocol.wire.handshake import NO_NODE
-from dsm.protocol.wire.header import Family, Fields, pack
 from dsm.protocol.wire.membership import MetaKind
 from dsm.system.log import LimitedLog, logger
 
-#: ``handler(link, request, body)``.  `request` is the number that matches a reply to its request.  `body` is
-#: the decoded payload or, if the message has no payload, the number in the header's region field.
-Handler = Callable[[Link, int, Any], None]
-#: ``handler(body, done)`` carries out a change that the coordinator announced, then calls ``done()``.
-AnnouncementHandler = Callable[[Any, Callable[[], None]], None]
+
+class Authority(Protocol):
+    """The coordinator's decisions about members."""
+
+    def publish(self, members: meta.Members) -> None:
+        """Send a new list of members to the other nodes."""
+
+    def link_lost(self, link: Link, reason: str) -> None:
+        """Decide about a node whose link has closed."""
+
+    def expel(self, nodes: list[int]) -> None:
+        """Declare nodes dead."""
 
 
-class Sender(Enum):
-    """Which nodes may send a kind of message."""
-
-    ANYONE = "anyone"
-    MEMBER = "a member"
-    COORDINATOR = "the coordinator"
-
-
-class Membership:
-    """This node's view of the cluster.
+class Membership(Messenger):
+    """Updates the view and the links as nodes join and die.
 
     Parameters
     ----------
@@ -58,139 +48,47 @@ class Membership:
         Delivers the metadata messages of all links, and reports links that have closed.
     log
         For warnings about connections from unknown hosts.
+    shut_down
+        Ends this node.  The argument is the reason, or empty if the cluster has ended normally.
+    mesh, tls
+        See the attributes.
     """
 
-    def __init__(self, inbox: Inbox, log: LimitedLog) -> None:
+    def __init__(
+        self,
+        inbox: Inbox,
+        log: LimitedLog,
+        shut_down: Callable[[str], None],
+        mesh: int = MESH_NODES,
+        tls: bool = False,
+    ) -> None:
+        super().__init__(inbox, shut_down, mesh, tls)
         self._log = log
-        self._handlers: dict[int, tuple[Sender, Handler]] = {}
-        self._announcements: dict[int, AnnouncementHandler] = {}
         self._past_traffic = Traffic()
         #: Nodes that have sent LEAVE.  They tell the coordinator themselves.
         self._left: set[int] = set()
-        #: Nodes whose links have closed.  Messages may have been dropped, so a link never opens again.
-        self._severed: set[int] = set()
-        inbox.families[Family.METADATA] = self._receive
-        inbox.lost = self.link_lost
-        self.node = 0
-        #: The node that decides about members and names.  It changes only if the metadata is in etcd.
-        self.coordinator = 0
-        #: The URL of the etcd that keeps the metadata; empty for the embedded store.
-        self.etcd = ""
-        #: Whether the links use TLS.
-        self.tls = False
-        #: Returns why this node cannot reach etcd; empty if it can.
-        self.etcd_trouble: Callable[[], str] = lambda: ""
-        #: What to add to this host's monotonic clock to get that of the cluster's founder.
-        self.clock_offset_ns = 0
-        self.epoch = 1
-        self.cluster = secrets.token_bytes(16)
-        #: The ``host:port`` at which this node listens for other nodes; empty if it is not listening.
-        self.address = ""
-        #: Open links by node number.
-        self.links: dict[int, Link] = {}
+        inbox.lost.subscribe(self.link_lost)
         #: The nodes whose links are still waiting for a connection.
         self.unconnected: set[int] = set()
-        #: Nodes with lower numbers connect to each other when they join.
-        self.mesh = MESH_NODES
         #: The addresses of the nodes that this one may have to dial.
         self.addresses: dict[int, str] = {}
-        #: Creates and adopts a link that connects in the background.
-        self.open_link: Callable[[int], Link]
-        #: On the coordinator: sends a new list of members to the other nodes.
-        self.publish: Callable[[meta.Members], None] = self._send_to_all
-        #: Called with the link before each metadata message.
-        self.before_send: Callable[[Link], None] = lambda link: None
-        #: Live nodes, including this one, in ascending order.
-        self.nodes: list[int] = [0]
-        #: The coordinator has declared every node with a lower number dead, unless it is in `nodes`.
-        self.decided = 1
-        self.group_config = GroupConfig()
-        #: Called with each link that has closed.
-        self.on_link_lost: Callable[[Link], None] = lambda link: None
-        #: Called with ``(link, reason)`` when a link closes, if the peer had been assigned a node number.
-        self.on_unreachable: Callable[[Link, str], None] = self._report_unreachable
-        #: Called with each node that the coordinator declares dead.
-        self.on_node_lost: Callable[[int], None] = lambda node: None
-        #: Called when `epoch`, `nodes` or `group_config` has changed, before `on_node_lost`.
-        self.on_change: Callable[[], None] = lambda: None
-        #: Called when this node has carried out a MEMBERS announcement.
-        self.on_adopted: list[Callable[[], None]] = []
-        #: With etcd: called as ``on_suspect(node, has_left)`` when this node has no link to a member.
-        self.on_suspect: Callable[[int, bool], None] = lambda node, has_left: None
-        #: On the coordinator: declares nodes dead.
-        self.expel: Callable[[list[int]], None]
-        #: Called with the reason when this node must shut down.
-        self.shut_down: Callable[[str], None] = lambda reason: None
+        #: Set once this node is the coordinator.
+        self._authority: Authority | None = None
+        self.on_link_lost: Event[Link] = Event()
+        #: ``(node, has_left)``: this node has no link to a member.
+        self.on_suspect: Event[int, bool] = Event()
+        # A MEMBERS announcement causes the next four events, in this order.
+        #: There is a new epoch, which all later messages must carry.
+        self.on_epoch: Event[int] = Event()
+        #: The leaders and backups of the new epoch take effect.
+        self.on_group_config: Event[GroupConfig] = Event()
+        #: The coordinator has declared a node dead.  Its successors are in place.
+        self.on_node_lost: Event[int] = Event()
+        #: The announcement has been carried out.
+        self.on_adopted: Event[[]] = Event()
         self.on(MetaKind.LEAVE, self._leaves, Sender.ANYONE)
         self.on(MetaKind.MEMBERS, self._announced)
         self.on(MetaKind.CHANGES, self._changed, Sender.COORDINATOR)
-
-    def clock_ns(self) -> int:
-        """Return the time on a monotonic clock that all possible coordinators share."""
-        return time.monotonic_ns() + self.clock_offset_ns
-
-    # -- messages ----------------------------------------------------------------------------------------
-
-    def on(self, kind: MetaKind, handler: Handler, sender: Sender = Sender.MEMBER) -> None:
-        """Register the handler for a kind of message."""
-        self._handlers[kind] = sender, handler
-
-    def on_announcement(self, kind: MetaKind, handler: AnnouncementHandler) -> None:
-        """Register the handler that carries out a kind of announcement.
-
-        The coordinator announces changes to every node, itself included, and waits until all handlers have
-        called ``done()``.  A node whose handler raises `LimitError` shuts down, because others depend on it.
-        """
-        self._announcements[kind] = handler
-
-    def carry_out(self, kind: MetaKind, body: object, done: Callable[[], None]) -> None:
-        """Carry out an announcement on the coordinator's own node."""
-        self._announcements[kind](body, done)
-
-    def send(
-        self, link: Link, kind: MetaKind, body: object = None, request: int = 0, number: int = 0
-    ) -> None:
-        """Send a metadata message; `number` goes into the header's region field."""
-        self.before_send(link)
-        payload = None if body is None else meta.encode(body)
-        length = 0 if payload is None else len(payload)
-        header = pack(Family.METADATA, kind, 0, self.node, self.epoch, length, number, 0, request, 0, 0)
-        link.send(header, payload)
-
-    def _receive(self, link: Link, fields: Fields, payload: memoryview) -> None:
-        kind, request = fields[3], fields[10]
-        try:
-            body = meta.decode(kind, payload)
-        except msgspec.MsgspecError as error:
-            raise WireError(f"malformed metadata message of kind {kind}: {error}") from None
-        if body is None:
-            body = fields[8]
-        if kind in self._announcements:
-            self._check_sender(link, kind, Sender.COORDINATOR)
-            validation.from_coordinator(body, self.node)
-            self._carry_out_remote(link, kind, body, request)
-            return
-        sender, handler = self._handlers.get(kind, (None, None))
-        if sender is None or handler is None:
-            raise WireError(
-                f"{link.name} sent metadata of kind {kind}, which node {self.node} does not accept"
-            )
-        self._check_sender(link, kind, sender)
-        if sender is Sender.COORDINATOR:
-            validation.from_coordinator(body, self.node)
-        handler(link, request, body)
-
-    def _check_sender(self, link: Link, kind: int, sender: Sender) -> None:
-        if (sender is Sender.MEMBER and link.node < 0) or (
-            sender is Sender.COORDINATOR and link.node != self.coordinator
-        ):
-            raise WireError(f"{link.name} sent metadata of kind {kind}, but is not {sender.value}")
-
-    def _carry_out_remote(self, link: Link, kind: int, body: object, request: int) -> None:
-        try:
-            self._announcements[kind](body, lambda: self.send(link, MetaKind.ACKNOWLEDGE, request=request))
-        except LimitError as error:
-            self.shut_down(str(error))
 
     # -- links -------------------------------------------------------------------------------------------
 
@@ -198,25 +96,6 @@ class Membership:
     def highest(self) -> int:
         """The highest node number that this node knows of."""
         return max(self.decided - 1, self.node, *(self.links.keys() - self.unconnected))
-
-    def is_on_demand(self, node: int) -> bool:
-        """Return whether the link to `node` is one that may open after both nodes have joined."""
-        return (
-            self.mesh <= max(node, self.node) < MAX_NODES
-            and min(node, self.node) > self.coordinator
-            and node != self.node
-            and not self.etcd
-        )
-
-    def _is_gone(self, node: int) -> bool:
-        return node in self._severed or (node < self.decided and node not in self.nodes)
-
-    def reach(self, node: int) -> Link | None:
-        """Return the link to `node`, opening it if necessary; None if the node is dead or unreachable."""
-        link = self.links.get(node)
-        if link is None and self.is_on_demand(node) and not self._is_gone(node):
-            return self.open_link(node)
-        return link
 
     def objection(self, node: int) -> str | None:
         """Return the reason to reject the node number that an authenticated peer claims, or None."""
@@ -277,7 +156,10 @@ class Membership:
             if link.leaving:
                 logger.info("node %d left", node)
                 self._left.add(node)
-            self.on_unreachable(link, reason)
+            if self._authority:
+                self._authority.link_lost(link, reason)
+            else:
+                self._report_unreachable(link, reason)
             self.on_suspect(node, link.leaving)
 
     # -- members -----------------------------------------------------------------------------------------
@@ -324,9 +206,19 @@ class Membership:
             nodes = sorted({*self.nodes, *joined}.difference(changes.dead))
             self._announced(link, request, meta.Members(changes.epoch, nodes, changes.decided))
 
-    def _send_to_all(self, members: meta.Members) -> None:
-        for link in self.links.values():
-            self.send(link, MetaKind.MEMBERS, members)
+    def coordinate(self, authority: Authority) -> None:
+        """Decide about members on this node from now on, instead of reporting to another one."""
+        self._authority = authority
+
+    def expel(self, nodes: list[int]) -> None:
+        """Declare nodes dead."""
+        assert self._authority, "only the coordinator expels nodes"
+        self._authority.expel(nodes)
+
+    def begin_epoch(self) -> None:
+        """Tell the other parts of the manager about the current epoch."""
+        self.on_epoch(self.epoch)
+        self.on_group_config(self.group_config)
 
     def update(self, members: meta.Members) -> None:
         """Adopt a list of live nodes, and pass it on.  The coordinator announces its decisions this way."""
@@ -344,12 +236,12 @@ class Membership:
         for node in dead:
             if node in self.links:
                 self.links[node].lose("the coordinator declared it dead")
-        if self.node == self.coordinator:
-            self.publish(members)
+        if self._authority and self.node == self.coordinator:
+            self._authority.publish(members)
         elif members.group_config.replicas or self.etcd:  # ordering rule 31
             for link in filter(None, map(self.reach, self.nodes)):
                 self.send(link, MetaKind.MEMBERS, members)
-        self.on_change()
+        self.begin_epoch()
         for node in dead:
             self.on_node_lost(node)
         live = set(self.nodes)
@@ -362,5 +254,4 @@ class Membership:
             if node in self._severed or not self.is_on_demand(node):
                 self._report(node)
                 self.on_suspect(node, False)
-        for adopted in self.on_adopted:
-            adopted()
+        self.on_adopted()

@@ -16,13 +16,15 @@ from functools import partial
 
 from dsm.base.limits import JOIN_WAIT_S
 from dsm.errors import DSMError, LimitError
+from dsm.manager.events import Event
 from dsm.manager.peers.dialing import Dialed
 from dsm.manager.peers.link import Link
 from dsm.manager.peers.membership import Membership
+from dsm.system.loop import CallLater
 
 
 class Peering:
-    """Finds a connection for each link that `Membership.reach` opens.
+    """Finds a connection for each link that `Messenger.reach` opens.
 
     Parameters
     ----------
@@ -34,6 +36,8 @@ class Peering:
         See `Dialer.start`.
     call_later
         Schedules a callback on the event loop.
+    warn
+        Tells the user why a dial has failed.
     """
 
     def __init__(
@@ -41,7 +45,8 @@ class Peering:
         members: Membership,
         new_link: Callable[[], Link],
         dial: Callable[[str, int, Callable[[Dialed | DSMError], None]], Callable[[], None]],
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
+        warn: Callable[[str], None],
     ) -> None:
         self._members = members
         self._new_link = new_link
@@ -51,14 +56,12 @@ class Peering:
         self._dials: dict[int, Callable[[], None]] = {}
         #: New nodes that a peer has mentioned before the coordinator announced them.
         self._unannounced: set[int] = set()
-        #: Called when a link is connected.
-        self.on_connected: Callable[[], None] = lambda: None
-        #: Called with an explanation for the user when a dial has failed.
-        self.on_failure: Callable[[str], None] = lambda text: None
-        members.open_link = self._open
-        members.on_adopted.append(self._review)
+        self._warn = warn
+        self.on_connected: Event[[]] = Event()
+        members.on_link_needed.subscribe(self._open)
+        members.on_adopted.subscribe(self._review)
 
-    def _open(self, node: int) -> Link:
+    def _open(self, node: int) -> None:
         members, link = self._members, self._new_link()
         members.adopt(node, link)
         members.unconnected.add(node)
@@ -67,7 +70,6 @@ class Peering:
         else:
             self._unannounced.add(node)
             self._call_later(JOIN_WAIT_S, partial(self._expire, link))
-        return link
 
     def _expire(self, link: Link) -> None:
         if link.node in self._unannounced & self._members.unconnected:
@@ -98,7 +100,7 @@ class Peering:
             else:
                 result.sock.close()
         elif node in members.unconnected:
-            self.on_failure(f"node {members.node} cannot reach node {node}: {result}")
+            self._warn(f"node {members.node} cannot reach node {node}: {result}")
             if isinstance(result, LimitError):  # reporting the peer would expel a healthy node
                 members.shut_down(str(result))
             else:

@@ -18,14 +18,17 @@ from typing import Any, Generic, TypeVar
 from dsm.errors import DSMError, Status, WireError
 from dsm.manager.metadata.store import MetadataStore
 from dsm.manager.peers.link import Link
-from dsm.manager.peers.membership import Membership, Sender
+from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Sender
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.address import show_address
 from dsm.protocol.wire.control import Failed
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
+from dsm.system.loop import CallLater
 
 T = TypeVar("T")
+_Ask = Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None]
 
 # -- the coordinator -------------------------------------------------------------------------------------
 
@@ -53,11 +56,19 @@ class CoordinatorClient:
         #: Unanswered questions whose workers the coordinator has removed.  Repeating one would revive them.
         self._abandoned: set[int] = set()
         #: `Coordinator.ask` if the coordinator runs on this node.
-        self.local: Callable[[int, meta.WorkerQuestion, Callable[[meta.Reply], None]], None] | None = None
+        self._local: _Ask | None = None
         members.on(
             MetaKind.REPLY, lambda _, number, told: self._replied(number, told.body), Sender.COORDINATOR
         )
-        members.on_adopted.append(self._repeat)
+        members.on_adopted.subscribe(self._repeat)
+
+    def connect_locally(self, ask: _Ask) -> None:
+        """Pass questions to the coordinator on this node, once it has announced itself."""
+        self._local = ask
+
+    def tell(self, worker: int, question: meta.Question) -> None:
+        """Like `ask`, but ignore the reply."""
+        self.ask(worker, question, lambda reply: None)
 
     def ask(self, worker: int, question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
         """Ask the coordinator on behalf of a worker, or of the node itself if `worker` is -1.
@@ -75,8 +86,8 @@ class CoordinatorClient:
     def _send(self, number: int) -> None:
         members = self._members
         ask, _ = self._waiting[number]
-        if self.local is not None and self._asked == members.node:
-            self.local(members.node, ask, partial(self._replied, number))
+        if self._local is not None and self._asked == members.node:
+            self._local(members.node, ask, partial(self._replied, number))
         elif link := members.links.get(self._asked):
             members.send(link, MetaKind.ASK, ask, number)
         elif not members.etcd:  # lost in this round of the loop
@@ -151,7 +162,7 @@ class Fanout(Generic[T]):
     def __init__(
         self,
         members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         question: MetaKind,
         reply: MetaKind,
         answer: Callable[[Any, Callable[[T], None]], None],
@@ -166,6 +177,7 @@ class Fanout(Generic[T]):
         self._waiting: dict[int, _Question[T]] = {}
         members.on(question, self._asked)
         members.on(reply, self._replied)
+        members.on_node_lost.subscribe(self._node_lost)
 
     def ask(
         self,
@@ -214,7 +226,7 @@ class Fanout(Generic[T]):
             self._finish(number)
         return number
 
-    def node_lost(self, node: int) -> None:
+    def _node_lost(self, node: int) -> None:
         """Stop waiting for a node that is dead."""
         for number, question in list(self._waiting.items()):
             if node in question.missing:
@@ -314,7 +326,7 @@ class Announcer:
         Parameters
         ----------
         kind, body, number
-            The message; see `Membership.send`.
+            The message; see `Messenger.send`.
         done
             Called when every node has acknowledged the change or is lost, possibly before this returns.  A
             node that is still joining gets the message, but `done` does not wait for it: it may hang, and it

@@ -15,10 +15,11 @@ import numpy as np
 
 from dsm.base.types import RegionInfo
 from dsm.errors import AuthenticationError, Status, UsageError
-from dsm.manager.pages.driver import SLOT_BITS, PageDriver
-from dsm.manager.peers.membership import Membership
-from dsm.manager.peers.rpc import CoordinatorClient, Fanout
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.waiters import SLOT_BITS
+from dsm.manager.peers.rpc import Fanout
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.release.region import ReleaseRegion
 from dsm.protocol.replication.planning import survives
 from dsm.protocol.wire import membership as meta
@@ -27,6 +28,7 @@ from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring import administration as wire
 from dsm.protocol.wire.secret import admin_key
 from dsm.system.log import logger
+from dsm.system.loop import CallLater
 
 Report = Callable[[wire.Administered | Failed], None]
 
@@ -44,51 +46,23 @@ _DECIDED = {
 
 
 class AdminRequests:
-    """Answers `Administer` requests.
+    """Answers `Administer` requests.  `release` performs a memory release, then calls its argument."""
 
-    Parameters
-    ----------
-    secret
-        The cluster's secret.
-    sessions, pages
-        This node's workers and pages.
-    members, call_later, coordinator
-        For requests to other nodes.
-    release
-        Performs a memory release, then calls its argument.
-    stop
-        Shuts this node down.
-    """
-
-    def __init__(
-        self,
-        secret: bytes,
-        sessions: Sessions,
-        pages: PageDriver,
-        members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
-        coordinator: CoordinatorClient,
-        release: Callable[[Callable[[], None]], None],
-        stop: Callable[[], None],
-    ) -> None:
-        self._secret = secret
-        self._sessions = sessions
+    def __init__(self, core: Core, pages: PageDriver, release: Callable[[Callable[[], None]], None]) -> None:
+        self._core = core
+        self._members = core.members
         self._pages = pages
-        self._members = members
-        self._call_later = call_later
-        self._coordinator = coordinator
         self._release = release
-        self._stop = stop
         #: True once this node is shutting down because it was drained.
         self.drained = False
-        self.forwarded: Fanout[wire.Administered | Failed] = Fanout(
-            members, call_later, MetaKind.ASK_ACTION, MetaKind.ACTION, self._carry_out
+        self._forwarded: Fanout[wire.Administered | Failed] = Fanout(
+            core.members, core.loop.call_later, MetaKind.ASK_ACTION, MetaKind.ACTION, self._carry_out
         )
-        sessions.on(wire.Administer, self._ask)
+        core.sessions.on(wire.Administer, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, body: wire.Administer) -> None:
         members, action = self._members, body.action
-        if not hmac.compare_digest(body.key, admin_key(self._secret, members.cluster.hex())):
+        if not hmac.compare_digest(body.key, admin_key(self._core.secret, members.cluster.hex())):
             raise AuthenticationError(
                 "cannot administer the cluster: the secret is wrong. Use the contents of the --secret-file "
                 "that `dsm run` or `dsm node` was started with"
@@ -103,13 +77,13 @@ class AdminRequests:
 
         if not isinstance(action, wire.NodeAction):
             done = wire.Administered(_DECIDED[type(action)].format(action))
-            self._coordinator.ask(
+            self._core.coordinator.ask(
                 -1, action, lambda reply: report(reply if isinstance(reply, Failed) else done)
             )
         elif action.node == members.node:
             self._carry_out(action, report)
         elif action.node in members.nodes:
-            self.forwarded.ask_one(action.node, action, report)
+            self._forwarded.ask_one(action.node, action, report)
         else:
             raise UsageError(f"node {action.node} is not alive. Choose one of {members.nodes}")
 
@@ -118,7 +92,7 @@ class AdminRequests:
             self.drain(report)
             return
         try:
-            _HomeMove(action, self._pages, self._call_later, report).step()
+            _HomeMove(action, self._pages, self._core.loop.call_later, report).step()
         except UsageError as error:
             report(Failed(Status.USAGE, str(error)))
 
@@ -142,20 +116,20 @@ class AdminRequests:
             if not survives(self._members.group_config, set(self._members.nodes) - {node}):
                 reason = "the nodes that were to take its data have died. Check `dsm status`, then try again"
             if reason:
-                self._coordinator.ask(-1, wire.CancelDrain(), lambda _: refuse(reason))
+                self._core.coordinator.ask(-1, wire.CancelDrain(), lambda _: refuse(reason))
             else:
                 report(wire.Administered(f"node {node} has handed over its data and is shutting down"))
                 self.drained = True
-                self._stop()
+                self._core.loop.stop()
 
         if reason := self._reason_to_stay():
             refuse(reason)
         else:
-            self._coordinator.ask(-1, wire.DrainNode(node), replaced)
+            self._core.coordinator.ask(-1, wire.DrainNode(node), replaced)
 
     def _reason_to_stay(self) -> str | None:
-        if self._sessions.workers:
-            pids = ", ".join(str(each.pid) for each in self._sessions.workers.values())
+        if self._core.sessions.workers:
+            pids = ", ".join(str(each.pid) for each in self._core.sessions.workers.values())
             return f"workers are running on it (pid {pids}). Wait until they have finished, or end them"
         for frames in self._pages.frames.values():
             if not frames.region.options.replicas and self._is_needed_for(frames.region):
@@ -188,11 +162,7 @@ class _HomeMove:
     _numbers = itertools.count()
 
     def __init__(
-        self,
-        action: wire.MoveHomes,
-        pages: PageDriver,
-        call_later: Callable[[float, Callable[[], None]], None],
-        report: Report,
+        self, action: wire.MoveHomes, pages: PageDriver, call_later: CallLater, report: Report
     ) -> None:
         region = pages.engine.regions.get(action.region)
         if region is None:
@@ -225,7 +195,7 @@ class _HomeMove:
             self._report(Failed(Status.CLOSED, f"{self._failure}: it was destroyed"))
         else:
             stop = min(self._end, page + _STEP_BYTES // info.options.page_size)
-            pages.on_success[self._waiter] = lambda: self._arrived(stop)
+            pages.waiters.on_success[self._waiter] = lambda: self._arrived(stop)
             self._call_later(_STEP_TIMEOUT_S, lambda: self._expire(page))
             pages.engine.rehome(info.region, page, stop - page, self._waiter, time.monotonic_ns())
             pages.perform()

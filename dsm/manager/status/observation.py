@@ -14,14 +14,12 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 
-from dsm._native import ControlBlock, stack_lines
-from dsm.manager.heaps.requests import HeapRequests
-from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.membership import Membership
+from dsm._native import stack_lines
 from dsm.manager.peers.rpc import Fanout
+from dsm.manager.status.parts import Parts
 from dsm.manager.status.snapshot import StatusRequests
 from dsm.manager.status.statistics import StatisticsRequests
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.page_table.states import READABLE, State
 from dsm.protocol.coherence.page_table.table import LOST
 from dsm.protocol.coherence.release.region import ReleaseRegion
@@ -40,45 +38,27 @@ _NUMPY_OR_DSM = re.compile(rf"/numpy/|^{re.escape(_PACKAGE)}/")
 
 
 class ObservationRequests:
-    """Answers `Observe` requests, and the questions that other nodes send for them.
+    """Answers `Observe` requests, and the questions that other nodes send for them."""
 
-    Parameters
-    ----------
-    sessions, control_block
-        This node's workers, and their samples of faults.
-    members, call_later
-        For questions to the other nodes.
-    pages, heaps, status, statistics
-        The state of this node.
-    """
-
-    def __init__(
-        self,
-        sessions: Sessions,
-        control_block: ControlBlock,
-        members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
-        pages: PageDriver,
-        heaps: HeapRequests,
-        status: StatusRequests,
-        statistics: StatisticsRequests,
-    ) -> None:
-        self._sessions = sessions
-        self._control_block = control_block
-        self._members = members
-        self._pages = pages
-        self._heaps = heaps
+    def __init__(self, parts: Parts, status: StatusRequests, statistics: StatisticsRequests) -> None:
+        core = parts.core
+        sessions = self._sessions = core.sessions
+        members = self._members = core.members
+        self._control_block = core.control_block
+        self._engine = parts.pages.engine
+        self._frames = parts.pages.frames
+        self._heaps = parts.heaps
         self._status = status
         self._statistics = statistics
         self._fanout: Fanout[wire.ObservationPart] = Fanout(
-            members, call_later, MetaKind.ASK_OBSERVATION, MetaKind.OBSERVATION, self._answer
+            members, core.loop.call_later, MetaKind.ASK_OBSERVATION, MetaKind.OBSERVATION, self._answer
         )
         sessions.on(wire.Observe, self._ask)
 
     def _ask(self, session: WorkerSession, number: int, body: wire.Observe) -> None:
         def gathered(parts: dict[int, wire.ObservationPart], silent: tuple[SilentNode, ...]) -> None:
             is_map = isinstance(body.question, wire.MapQuestion)
-            regions = [] if is_map else [frames.region for frames in self._pages.frames.values()]
+            regions = [] if is_map else [frames.region for frames in self._frames.values()]
             data = meta.encode(wire.Observation(self._members.cluster.hex(), parts, silent, regions))
             session.answer_in_file(number, control.StatusReply(len(data)), (data,))
 
@@ -96,7 +76,7 @@ class ObservationRequests:
             self._status.node_status(count_pages=False),
             self._members.coordinator,
             *self._statistics.counters(),
-            resident={n: it.resident_bytes for n, it in self._pages.frames.items()},
+            resident={n: it.resident_bytes for n, it in self._frames.items()},
             heaps=self._heaps.pool_counts(),
             samples=[
                 wire.FaultSample(region, page, write, *program_line(stack))
@@ -108,13 +88,13 @@ class ObservationRequests:
         )
 
     def _faults(self, number: int, page: int) -> int:
-        region = self._pages.engine.regions.get(number)
+        region = self._engine.regions.get(number)
         if region is None or page >= region.table.pages:
             return 0
         return region.table.faults_read.of(page) + region.table.faults_write.of(page)
 
     def _map(self, question: wire.MapQuestion) -> wire.MapPart:
-        engine = self._pages.engine
+        engine = self._engine
         region = engine.regions.get(question.region)
         if region is None:
             return wire.MapPart()
@@ -128,7 +108,7 @@ class ObservationRequests:
         else:
             owners = region.table.owners[pages]
         lost = set(engine.dead)
-        if self._pages.frames[question.region].region.options.replicas:
+        if self._frames[question.region].region.options.replicas:
             lost -= {company.number for company in self._members.group_config.companies if company.chain}
         if lost:
             owners[np.isin(region.placement.directories(pages), list(lost))] = LOST

@@ -11,15 +11,17 @@ from collections.abc import Callable
 from dsm.base.limits import MAX_NODES, MAX_ROWS
 from dsm.base.types import RegionInfo
 from dsm.errors import ClosedError, UnknownNameError, UsageError, WireError
-from dsm.manager.pages.driver import PageDriver
 from dsm.manager.peers.membership import Membership
 from dsm.manager.peers.rpc import Fanout
+from dsm.manager.storage.frames import Frames
 from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.page_table.rows import parse
 from dsm.protocol.wire import control
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
+from dsm.system.loop import CallLater
 
 
 class PageTableRequests:
@@ -31,7 +33,7 @@ class PageTableRequests:
         The local processes that send requests.
     members, call_later
         For questions to the other nodes.
-    pages
+    engine, frames
         This node's pages.
     """
 
@@ -39,11 +41,13 @@ class PageTableRequests:
         self,
         sessions: Sessions,
         members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
-        pages: PageDriver,
+        call_later: CallLater,
+        engine: Engine,
+        frames: dict[int, Frames],
     ) -> None:
         self._members = members
-        self._pages = pages
+        self._engine = engine
+        self._frames = frames
         self._fanout: Fanout[meta.PageTablePart] = Fanout(
             members, call_later, MetaKind.ASK_PAGES, MetaKind.PAGES, self._rows
         )
@@ -98,7 +102,7 @@ class PageTableRequests:
         self._fanout.ask(wanted - alive, meta.PageTableQuestion(region.region, page, count), gathered, check)
 
     def _region(self, key: str | int) -> RegionInfo:
-        regions = self._pages.frames
+        regions = self._frames
         if isinstance(key, int):
             if key not in regions:
                 raise ClosedError(f"no region {key}: it never existed, or was destroyed")
@@ -110,7 +114,7 @@ class PageTableRequests:
 
     def _rows(self, request: meta.PageTableQuestion, reply: Callable[[meta.PageTablePart], None]) -> None:
         """Answer with this node's rows, or with no rows if the region was destroyed."""
-        frames = self._pages.frames.get(request.region)
+        frames = self._frames.get(request.region)
         if frames is None:
             reply(meta.PageTablePart(b""))
             return
@@ -119,5 +123,5 @@ class PageTableRequests:
             raise WireError(
                 f"invalid range of pages: {count} from page {page}, in a region of {frames.region.pages}"
             )
-        rows = self._pages.engine.rows(request.region, page, count, time.monotonic_ns())
+        rows = self._engine.rows(request.region, page, count, time.monotonic_ns())
         reply(meta.PageTablePart(rows.tobytes()))

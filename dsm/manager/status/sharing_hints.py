@@ -15,9 +15,10 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from dsm._native import ControlBlock
-from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Messenger
 from dsm.manager.status.observation import SAMPLING_NS, program_line
+from dsm.manager.storage.frames import Frames
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.sequential.turns import TurnPhase
 from dsm.protocol.wire.membership import MetaKind, SharingHint
 from dsm.system.log import logger
@@ -50,7 +51,7 @@ class SharingHints:
         This node's workers, and their counters and samples.
     members
         For the hints to and from other nodes.
-    pages
+    engine, frames
         The node's regions.
     is_on
         False if this node must neither find nor log hints.
@@ -60,14 +61,16 @@ class SharingHints:
         self,
         workers: Collection[int],
         control_block: ControlBlock,
-        members: Membership,
-        pages: PageDriver,
+        members: Messenger,
+        engine: Engine,
+        frames: dict[int, Frames],
         is_on: bool,
     ) -> None:
         self._workers = workers
         self._control_block = control_block
         self._members = members
-        self._pages = pages
+        self._engine = engine
+        self._frames = frames
         self._is_on = is_on
         #: At the last check: the time, each worker's time in faults, and the node's interval.
         self._checked = self._interval = 0
@@ -84,7 +87,7 @@ class SharingHints:
             self._has_hinted = False
         if self._has_hinted or not self._is_on or len(self._members.nodes) < 2:
             return
-        engine, now = self._pages.engine, time.monotonic_ns()
+        engine, now = self._engine, time.monotonic_ns()
         fault_ns = {worker: self._control_block.statistics(worker)[0]["fault_ns"] for worker in self._workers}
         calls = (engine.interval[0] - self._interval) % 2**32
         takes_turns = not calls and engine.turns.phase is not TurnPhase.OFF  # a stray turn means little
@@ -106,7 +109,7 @@ class SharingHints:
 
     def _counts(self, number: int, page: int) -> tuple[int, ...]:
         """Return a page's write faults and arrivals; nothing if they can have other causes than sharing."""
-        engine, frames = self._pages.engine, self._pages.frames.get(number)
+        engine, frames = self._engine, self._frames.get(number)
         if frames is None or page >= frames.region.pages or engine.is_limited(number):
             return ()
         if frames.region.options.consistency == "release" or frames.region.options.replicas:
@@ -122,7 +125,7 @@ class SharingHints:
     def _report(self, contended: list[_SampledFault]) -> None:
         places = Counter((it.region, it.file, it.line) for it in contended)
         number, file, line = max(places, key=places.__getitem__)
-        if frames := self._pages.frames.get(number):
+        if frames := self._frames.get(number):
             members, self._has_hinted = self._members, True
             hint = SharingHint(frames.region.options.name or "", frames.page_size, file, line)
             if members.node == members.coordinator:

@@ -13,23 +13,18 @@ from typing import TypeVar
 
 import numpy as np
 
-from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, ControlBlock, SlotWait
-from dsm.manager.arrays.pins import RangeCalls
-from dsm.manager.coordinator.coordinator import Coordinator
-from dsm.manager.pages.driver import SLOT_BITS, PageDriver
-from dsm.manager.peers.membership import Membership
+from dsm._native import OP_FAULT_READ, OP_FAULT_WRITE, OP_REMOTE_LOAD, OP_REMOTE_STORE, SlotWait
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.peers.rpc import Fanout
-from dsm.manager.sync.router import Sync
-from dsm.manager.workers.session import Sessions, WorkerSession
+from dsm.manager.status.parts import Parts
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.coherence.engine import AnyRegion
 from dsm.protocol.coherence.messages import Flag, Kind
 from dsm.protocol.coherence.page_table.copysets import nodes_in
 from dsm.protocol.coherence.page_table.states import READABLE, WRITABLE
 from dsm.protocol.coherence.page_table.table import LOST, PageTable
-from dsm.protocol.coherence.remote_access import RemoteAccess
 from dsm.protocol.coherence.sequential.transactions import CopySearch
 from dsm.protocol.memory.lease_token import show_id
-from dsm.protocol.store.objects import ObjectService
 from dsm.protocol.sync.queue import Party
 from dsm.protocol.sync.state import Description
 from dsm.protocol.wire import control
@@ -41,7 +36,6 @@ from dsm.protocol.wire.monitoring.status import (
     ClusterStatus,
     Fencing,
     LeaseStatus,
-    MemoryStatus,
     NodeStatus,
     ObjectStatus,
     PartyStatus,
@@ -101,61 +95,19 @@ _OF_CONDITION = (Op.CONDITION_WAIT, Op.CONDITION_NOTIFY)
 
 
 class StatusRequests:
-    """Answers `GetStatus` requests from workers and tools, and status queries from other nodes.
+    """Answers `GetStatus` requests from workers and tools, and status queries from other nodes."""
 
-    Parameters
-    ----------
-    sessions, control_block
-        This node's workers, and the slots of their threads.
-    members, call_later
-        For questions to the other nodes.
-    pages, pins, remote, sync
-        The state of this node.
-    coordinator
-        Returns the coordinator if it runs on this node.
-    objects
-        The store's objects; None if the store cannot run on this node.
-    ranks
-        Number of ranks in the job; 0 without a launcher.
-    memory
-        Returns this node's memory use and limit.
-    """
-
-    def __init__(
-        self,
-        sessions: Sessions,
-        control_block: ControlBlock,
-        members: Membership,
-        call_later: Callable[[float, Callable[[], None]], None],
-        pages: PageDriver,
-        pins: RangeCalls,
-        remote: RemoteAccess,
-        sync: Sync,
-        coordinator: Callable[[], Coordinator | None],
-        objects: ObjectService | None,
-        ranks: int,
-        memory: Callable[[], MemoryStatus],
-    ) -> None:
-        self._sessions = sessions
-        self._control_block = control_block
-        self._members = members
-        self._pages = pages
-        self._pins = pins
-        self._remote = remote
-        self._sync = sync
-        self._coordinator = coordinator
-        self._objects = objects
-        self._ranks = ranks
-        self._memory = memory
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._members = parts.core.members
         self._started = time.monotonic()
         self._fanout: Fanout[NodeStatus] = Fanout(
-            members,
-            call_later,
-            MetaKind.ASK_STATUS,
-            MetaKind.STATUS,
-            lambda _, reply: reply(self.node_status()),
+            self._members, parts.core.loop.call_later, MetaKind.ASK_STATUS, MetaKind.STATUS, self._answer
         )
-        sessions.on(control.GetStatus, self._ask)
+        parts.core.sessions.on(control.GetStatus, self._ask)
+
+    def _answer(self, _question: object, reply: Callable[[NodeStatus], None]) -> None:
+        reply(self.node_status())
 
     def _ask(self, session: WorkerSession, number: int, body: control.GetStatus) -> None:
         """Answer once every node has answered, or after a timeout."""
@@ -171,70 +123,53 @@ class StatusRequests:
 
     def node_status(self, count_pages: bool = True) -> NodeStatus:
         """Return the status of this node.  Counting its pages is the expensive part."""
-        members = self._members
+        members, parts = self._members, self._parts
         state, cpu_s, _ = process_state(os.getpid())
-        part = _Part(
-            self._sessions,
-            self._control_block,
-            self._pages,
-            self._pins,
-            self._remote,
-            self._sync,
-            self._coordinator(),
-        )
+        lists = _Lists(parts)
         return NodeStatus(
             node=members.node,
             cluster=members.cluster.hex(),
             epoch=members.epoch,
             address=members.address,
-            socket=self._sessions.name,
+            socket=parts.core.sessions.name,
             pid=os.getpid(),
             state=state,
             uptime_s=time.monotonic() - self._started,
             cpu_s=cpu_s,
-            ranks=self._ranks,
+            ranks=parts.ranks,
             members=tuple(members.nodes),
             group_config=members.group_config,
             etcd=members.etcd,
             tls=members.tls,
-            etcd_trouble=members.etcd_trouble(),
-            backup_bytes=self._pages.backup_bytes,
-            workers=part.limited(part.workers()),
-            regions=part.limited(part.regions(COUNTED_PAGES if count_pages else 0)),
-            pins=part.limited(part.pins()),
-            transactions=part.limited(part.transactions()),
-            demands=part.limited(part.demands()),
-            objects=part.limited(part.objects()),
-            lent=part.limited(part.lent()),
-            unready=part.limited(part.unready()),
-            leases=part.limited(part.leases()),
-            fencing=part.fencing(),
-            left_out=part.left_out,
-            memory=self._memory(),
-            store=self._objects.status() if self._objects else None,
+            etcd_trouble=parts.role.etcd_trouble(),
+            backup_bytes=parts.pages.backup_bytes,
+            workers=lists.limited(lists.workers()),
+            regions=lists.limited(lists.regions(COUNTED_PAGES if count_pages else 0)),
+            pins=lists.limited(lists.pins()),
+            transactions=lists.limited(lists.transactions()),
+            demands=lists.limited(lists.demands()),
+            objects=lists.limited(lists.objects()),
+            lent=lists.limited(lists.lent()),
+            unready=lists.limited(lists.unready()),
+            leases=lists.limited(lists.leases()),
+            fencing=lists.fencing(),
+            left_out=lists.left_out,
+            memory=parts.residency.memory_limit.status(),
+            store=parts.store.objects.status() if parts.store else None,
         )
 
 
-class _Part:
+class _Lists:
     """Builds the lists in one node's status."""
 
-    def __init__(
-        self,
-        sessions: Sessions,
-        control_block: ControlBlock,
-        pages: PageDriver,
-        pins: RangeCalls,
-        remote: RemoteAccess,
-        sync: Sync,
-        coordinator: Coordinator | None,
-    ) -> None:
-        self._sessions = sessions
-        self._control_block = control_block
-        self._pages = pages
-        self._pins = pins
-        self._remote = remote
-        self._sync = sync
-        self._coordinator = coordinator
+    def __init__(self, parts: Parts) -> None:
+        self._sessions = parts.core.sessions
+        self._control_block = parts.core.control_block
+        pages = self._pages = parts.pages
+        self._pins = parts.pins
+        self._remote = parts.remote
+        sync = self._sync = parts.sync
+        self._coordinator = parts.role.coordinator
         self._engine = pages.engine
         self._now = time.monotonic_ns()
         self._revoking = pages.access.revoking()

@@ -2,62 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import zip_longest
 
-from dsm._native import ControlBlock
-from dsm.manager.eviction.evictor import Evictor
-from dsm.manager.pages.driver import PageDriver
-from dsm.manager.peers.membership import Membership
-from dsm.manager.sync.router import Sync
-from dsm.manager.workers.session import Sessions, WorkerSession
-from dsm.protocol.coherence.remote_access import RemoteAccess
+from dsm.manager.status.parts import Parts
+from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.wire import control
-from dsm.protocol.wire.monitoring.status import MemoryStatus
 
 #: Values by name, and a histogram of latencies.
 Counters = tuple[dict[str, int], list[int]]
 
 
 class StatisticsRequests:
-    """Answers `GetStatistics`.
+    """Answers `GetStatistics`."""
 
-    Parameters
-    ----------
-    sessions, control_block
-        This node's workers and their counters.
-    members
-        Counts messages.
-    pages, evictor, remote
-        Count pages and rows.
-    sync
-        Counts synchronization messages.
-    memory
-        Returns this node's memory use and limit.
-    """
-
-    def __init__(
-        self,
-        sessions: Sessions,
-        control_block: ControlBlock,
-        members: Membership,
-        pages: PageDriver,
-        evictor: Evictor,
-        remote: RemoteAccess,
-        sync: Sync,
-        memory: Callable[[], MemoryStatus],
-    ) -> None:
-        self._sessions = sessions
-        self._control_block = control_block
-        self._members = members
-        self._pages = pages
-        self._evictor = evictor
-        self._remote = remote
-        self._sync = sync
-        self._memory = memory
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._control_block = parts.core.control_block
         #: Sum of the counters of workers that have exited.
         self._past: Counters = ({}, [])
-        sessions.on(control.GetStatistics, self._answer)
+        parts.core.sessions.on(control.GetStatistics, self._answer)
 
     def remove_worker(self, worker: int) -> None:
         """Add the counters of a worker that has exited to the total."""
@@ -65,14 +29,15 @@ class StatisticsRequests:
 
     def _answer(self, session: WorkerSession, number: int, _body: control.GetStatistics) -> None:
         values, latency = self.counters()
-        memory = self._memory()
+        memory = self._parts.residency.memory_limit.status()
         values |= {"memory_used": memory.used, "memory_limit": memory.limit}
         session.answer(number, control.NodeCounters(values, latency))
 
     def counters(self) -> Counters:
         """Return this node's counters."""
-        pages, fast = self._pages, self._pages.fast.native
-        traffic = self._members.traffic()
+        parts = self._parts
+        pages, fast, evictor = parts.pages, parts.pages.fast.native, parts.residency.evictor
+        traffic = parts.core.members.traffic()
         values = {
             "pages_in": pages.pages_in + fast.pages_in,
             "pages_out": pages.pages_out + fast.pages_out,
@@ -88,14 +53,14 @@ class StatisticsRequests:
             "short_requests": fast.requests_served,
             "pages_planned": pages.engine.pages_planned + fast.pages_planned,
             "pages_announced": fast.pages_announced,
-            "rows_remote": self._remote.rows_served,
+            "rows_remote": parts.remote.rows_served,
             "turns": pages.engine.turns.count,
-            "python_events": pages.python_events + pages.fast.python_events + self._sync.python_events,
-            "bytes_evicted": self._evictor.evicted_bytes,
-            "bytes_moved": self._evictor.moved_bytes,
-            "bytes_spilled": self._evictor.spilled_bytes,
+            "python_events": pages.python_events + pages.fast.python_events + parts.sync.python_events,
+            "bytes_evicted": evictor.evicted_bytes,
+            "bytes_moved": evictor.moved_bytes,
+            "bytes_spilled": evictor.spilled_bytes,
         }
-        live = [self._control_block.statistics(worker) for worker in self._sessions.workers]
+        live = [self._control_block.statistics(worker) for worker in parts.core.sessions.workers]
         counters, latency = _sum([self._past, *live])
         return values | counters, latency
 

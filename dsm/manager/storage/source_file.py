@@ -21,6 +21,7 @@ from collections.abc import Callable
 
 from dsm.base.limits import MAX_PAGE_BYTES
 from dsm.base.types import SourceFile
+from dsm.manager.events import Event
 from dsm.system.processes import proc
 
 #: The coarsest resolution of timestamps.  A younger file could change without getting a new one.
@@ -79,7 +80,7 @@ class SourceReader:
         self.problem = ""
         #: True once a read has failed.  The region's frames may then be wrong, and must not be used.
         self.failed = False
-        self.on_failed: Callable[[], None] = lambda: None
+        self.on_failed: Event[[]] = Event()
         try:
             self._open()
         except OSError as error:

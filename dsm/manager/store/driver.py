@@ -13,16 +13,13 @@ With etcd, `dsm.manager.store.replicated` runs on every node instead.
 from __future__ import annotations
 
 import contextlib
-import hmac
 import itertools
-import os
 import secrets
 import socket
 import time
 from collections import deque
 from collections.abc import Callable
 
-from dsm.base import settings
 from dsm.base.limits import FAIR_SHARE, MAX_STORE_CONNECTIONS, MAX_STORE_FRAME_BYTES, STORE_TICK_S
 from dsm.errors import Status, WireError
 from dsm.manager.storage.resources import shortage
@@ -39,11 +36,6 @@ from dsm.system.loop import IN, OUT, Loop
 from dsm.system.network.sockets import hang_up, tune
 
 _RECEIVE_BYTES = 1 << 20
-
-
-def store_key(secret: bytes) -> bytes:
-    """Return the key that authenticates workers to the store.  It does not reveal the cluster's secret."""
-    return hmac.digest(secret, b"dsm depot key", "sha256")
 
 
 class StoreSocket:
@@ -67,17 +59,25 @@ class StoreSocket:
 class StoreDriver:
     """Moves bytes between the clients' sockets and the store."""
 
-    def __init__(self, loop: Loop, log: LimitedLog, heaps: PoolHeaps, key: bytes) -> None:
+    def __init__(
+        self,
+        loop: Loop,
+        log: LimitedLog,
+        heaps: PoolHeaps,
+        key: bytes,
+        table_bytes: int,
+        gateway: Callable[[], int | None],
+    ) -> None:
         self._loop = loop
         self._log = log
         self.dispatcher = Dispatcher()
-        self.tables = TableService(self.dispatcher, settings.table_bytes(os.environ), secrets.randbits(48))
+        self.tables = TableService(self.dispatcher, table_bytes, secrets.randbits(48))
         self.objects = ObjectService(self.dispatcher, heaps, key)
-        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._flush)
+        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._send_late_answers)
         #: Takes the clients' requests, and has the frames for them.
         self._entrance: Dispatcher | StoreProxy = self.dispatcher
         #: Returns this node's number if the cluster has replicas; see `ServedBy`.
-        self.gateway: Callable[[], int | None] = lambda: None
+        self._gateway = gateway
         self._sockets: dict[int, StoreSocket] = {}
         self._numbers = itertools.count()
         self._buffer = memoryview(bytearray(_RECEIVE_BYTES))
@@ -120,7 +120,7 @@ class StoreDriver:
                 self._flush()
             elif descriptors:
                 client = self.adopt(socket.socket(fileno=descriptors[0]), close_pair)
-                if (node := self.gateway()) is not None:
+                if (node := self._gateway()) is not None:
                     client.reader.pending += frame(0, ServedBy(node))
             else:
                 close_pair()
@@ -199,6 +199,9 @@ class StoreDriver:
         if events != client.events and client.number in self._sockets:
             client.events = events
             self._loop.modify(client.sock.fileno(), events)
+
+    def _send_late_answers(self) -> None:
+        self._flush()
 
     def _flush(self) -> None:
         for connection, number, body in self._entrance.outbox:  # `_close` may append more

@@ -11,7 +11,8 @@ from __future__ import annotations
 import socket
 
 from dsm.base.limits import OBJECT_PIECE_BYTES, STORE_TIMEOUT_S
-from dsm.manager.pages.driver import PageDriver
+from dsm.manager.storage.frames import Frames
+from dsm.protocol.coherence.engine import Engine
 from dsm.protocol.coherence.page_table.states import State
 from dsm.protocol.wire.store.objects import HEAP_PREFIX, STREAM_REQUEST
 from dsm.system.loop import OUT, Loop
@@ -23,9 +24,10 @@ _VALID = bytes([State.SHARED, State.EXCLUSIVE])
 class ObjectStream:
     """Serves one request on an authenticated connection, then closes the connection."""
 
-    def __init__(self, loop: Loop, pages: PageDriver, sock: socket.socket) -> None:
+    def __init__(self, loop: Loop, engine: Engine, frames: dict[int, Frames], sock: socket.socket) -> None:
         self._loop = loop
-        self._pages = pages
+        self._engine = engine
+        self._frames = frames
         self._sock = sock
         self._request = b""
         self._sent = 0
@@ -63,7 +65,7 @@ class ObjectStream:
 
     def _send(self) -> bool:
         number, offset, length = STREAM_REQUEST.unpack(self._request)
-        frames, region = self._pages.frames.get(number), self._pages.engine.regions.get(number)
+        frames, region = self._frames.get(number), self._engine.regions.get(number)
         if frames is None or region is None or offset + length > frames.region.size:
             return False
         if not (frames.region.options.heap or "").startswith(HEAP_PREFIX):

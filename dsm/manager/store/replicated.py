@@ -14,9 +14,9 @@ from functools import partial
 
 from dsm.base.limits import CHAIN_WINDOW_BYTES
 from dsm.errors import Status, WireError
+from dsm.manager.core import Core
 from dsm.manager.heaps.requests import HeapRequests
-from dsm.manager.peers.link import Inbox, Link
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.link import Link
 from dsm.manager.store.driver import StoreDriver, StoreSocket
 from dsm.manager.workers.session import WorkerSession
 from dsm.protocol.replication.replicator import Replicator
@@ -27,8 +27,6 @@ from dsm.protocol.wire.header import Family, Fields, pack
 from dsm.protocol.wire.memory.heaps import STORE_ORIGIN, PoolRequestId
 from dsm.protocol.wire.store.framing import STORE_COMPANY, Forwarded, ForwardKind
 from dsm.protocol.wire.store.objects import ObjectBlock
-from dsm.system.log import LimitedLog
-from dsm.system.loop import Loop
 
 #: How often to check whether a congested link has room again.
 _CONGESTED_S = 0.002
@@ -37,12 +35,10 @@ _CONGESTED_S = 0.002
 class MovableStore(StoreDriver):
     """Connects this node's clients to its proxy, and its proxy and host to the links."""
 
-    def __init__(
-        self, loop: Loop, log: LimitedLog, heaps: HeapRequests, key: bytes, members: Membership, inbox: Inbox,
-        replicator: Replicator,
-    ) -> None:  # fmt: skip
+    def __init__(self, core: Core, heaps: HeapRequests, key: bytes, replicator: Replicator) -> None:
+        members = core.members
         self.create_heap, self.managed_bytes = heaps.create_heap, heaps.managed_bytes
-        super().__init__(loop, log, self, key)
+        super().__init__(core.loop, core.log, self, key, core.settings.table_bytes, lambda: members.node)
         self._heaps = heaps
         self._members = members
         self._leader = partial(replicator.leader, STORE_COMPANY)
@@ -56,8 +52,7 @@ class MovableStore(StoreDriver):
             self.dispatcher, replicator, self._to_proxy, time.monotonic, lambda node: node in members.nodes
         )
         self.dispatcher.journal.keep("disposal", ObjectBlock | int, self._disposals, self._dispose)
-        self.dispatcher.on_late_answer = lambda: loop.call_later(0, self._host.commit)
-        inbox.families[Family.STORE] = self._message
+        core.inbox.families[Family.STORE] = self._message
         replicator.on_new_leader.append(self._new_leader)
 
     # -- links -------------------------------------------------------------------------------------------
@@ -155,6 +150,9 @@ class MovableStore(StoreDriver):
         paused, self._paused = self._paused, set()
         for client in paused:
             self._watch(client)
+
+    def _send_late_answers(self) -> None:
+        self._host.commit()
 
     def _pass_time(self) -> bool:
         return self._host.tick()

@@ -19,7 +19,7 @@ from typing import Any
 
 from dsm._native import check, ffi, lib
 from dsm.base.types import SyncObject
-from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync import records
 from dsm.manager.sync.calls import PendingCalls, SlotCall, Stage
 from dsm.manager.sync.ordering import Ordering

@@ -49,6 +49,7 @@ from dsm.protocol.wire.calls import (
     undo_steps,
 )
 from dsm.protocol.wire.header import Family, Fields, pack
+from dsm.system.loop import CallLater
 
 #: Seconds for which a cancelled call waits for its home's reply.  After that, the thread continues without a
 #: reply.
@@ -86,6 +87,8 @@ class Sync:
         This node's part in the companies; by default, it never gets replicas.
     grace_s
         With replicas, how long barriers wait for a departed worker's node to die too.
+    reach
+        Returns the link for sending to a node; see `Messenger.reach`.  By default, it opens no links.
     """
 
     def __init__(
@@ -93,11 +96,12 @@ class Sync:
         node: int,
         links: dict[int, Link],
         wake: Callable[[int, int, int], None],
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         ordering: Ordering,
         timeout_ticks: int = 0,
         replicator: Replicator | None = None,
         grace_s: float = 0,
+        reach: Callable[[int], Link | None] | None = None,
     ) -> None:
         self.node = node
         self.timeout_ticks = timeout_ticks
@@ -108,8 +112,7 @@ class Sync:
         self.calls = PendingCalls()
         self.lending = Lending(node, self.calls, ordering, self._request, self._finish)
         self.home = SyncHome(self._may_lend, lambda: self.delegation.is_running and ordering.is_unused)
-        #: Returns the link for sending to a node; see `Membership.reach`.
-        self.reach: Callable[[int], Link | None] = links.get
+        self.reach = reach or links.get
         self._wake = wake
         self._call_later = call_later
         #: Objects that workers of this node have opened, including those whose home has died.
@@ -146,6 +149,10 @@ class Sync:
             _REMOVE_WORKER: self._receive_remove_worker,
             _RECALL: self._receive_recall,
         }
+
+    def set_epoch(self, epoch: int) -> None:
+        """Put a new epoch into all later messages."""
+        self.epoch = epoch
 
     def _may_lend(self, node: int) -> bool:
         """A home lends a lock to itself only to open a cell, or to avoid memory releases."""

@@ -22,7 +22,7 @@ import msgspec
 from dsm.base.limits import BARRIER_FANOUT, MAX_WORKERS_PER_NODE
 from dsm.base.types import SyncObject
 from dsm.errors import WireError
-from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.calls import SlotCall
 from dsm.manager.sync.local_barriers import LOCAL_BARRIERS, PARTY_BYTES, LocalBarrier, LocalBarriers
 from dsm.manager.sync.ordering import Ordering
@@ -33,6 +33,7 @@ from dsm.protocol.sync.state import Description
 from dsm.protocol.vector_time import Time, covers, join
 from dsm.protocol.wire.calls import Op, SyncKind, arrival_of, arrival_word
 from dsm.protocol.wire.header import Fields
+from dsm.system.loop import CallLater
 
 #: Seconds for which a reset waits for nodes to resubmit their threads.
 _RESET_DELAY_S = 1.0
@@ -85,7 +86,7 @@ class TreeBarriers:
         ordering: Ordering,
         send: Callable[[int, int, int, int, int, int, int, bytes], None],
         wake: Callable[[int, int, int], None],
-        call_later: Callable[[float, Callable[[], None]], None],
+        call_later: CallLater,
         resubmit: Callable[[SlotCall, bool], None],
     ) -> None:
         self._node = node
@@ -261,6 +262,10 @@ class TreeBarriers:
             self._run_delayed(number)
         for number in [*self._lent, *self._open]:
             self.close(number)
+
+    def start(self, local_barriers: LocalBarriers) -> None:
+        """Start lending and borrowing barriers."""
+        self.local_barriers = local_barriers
 
     def stop(self) -> None:
         """End all loans permanently, because backups must see every round."""

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dsm.errors import Status
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import ClusterView
 from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.manager.workers.session import Sessions, WorkerSession
 from dsm.protocol.wire import control
@@ -37,7 +37,7 @@ class JobHost:
         plan: HostPlan,
         loop: Loop,
         sessions: Sessions,
-        members: Membership,
+        members: ClusterView,
         client: CoordinatorClient,
         retire: Callable[[WorkerSession], None],
     ) -> None:
@@ -50,8 +50,8 @@ class JobHost:
         #: The outcome of waiting for the other hosts to join; None until it is known.
         self._outcome: meta.Reply | None = None
         self._attaching: list[Callable[[], None]] = []
-        #: Process id -> pidfd of each running process that may still start a worker.
-        self._tasks: dict[int, int] = {}
+        #: The running processes that may still start a worker.
+        self._tasks: set[int] = set()
         #: How many programs each task is running.  Only the last one lingers.
         self._programs: Counter[int] = Counter()
         #: Task whose program waits to exit -> the socket on which it waits, and the program's session.
@@ -94,26 +94,19 @@ class JobHost:
                 os.unlink(path)
 
     def _watch_tasks(self) -> None:
-        tasks = [self._plan.daemon]
         if variable := self._plan.task_variable:
-            tasks = [
-                child.pid
-                for child in proc.children(self._plan.daemon)
-                if child.pid != os.getpid() and (child.is_fork or variable in proc.environment(child.pid))
-            ]
-        for task in tasks:
-            self._watch(task)
+            for task in proc.tasks(self._plan.daemon, variable):
+                if task.pid != os.getpid() and (task.is_fork or task.rank is not None):
+                    self._watch(task.pid)
+        else:
+            self._watch(self._plan.daemon)
 
     def _watch(self, task: int) -> None:
-        if task not in self._tasks:
-            with contextlib.suppress(ProcessLookupError):
-                self._tasks[task] = proc.open_pidfd(task)
-                self._loop.watch(self._tasks[task], lambda _: self._task_exited(task))
+        if task not in self._tasks and self._loop.watch_exit(task, partial(self._task_exited, task)):
+            self._tasks.add(task)
 
     def _task_exited(self, task: int) -> None:
-        pidfd = self._tasks.pop(task)
-        self._loop.unwatch(pidfd)
-        os.close(pidfd)
+        self._tasks.remove(task)
         if task in self._lingering:
             self._lingering.pop(task)[0].close()
         self.review()
@@ -139,7 +132,7 @@ class JobHost:
         for worker in list(self._sessions.workers.values()):
             if worker.pid == session.pid:  # the program may have closed its node and attached again
                 self._retire(worker)
-        self._client.ask(-1, meta.RankDied(session.rank, self._members.node, True), lambda _: None)
+        self._client.tell(-1, meta.RankDied(session.rank, self._members.node, True))
         self.review()
 
     def review(self) -> None:
@@ -150,7 +143,7 @@ class JobHost:
                 self._loop.stop()
         elif is_idle:
             self._report(meta.HostReport("exited"), self._loop.stop)
-        elif self._lingering and self._lingering.keys() == self._tasks.keys():
+        elif self._lingering and self._lingering.keys() == self._tasks:
             scripts = tuple(each.rank for task, (_, each) in self._lingering.items() if each.pid != task)
             self._report(meta.HostReport("lingering", ranks=scripts), self._let_exit)
 

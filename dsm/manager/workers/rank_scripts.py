@@ -36,7 +36,7 @@ class RankScripts:
         self._daemon = daemon
         #: The variable in which the launcher passes each process its rank.
         self._variable = variable
-        #: Rank -> pidfd of its running script.
+        #: Rank -> process id of its running script.
         self._running: dict[int, int] = {}
         #: The ranks that have attached to this node at some time.
         self._seen: set[int] = set()
@@ -48,14 +48,14 @@ class RankScripts:
         self._seen.add(rank)
         with contextlib.suppress(OSError):  # the rank then ends with its worker
             for ancestor in proc.lineage(session.pid)[1:]:
-                if ancestor.parent == self._daemon and rank not in self._running:
-                    self._running[rank] = proc.open_pidfd(ancestor.pid)
-                    self._loop.watch(self._running[rank], partial(self._exited, rank, self._running[rank]))
+                is_new = ancestor.parent == self._daemon and rank not in self._running
+                if is_new and self._watch(rank, ancestor.pid):
+                    self._running[rank] = ancestor.pid
 
     def remove_worker(self, session: WorkerSession) -> None:
         """Reserve the rank of a worker that has left normally, if its script is still running."""
         if session.left and session.rank in self._running:
-            self._client.ask(session.worker, meta.ReserveRank(session.rank), lambda _: None)
+            self._client.tell(session.worker, meta.ReserveRank(session.rank))
 
     def _report_ranks(self, local_size: int) -> None:
         ranks = set(self._seen)
@@ -63,28 +63,23 @@ class RankScripts:
             tasks = self._tasks() if len(ranks) < local_size else {}
             if tasks is None:
                 return
-            for rank in tasks.keys() - ranks:
-                with contextlib.suppress(ProcessLookupError):
-                    pidfd = proc.open_pidfd(tasks[rank])
-                    self._loop.watch(pidfd, partial(self._exited, rank, pidfd))
-                    ranks.add(rank)
-            self._client.ask(-1, meta.HostReport("launched", local_size, tuple(ranks)), lambda _: None)
+            ranks |= {rank for rank in tasks.keys() - ranks if self._watch(rank, tasks[rank])}
+            self._client.tell(-1, meta.HostReport("launched", local_size, tuple(ranks)))
 
     def _tasks(self) -> dict[int, int] | None:
         """Return the process of each running rank; None if a process hides its rank."""
         tasks = {}
-        for child in proc.children(self._daemon):
-            variables = proc.environment(child.pid)
-            if (child.is_fork or "PATH" not in variables) and proc.is_alive(child.pid):
+        for task in proc.tasks(self._daemon, self._variable):
+            if (task.is_fork or task.is_hidden) and proc.is_alive(task.pid):
                 return None
-            is_of_job = variables.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
-            if is_of_job and child.pid != os.getpid() and variables.get(self._variable, "").isdecimal():
-                tasks[int(variables[self._variable])] = child.pid
+            if task.is_of_job and task.pid != os.getpid() and task.rank and task.rank.isdecimal():
+                tasks[int(task.rank)] = task.pid
         return tasks
 
-    def _exited(self, rank: int, pidfd: int, _: int) -> None:
-        if self._running.get(rank) == pidfd:
+    def _watch(self, rank: int, pid: int) -> bool:
+        return self._loop.watch_exit(pid, partial(self._exited, rank, pid))
+
+    def _exited(self, rank: int, pid: int) -> None:
+        if self._running.get(rank) == pid:
             del self._running[rank]
-        self._loop.unwatch(pidfd)
-        os.close(pidfd)
-        self._client.ask(-1, meta.RankDied(rank, self._node, finished=True), lambda _: None)
+        self._client.tell(-1, meta.RankDied(rank, self._node, finished=True))

@@ -9,7 +9,6 @@ answers.  This limits the manager's memory use per process without dropping any 
 
 from __future__ import annotations
 
-import array
 import contextlib
 import errno
 import os
@@ -17,6 +16,8 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from types import UnionType
 from typing import Any
 
 import msgspec
@@ -24,18 +25,21 @@ import msgspec
 from dsm._native import ControlBlock, worker_control_block_bytes
 from dsm.base.limits import (
     FAIR_SHARE,
-    MAX_CONTROL_BYTES,
     MAX_UNANSWERED,
     MAX_UNATTACHED,
     MAX_WORKERS_PER_NODE,
 )
 from dsm.errors import DSMError, InternalError, LimitError, Status, status_of
+from dsm.manager.events import Event
+from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.manager.storage.resources import shortage
 from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.monitoring.administration import Administer
 from dsm.protocol.wire.monitoring.observation import Observe
 from dsm.system.log import LimitedLog, logger
 from dsm.system.loop import HANGUP, IN, OUT, Loop
+from dsm.system.network import control_socket
 from dsm.system.processes.manager_process import listen_at, peer_of
 
 #: Requests that need no attached worker.  The command-line tools use them.
@@ -57,7 +61,7 @@ RequestHandler = Callable[["WorkerSession", int, Any], None]
 class WorkerSession:
     """One connection on the local socket; `worker` is -1 until it has attached."""
 
-    def __init__(self, sock: socket.socket, pid: int) -> None:
+    def __init__(self, sock: socket.socket, pid: int, changed: Callable[[WorkerSession], None]) -> None:
         self.sock = sock
         self.pid = pid
         self.pidfd = -1
@@ -78,7 +82,7 @@ class WorkerSession:
         #: Events for which the loop is watching the socket.
         self.events = IN
         #: Called when `is_behind` or `unsent` may have changed.
-        self.on_change: Callable[[], None] = lambda: None
+        self._changed = changed
 
     @property
     def is_behind(self) -> bool:
@@ -92,35 +96,26 @@ class WorkerSession:
         self.requests.pop(number, None)
         self.unanswered -= 1
         data = control.encode(control.Answer(number, body))
-        if self.unsent or not self._send(data, fds):
+        if self.unsent or not control_socket.send_answer(self.sock, data, fds):
             # The caller closes its descriptors, so a queued answer needs duplicates of them.
             try:
                 self.unsent.append((data, _duplicates(fds)))
             except OSError as error:
                 refusal = control.Answer(number, control.Failed(Status.LIMIT, shortage(error)))
                 self.unsent.append((control.encode(refusal), []))
-        self.on_change()
+        self._changed(self)
 
     def warn(self, text: str) -> bool:
         """Have the worker print a warning; return False if its socket is full."""
-        return self._send(control.encode(control.Answer(0, control.NodeWarning(text))), ())
-
-    def _send(self, data: bytes, fds: Sequence[int]) -> bool:
-        """Send one datagram; return False if the socket is full."""
-        ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
-        try:
-            self.sock.sendmsg([data], ancillary)
-        except BlockingIOError:
-            return False
-        except OSError:
-            pass
-        return True
+        return control_socket.send_answer(
+            self.sock, control.encode(control.Answer(0, control.NodeWarning(text)))
+        )
 
     def drain(self) -> None:
         """Send as many queued answers as the socket accepts."""
-        while self.unsent and self._send(*self.unsent[0]):
+        while self.unsent and control_socket.send_answer(self.sock, *self.unsent[0]):
             _close_all(self.unsent.popleft()[1])
-        self.on_change()
+        self._changed(self)
 
     def drop_answers(self) -> None:
         """Discard the queued answers."""
@@ -150,6 +145,32 @@ class WorkerSession:
             self.answer(number, reply)
         else:
             self.fail(number, Status.INTERNAL, f"the coordinator answered {type(reply).__name__}")
+
+
+def relay(
+    coordinator: CoordinatorClient,
+    expected: type | UnionType,
+    session: WorkerSession,
+    number: int,
+    question: meta.Question,
+    then: Callable[[Any], None] | None = None,
+) -> None:
+    """Pass a worker's request to the coordinator, and refuse it unless the reply has the `expected` type.
+
+    ``then(reply)`` answers the worker; by default, the worker gets the reply itself.  `Finished` always
+    becomes `Done`.  With its first two arguments bound, this function is a `RequestHandler`.
+    """
+    answer = then or partial(session.answer, number)
+
+    def replied(reply: meta.Reply) -> None:
+        if not isinstance(reply, expected):
+            session.refuse(number, reply)
+        elif isinstance(reply, meta.Finished):
+            session.answer(number, control.Done())
+        else:
+            answer(reply)
+
+    coordinator.ask(session.worker, question, replied)
 
 
 def _duplicates(descriptors: Sequence[int]) -> list[int]:
@@ -194,10 +215,14 @@ class Sessions:
         self._loop = loop
         self._control_block = control_block
         self._handlers: dict[type, RequestHandler] = {}
-        #: Called once with the session of each worker that has ended.
-        self.on_ended: Callable[[WorkerSession], None] = lambda session: None
-        #: Called first, with the worker's number.  Returns the seconds by which to delay `on_ended`.
-        self.on_ending: Callable[[int], float] = lambda worker: 0
+        #: Each takes the number of a worker that has ended, and returns the seconds to delay its removal.
+        self.removal_delays: list[Callable[[int], float]] = []
+        #: The first step of a removal: withdraw the worker's queued work, and save what must outlive it.
+        self.on_leaving: Event[WorkerSession] = Event()
+        #: The second step: release what the worker holds.
+        self.on_gone: Event[WorkerSession] = Event()
+        #: A worker has been admitted or removed.
+        self.on_workers_changed: Event[[]] = Event()
         self._log = log
         self.workers: dict[int, WorkerSession] = {}
         self._open: set[WorkerSession] = set()
@@ -209,6 +234,12 @@ class Sessions:
     def on(self, request: type, handler: RequestHandler) -> None:
         """Register the handler for a type of request."""
         self._handlers[request] = handler
+
+    def warn(self, text: str) -> None:
+        """Have one worker print a warning."""
+        for session in self.workers.values():
+            if session.warn(text):
+                return
 
     def accept_workers(self, alias: str) -> None:
         """Start accepting connections.  Also listen at `alias`, unless another manager is using it."""
@@ -250,8 +281,7 @@ class Sessions:
                 f"refused process {oldest.pid}: more than {MAX_UNATTACHED} connections have not attached",
             )
             self.close_session(oldest)
-        session = WorkerSession(sock, pid)
-        session.on_change = lambda: self._watch(session)
+        session = WorkerSession(sock, pid, self._watch)
         self._open.add(session)
         self._unattached[session] = None
         self._loop.watch(sock.fileno(), lambda events: self._ready(session, events))
@@ -276,12 +306,9 @@ class Sessions:
         for _ in range(FAIR_SHARE):
             if session.closed or session.is_behind:
                 return
-            try:
-                data = session.sock.recv(MAX_CONTROL_BYTES)
-            except BlockingIOError:
+            data = control_socket.receive_call(session.sock)
+            if data is None:
                 return
-            except OSError:
-                data = b""
             if not data:
                 self.close_session(session)
                 return
@@ -291,15 +318,14 @@ class Sessions:
                 self._log.warn(
                     "malformed requests", f"process {session.pid} sent a malformed request: {error}"
                 )
-                session.unanswered += 1
                 number = control.number_of(data)
                 if number is None:
-                    session.unanswered -= 1
                     if session.worker >= 0:
                         # Keep the worker anyway: its threads may be waiting in page faults.
                         continue
                     self.close_session(session)
                     return
+                session.unanswered += 1
                 session.fail(number, Status.USAGE, f"malformed request: {error}")
                 continue
             if isinstance(call.body, control.Leave):
@@ -341,7 +367,7 @@ class Sessions:
                 "Start fewer processes per node, or start another node."
             )
         with contextlib.ExitStack() as undo:
-            control_block_fd = os.memfd_create(f"dsm-control_block-{session.pid}", os.MFD_CLOEXEC)
+            control_block_fd = os.memfd_create(f"dsm-control-block-{session.pid}", os.MFD_CLOEXEC)
             undo.callback(os.close, control_block_fd)
             os.ftruncate(control_block_fd, worker_control_block_bytes())
             nudge_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
@@ -356,6 +382,7 @@ class Sessions:
             # A child that inherited the connection may keep it open after the process has exited.
             session.pidfd = os.pidfd_open(session.pid)
             self._loop.watch(session.pidfd, lambda _: self.close_session(session))
+        self.on_workers_changed()
 
     def close_session(self, session: WorkerSession) -> None:
         """Close a connection, and release everything that its worker holds."""
@@ -375,11 +402,15 @@ class Sessions:
             self._remove_worker(session)
 
     def _remove_worker(self, session: WorkerSession) -> None:
-        if delay_s := self.on_ending(session.worker):  # ordering rule 85
+        delay_s = max((delay(session.worker) for delay in self.removal_delays), default=0)
+        if delay_s:  # ordering rule 85
             self._loop.call_later(delay_s, lambda: self._remove_worker(session))
             return
         del self.workers[session.worker]
-        self.on_ended(session)
+        logger.info("worker %d (rank %d, process %d) left", session.worker, session.rank, session.pid)
+        self.on_leaving(session)
+        self.on_gone(session)
+        self.on_workers_changed()
         self._control_block.remove(session.worker)
         os.close(session.control_block_fd)
         os.close(session.nudge_fd)

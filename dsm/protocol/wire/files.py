@@ -16,7 +16,6 @@ FILE_BLOCK_BYTES = 64 * 1024
 MAX_STRIPES = 512
 #: A file that is being saved starts with this prefix and a random token.  Managers write to no other file.
 TEMPORARY_PREFIX = b"\x89DSM draft\n"
-DRAFT_PREFIX = TEMPORARY_PREFIX
 
 
 class Stripe(IntEnum):

@@ -158,6 +158,28 @@ def children(pid: int) -> list[Origin]:
     return [each for each in map(origin, processes()) if each and each.parent == pid]
 
 
+class Task(NamedTuple):
+    """A child of a launcher's daemon."""
+
+    pid: int
+    #: The value of the launcher's variable; None if the process lacks it.
+    rank: str | None
+    #: False if the process belongs to another job of the same daemon.
+    is_of_job: bool
+    #: True until the process calls exec.  It still has the daemon's variables.
+    is_fork: bool
+    #: True if its variables are unreadable, or were cleared.
+    is_hidden: bool
+
+
+def tasks(daemon: int, variable: str) -> Iterator[Task]:
+    """Yield the children of a launcher's daemon, which passes each rank its number in `variable`."""
+    for child in children(daemon):
+        variables = environment(child.pid)
+        is_of_job = variables.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
+        yield Task(child.pid, variables.get(variable), is_of_job, child.is_fork, "PATH" not in variables)
+
+
 def environment(pid: int) -> dict[str, str]:
     """Return the variables with which a process was started; none if they cannot be read."""
     entries = os.fsdecode(_read(pid, "environ")).split("\0")

@@ -13,7 +13,7 @@ import os
 import warnings
 from typing import NamedTuple
 
-from dsm.base import settings
+from dsm.base.settings import settings
 from dsm.errors import UsageError
 from dsm.system.processes import proc
 from dsm.worker.discovery import rank_counts
@@ -110,7 +110,7 @@ def find_job(lineage: list[proc.Origin]) -> LaunchedJob | None:
     unrelated programs.
     """
     present = [each for each in _CONVENTIONS if each.is_present()]
-    if not settings.torchrun(os.environ) and _TORCHRUN in present and os.environ["LOCAL_WORLD_SIZE"] == "1":
+    if not settings.torchrun and _TORCHRUN in present and os.environ["LOCAL_WORLD_SIZE"] == "1":
         present.remove(_TORCHRUN)  # it only wraps the rank of an outer launcher, if there is one
     if not present:
         return None
@@ -143,7 +143,7 @@ def _is_interactive(pid: int) -> bool:
 
 
 def _describe(names: _Convention, daemon: int | None) -> LaunchedJob | None:
-    if names is _TORCHRUN and not settings.torchrun(os.environ):
+    if names is _TORCHRUN and not settings.torchrun:
         return None
     rank, size = rank_and_size(names.rank, names.size)
     if rank is None or size == 1:
@@ -204,11 +204,7 @@ def is_first_host(job: LaunchedJob) -> bool:
 def running_ranks(job: LaunchedJob) -> set[str]:
     """Return the job's ranks that have a process on this host."""
     assert job.daemon is not None
-    return {
-        each[job.rank_variable]
-        for each in (proc.environment(child.pid) for child in proc.children(job.daemon))
-        if job.rank_variable in each and each.get("PMIX_NAMESPACE") == os.environ.get("PMIX_NAMESPACE")
-    }
+    return {task.rank for task in proc.tasks(job.daemon, job.rank_variable) if task.rank and task.is_of_job}
 
 
 def may_kill_idle_hosts(job: LaunchedJob) -> bool:

@@ -74,7 +74,7 @@ def test_only_pages_without_backups_are_reported_as_lost():
 
 @pytest.mark.parametrize("leaving", [False, True])
 def test_a_node_that_has_left_is_not_reported_as_unreachable(leaving):
-    members = Membership(Inbox(), Mock())
+    members = Membership(Inbox(), Mock(), pytest.fail)
     members.node, members.nodes, members.decided = 1, [0, 1, 2], 3
     coordinator, other = Mock(), Mock(leaving=leaving, traffic=Traffic())
     members.adopt(0, coordinator)

@@ -24,10 +24,8 @@ class _World:
         self.reported = []
         self.handlers = {}
         sessions = SimpleNamespace(workers=[3], on=self.handlers.__setitem__)
-        pages = SimpleNamespace(
-            frames=_Frames(), access=SimpleNamespace(is_mapped=lambda number, worker: True)
-        )
-        self.leases = LeaseRequests(sessions, None, None, pages)
+        access = SimpleNamespace(is_mapped=lambda number, worker: True)
+        self.leases = LeaseRequests(sessions, None, None, _Frames(), access)
         self.session = SimpleNamespace(
             worker=3,
             answer=lambda number, body: self.reported.append(list(body.regions)),

@@ -54,7 +54,7 @@ class Node:
 
     def __init__(self):
         self.inbox = Inbox()
-        self.members = Membership(self.inbox, None)
+        self.members = Membership(self.inbox, None, pytest.fail)
         self.link = self.members.links[1] = Link(1)
         self.members.nodes, self.members.decided = [0, 1], 2
         for kind in (MetaKind.REGION_ADD, MetaKind.REGION_DROP):
@@ -172,7 +172,7 @@ def test_the_region_of_a_lease_is_opened_and_destroyed_by_its_key_alone(coordina
 
 
 @pytest.mark.parametrize(
-    ("fields", "text"), [({"release": "0.0.9"}, "runs dsm 0.0.9"), ({"byte_order": "big"}, "is big-endian")]
+    ("fields", "text"), [({"release": "0.1.0"}, "runs dsm 0.1.0"), ({"byte_order": "big"}, "is big-endian")]
 )
 def test_a_node_with_another_version_or_byte_order_is_refused(node, fields, text):
     joiner, replies = Link(-1), []

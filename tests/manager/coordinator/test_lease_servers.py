@@ -21,7 +21,7 @@ class World:
 
     def __init__(self, *servers):
         self.timers = []
-        self.demands = LeaseServers(self)
+        self.demands = LeaseServers(self.after)
         self.asked = {server: [] for server in servers}
         for server in servers:
             self.demands.serve(server)

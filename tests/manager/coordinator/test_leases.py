@@ -50,11 +50,9 @@ class World:
         self.confirms = True
         self.announces = True
         self.announced = []
-        regions = Regions()
-        regions.create, regions.destroy = self._create, self.destroy
-        regions.when_ready = self._when_ready
-        regions.is_unready = lambda number: number in self.unready
-        regions.after = self.after
+        regions = Regions(
+            self._create, self.destroy, self._when_ready, lambda it: it in self.unready, self.after
+        )
         self.leases = MappedLeases(regions, max_bytes, clock_ns=lambda: self.now_ns)
 
     def after(self, seconds, callback):

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+from dsm.manager.events import Event
 from dsm.manager.eviction.memory_limit import MemoryLimit, MemoryWatch
 from dsm.protocol.wire.monitoring.status import MemoryStatus
 from dsm.system.capacity import Capacity
@@ -11,9 +12,7 @@ CAPACITY = Capacity(2000 * MIB)
 
 
 def using_800(setting=1000 * MIB, capacity=CAPACITY):
-    memory_limit = MemoryLimit(setting, capacity)
-    memory_limit.used = lambda: 800 * MIB
-    return memory_limit
+    return MemoryLimit(setting, capacity, lambda: 800 * MIB)
 
 
 def test_only_the_default_is_divided():
@@ -25,7 +24,7 @@ def test_only_the_default_is_divided():
 
 def test_stalls_lower_the_target_until_they_end():
     memory_limit, targets = using_800(), []
-    memory_limit.on_change = lambda: targets.append(memory_limit.target // MIB)
+    memory_limit.on_change.subscribe(lambda: targets.append(memory_limit.target // MIB))
     for stalled in [0.5] * 5 + [0.01] * 8:
         memory_limit.observe(500 * MIB, stalled)
         assert memory_limit.limit == 1000 * MIB
@@ -56,7 +55,7 @@ def test_only_new_stalls_in_the_pressure_file_count(tmp_path):
     (tmp_path / "memory.current").write_text(str(1500 * MIB))
     (tmp_path / "memory.pressure").write_text("some avg10=0.00 total=70000000")
     memory_limit, timers = using_800(capacity=Capacity(2000 * MIB, str(tmp_path), str(tmp_path))), []
-    members = SimpleNamespace(on=lambda *_: None, on_adopted=[])
+    members = SimpleNamespace(on=lambda *_: None, on_adopted=Event())
     MemoryWatch(memory_limit, members, [], lambda _, call: timers.append(call))
     assert memory_limit.target == 1000 * MIB
     (tmp_path / "memory.pressure").write_text("some avg10=0.00 total=170000000")

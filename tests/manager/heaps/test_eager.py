@@ -25,6 +25,7 @@ class Node:
             self.frames,
             claim=lambda *pages: self.claims.append(pages),
             call_later=lambda seconds, then: self.timers.append(then),
+            may_lock=lambda *_: True,
         )
 
     def add(self, number, nbytes, page_size=4096):

@@ -8,6 +8,7 @@ import pytest
 
 from dsm.base.types import HeapOptions, HeapRecord
 from dsm.errors import Status
+from dsm.manager.events import Event
 from dsm.manager.heaps.requests import HeapRequests
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire.membership import MetaKind
@@ -37,6 +38,7 @@ class _Node:
             links=self.links,
             reach=self.links.get,
             send=lambda link, kind, body, request: link.requests.append(request),
+            on_node_lost=Event(),
             on=self.handlers.__setitem__,
             on_announcement=self.handlers.__setitem__,
         )
@@ -45,7 +47,9 @@ class _Node:
             self.members,
             lambda seconds, then: self.timers.append(then),
             SimpleNamespace(ask=self.found),
-            SimpleNamespace(frames={}, may_lock=None, claim=None, replicator=Replicator(0, None, None)),
+            {},
+            Replicator(0, None, None),
+            None,
         )
         self.session = SimpleNamespace(
             worker=0,
@@ -70,7 +74,7 @@ class _Node:
     def lose(self, node):
         self.members.nodes.remove(node)
         del self.links[node]
-        self.heaps.node_lost(node)
+        self.members.on_node_lost(node)
 
 
 def _counted(node):

@@ -40,11 +40,11 @@ class Node:
 
     def __init__(self):
         self.inbox = Inbox()
-        self.members = members = Membership(self.inbox, Log())
+        self.members = members = Membership(self.inbox, Log(), pytest.fail)
         members.node, members.nodes, members.decided = 1, [0, 1, 2], 3
         members.links = {node: Link(members, node) for node in (0, 2)}
         self.dead = []
-        members.on_node_lost = self.dead.append
+        members.on_node_lost.subscribe(self.dead.append)
 
     def receive(self, link, kind, body=None):
         payload = b"" if body is None else meta.encode(body)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dsm.errors import WireError
+from dsm.manager.events import Event
 from dsm.manager.peers.rpc import TIMEOUT_S, Fanout
 from dsm.protocol.wire.membership import MetaKind
 from dsm.protocol.wire.monitoring.status import SilentNode
@@ -16,11 +17,13 @@ class Node:
     def __init__(self):
         self.links = {number: SimpleNamespace(node=number, closed=True, sent=[]) for number in (0, 2, 3)}
         self.handlers, self.timers, self.results, self.asked = {}, [], [], []
+        self.lose = Event()
         members = SimpleNamespace(
             node=1,
             nodes=[0, 1, 2, 3],
             links=self.links,
             reach=self.links.get,
+            on_node_lost=self.lose,
             on=self.handlers.__setitem__,
             send=lambda link, *words: link.sent.append(words),
         )
@@ -133,8 +136,8 @@ def test_a_node_that_is_lost_is_not_waited_for(node):
     node.ask([0, 3])
     node.ask([3])
     node.answer(0, 1, "a")
-    node.fanout.node_lost(3)
-    node.fanout.node_lost(2)
+    node.lose(3)
+    node.lose(2)
     assert node.results == [({0: "a"}, [SilentNode(3)]), ({}, [SilentNode(3)])]
 
 
@@ -145,7 +148,7 @@ def test_a_question_to_one_node_has_no_timeout(node):
     assert node.links[2].sent == [(MetaKind.ASK_PAGES, "what", 1)] and not node.timers
     node.answer(2, 1, "b")
     assert told == ["b"]
-    node.fanout.node_lost(3)
+    node.lose(3)
     assert told == ["b", None]
 
 

@@ -137,7 +137,7 @@ def test_saving_fails_if_a_huge_page_is_split_during_the_copy(monkeypatch, huge,
     engine.regions[7].table.states[:] = State.EXCLUSIVE
     pages = mock.Mock(frames={7: memory}, engine=engine)
     requests = files.FileRequests(mock.MagicMock(), mock.Mock(), loop, mock.Mock(), pages, 0)
-    monkeypatch.setattr(files, "_write_draft", lambda question, fd: None)
+    monkeypatch.setattr(files, "_write_stripes", lambda question, fd: None)
     requests._write(mock.Mock(region=7, start=0, stop=MIB), answers.append)
     if splits:
         memory.split(0, np.arange(512) < 256)

@@ -22,7 +22,7 @@ from dsm import _native
 from dsm._native import OP_NO_REPLY, ffi
 from dsm.base.types import MAX_UNITS, SyncObject
 from dsm.errors import Status
-from dsm.manager.pages.driver import SLOT_BITS
+from dsm.manager.pages.waiters import SLOT_BITS
 from dsm.manager.sync.delegation import PLACES
 from dsm.manager.sync.ordering import Ordering
 from dsm.manager.sync.router import Sync

@@ -102,11 +102,10 @@ class JoiningNode:
         #: Work that waits until the node has joined, because `Joining` blocks the loop.
         self._backlog = []
         self._inbox = Inbox()
-        members = self.members = Membership(self._inbox, SimpleNamespace(warn=_ignore))
+        members = self.members = Membership(self._inbox, SimpleNamespace(warn=_ignore), lambda _: self.kill())
         members.on(MetaKind.HEARTBEAT, self._hear)
-        members.on_node_lost = self.dead.add
-        members.shut_down = lambda reason: self.kill()
-        self.peering = Peering(members, partial(QueueingLink, self), self._dial, self.call_later)
+        members.on_node_lost.subscribe(self.dead.add)
+        self.peering = Peering(members, partial(QueueingLink, self), self._dial, self.call_later, _ignore)
 
     def call_later(self, seconds, callback):
         self.cluster.at(self.cluster.now + seconds, lambda: self.is_alive and callback())

@@ -73,10 +73,9 @@ class MetadataNode:
         self.unanswered = 0
         self.keys = SimulatedKeyspace(self)
         self._inbox = Inbox()
-        members = self.members = Membership(self._inbox, SimpleNamespace(warn=_ignore))
+        members = self.members = Membership(self._inbox, SimpleNamespace(warn=_ignore), self.end)
         self._client = CoordinatorClient(members)
-        members.shut_down = self.end
-        members.on_change = lambda: cluster.adopted(members)
+        members.on_epoch.subscribe(lambda _: cluster.adopted(members))
         members.on_announcement(MetaKind.REGION_ADD, self._add)
         members.on_announcement(MetaKind.REGION_DROP, self._drop)
         members.on_announcement(MetaKind.RANKS, lambda _, done: done())
@@ -119,7 +118,7 @@ class MetadataNode:
         self.store = store
         acceptor = SimpleNamespace(set_deadline=_ignore, cancel_deadline=_ignore)
         coordinator = Coordinator(store, self.members, acceptor, self.call_later, 0, None, 1 << 30)
-        self._client.local = coordinator.ask
+        self._client.connect_locally(coordinator.ask)
         return coordinator
 
     # -- messages ------------------------------------------------------------------------------------------

@@ -1,30 +1,28 @@
-"""Connects this node's replicator to the links."""
+"""Installs replication and failure detection on this node's links."""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable
 
-from dsm.base.limits import CHAIN_WINDOW_BYTES
+from dsm.base.limits import CHAIN_WINDOW_BYTES, PEER_SILENCE_S
+from dsm.manager.peers.heartbeats import Heartbeats
 from dsm.manager.peers.link import Inbox, Link
-from dsm.manager.peers.membership import Membership
+from dsm.manager.peers.messaging import Messenger
 from dsm.manager.peers.rpc import CoordinatorClient
 from dsm.protocol.replication.replicator import Replicator
 from dsm.protocol.wire import membership as meta
 from dsm.protocol.wire.companies import ChainMessage
 from dsm.protocol.wire.header import Family, Fields, pack
+from dsm.system.loop import CallLater
 
 _CHAIN = int(Family.CHAIN)
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
-def connect_replicator(
-    members: Membership,
-    inbox: Inbox,
-    client: CoordinatorClient,
-    call_later: Callable[[float, Callable[[], None]], None],
+def install_peers(
+    members: Messenger, inbox: Inbox, client: CoordinatorClient, call_later: CallLater, timeout_s: float
 ) -> Replicator:
-    """Return a replicator that exchanges messages over this node's links."""
+    """Watch for silent peers, and return a replicator that uses the links.  `Heartbeats` uses `timeout_s`."""
 
     def send(node: int, message: ChainMessage) -> None:
         link = members.links.get(node)
@@ -40,11 +38,19 @@ def connect_replicator(
         replicator.receive(link.node, ChainMessage(kind, company, term, position, topic, bytes(payload)))
 
     def report_filled(company: int, term: int) -> None:
-        call_later(0, lambda: client.ask(-1, meta.BackupsFilled(company, term), lambda reply: None))
+        call_later(0, lambda: client.tell(-1, meta.BackupsFilled(company, term)))
 
+    def check_silence() -> None:
+        for link in list(members.links.values()):
+            link.check_silence()
+        call_later(PEER_SILENCE_S / 3, check_silence)
+
+    call_later(PEER_SILENCE_S / 3, check_silence)
+    heartbeats = Heartbeats(members, call_later, timeout_s, lambda node: node == 0 and not members.etcd)
     replicator = Replicator(members.node, send, report_filled)
     inbox.families[_CHAIN] = receive
     replicator.on_enabled.append(_reuse_large_buffers)
+    replicator.on_enabled.append(heartbeats.tick)
     return replicator
 
 

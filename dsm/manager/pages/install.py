@@ -1,0 +1,52 @@
+"""Installs page coherence.  The loop and the links call the driver directly."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dsm.base.types import RegionInfo
+from dsm.manager.core import Core
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.pages.release_backups import connect_home_recovery
+from dsm.manager.pages.sequential_backups import connect_backup_batches
+from dsm.manager.pages.switching import SwitchDriver
+from dsm.manager.pages.tracing import TracedPageDriver
+from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.wire.header import Family
+from dsm.protocol.wire.membership import MetaKind
+
+
+def install_pages(core: Core, replicator: Replicator) -> tuple[PageDriver, ReleaseDriver]:
+    """Serve faults and coherence messages, and keep the regions that the coordinator announces."""
+    members, inbox, call_later = core.members, core.inbox, core.loop.call_later
+    pages = (TracedPageDriver if core.is_tracing else PageDriver)(core, replicator)
+    release = ReleaseDriver(pages)
+    connect_backup_batches(pages)
+    connect_home_recovery(members, pages, release, call_later)
+    SwitchDriver(members, core.coordinator, pages, call_later, pages.events.on_fence_changed)
+
+    def add_region(region: RegionInfo, done: Callable[[], None]) -> None:
+        pages.add_region(region)
+        pages.events.on_fence_changed()
+        done()
+
+    def drop_region(number: int, done: Callable[[], None]) -> None:
+        pages.events.on_ending(number)
+        pages.drop_region(number, done)
+        pages.events.on_fence_changed()
+
+    core.loop.drive(pages.posted, pages.tick)
+    inbox.families[Family.COHERENCE] = pages.message
+    inbox.families[Family.BACKUP_BATCHES] = lambda link, _, it: pages.backup_batches.receive(link.node, it)
+    inbox.families[Family.LOANS] = pages.loans.receive
+    inbox.on_long_pages(pages.pages, pages.received)
+    members.on_announcement(MetaKind.REGION_ADD, add_region)
+    members.on_announcement(MetaKind.REGION_DROP, drop_region)
+    members.on_epoch.subscribe(pages.set_epoch)
+    members.on_epoch.subscribe(core.paths.set_epoch)
+    members.on_link_lost.subscribe(pages.link_lost)
+    members.on_node_lost.subscribe(pages.node_lost)
+    core.sessions.on_gone.subscribe(lambda session: pages.remove_worker(session.worker))
+    core.on_tick.subscribe(pages.age)
+    return pages, release

@@ -1,0 +1,25 @@
+"""Installs the requests with which users inspect and administer a node."""
+
+from __future__ import annotations
+
+from dsm.manager.eviction.memory_limit import MemoryWatch
+from dsm.manager.status.administration import AdminRequests
+from dsm.manager.status.observation import ObservationRequests
+from dsm.manager.status.page_table import PageTableRequests
+from dsm.manager.status.parts import Parts
+from dsm.manager.status.sharing_hints import SharingHints
+from dsm.manager.status.snapshot import StatusRequests
+from dsm.manager.status.statistics import StatisticsRequests
+
+
+def install_status(parts: Parts, memory: MemoryWatch) -> AdminRequests:
+    """Answer the requests.  The search for false sharing uses the timer of `memory`."""
+    core, engine, frames = parts.core, parts.pages.engine, parts.pages.frames
+    sessions, members = core.sessions, core.members
+    statistics = StatisticsRequests(parts)
+    sessions.on_leaving.subscribe(lambda session: statistics.remove_worker(session.worker))
+    ObservationRequests(parts, StatusRequests(parts), statistics)
+    PageTableRequests(sessions, members, core.loop.call_later, engine, frames)
+    hints = SharingHints(sessions.workers, core.control_block, members, engine, frames, core.settings.hints)
+    memory.on_sample.subscribe(hints.check)
+    return AdminRequests(core, parts.pages, parts.sync.ordering.release_now)

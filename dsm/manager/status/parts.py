@@ -1,0 +1,32 @@
+"""The parts of a manager that its reports describe."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dsm.manager.arrays.pins import RangeCalls
+from dsm.manager.coordinator.role import CoordinatorRole
+from dsm.manager.core import Core
+from dsm.manager.eviction.residency import ResidencyDriver
+from dsm.manager.heaps.requests import HeapRequests
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.store.driver import StoreDriver
+from dsm.manager.sync.router import Sync
+from dsm.protocol.coherence.remote_access import RemoteAccess
+
+
+class Parts(NamedTuple):
+    """Reports read these parts, and keep no copy of their state."""
+
+    core: Core
+    role: CoordinatorRole
+    pages: PageDriver
+    residency: ResidencyDriver
+    pins: RangeCalls
+    remote: RemoteAccess
+    sync: Sync
+    heaps: HeapRequests
+    #: None if the store cannot run on this node.
+    store: StoreDriver | None
+    #: Ranks of the job; 0 without a launcher.
+    ranks: int

@@ -1,0 +1,102 @@
+"""Installs locks, barriers and the other synchronization objects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from dsm._native import OP_NO_REPLY
+from dsm.base.types import SyncObject
+from dsm.errors import Status
+from dsm.manager.core import Core
+from dsm.manager.eviction.residency import ResidencyDriver
+from dsm.manager.pages.driver import PageDriver
+from dsm.manager.pages.release import ReleaseDriver
+from dsm.manager.pages.waiters import SLOT_BITS
+from dsm.manager.sync.local_barriers import OP_GATHERED, LocalBarriers
+from dsm.manager.sync.ordering import Ordering
+from dsm.manager.sync.router import Sync
+from dsm.manager.sync.steady_releases import SteadyRounds
+from dsm.manager.workers.install import Job
+from dsm.manager.workers.session import WorkerSession, relay
+from dsm.protocol.wire import control
+from dsm.protocol.wire import membership as meta
+from dsm.protocol.wire.calls import Op
+from dsm.protocol.wire.header import Family
+from dsm.protocol.wire.membership import MetaKind
+
+
+def install_sync(
+    core: Core, job: Job, pages: PageDriver, release: ReleaseDriver, residency: ResidencyDriver
+) -> Sync:
+    """Serve the calls of this node's threads and of other nodes."""
+    members, wake = core.members, pages.waiters.wake
+    sync = Sync(
+        members.node,
+        members.links,
+        wake,
+        core.loop.call_later,
+        Ordering(pages.engine.fence, release),
+        core.timeout_ticks,
+        pages.replicator,
+        core.settings.host_failure_grace,
+        members.reach,
+    )
+    _add_fast_paths(core, pages, sync)
+
+    def open_object(session: WorkerSession, number: int, body: control.OpenSync) -> None:
+        def opened(reply: meta.FoundSync) -> None:
+            sync.add_object(reply.object)
+            session.answer(number, control.SyncOpened(reply.object))
+
+        relay(core.coordinator, meta.FoundSync, session, number, body, opened)
+
+    def cancel(op: int, number: int, slot: int, b: int, c: int, waiter: int, worker: int) -> None:
+        """Cancel another call of the same worker; with `b`, only if it is waiting for memory."""
+        target = worker << SLOT_BITS | slot
+        if residency.withdraw(lambda other: other == target):
+            wake(target, Status.CANCELLED)
+        elif not b and not sync.cancel(target, number):
+            pages.cancel(target)
+        wake(waiter, Status.OK)
+
+    def add_object(described: SyncObject, done: Callable[[], None]) -> None:
+        sync.create_announced(described)
+        done()
+
+    def ranks_missing(ranks: meta.Ranks, done: Callable[[], None]) -> None:
+        sync.set_missing_ranks(ranks.missing)
+        done()
+
+    def review_fence() -> None:
+        core.control_block.set_multiple_writers(bool(pages.engine.fence.regions))
+        sync.barriers.review()
+
+    for op in Op:
+        if op >= Op.LOCK_ACQUIRE and op != Op.CANCEL:
+            pages.calls.update({op: sync.call, op | OP_NO_REPLY: sync.post})
+    pages.calls.update({Op.CANCEL: cancel, OP_GATHERED: sync.barriers.gathered})
+    core.sessions.on(control.OpenSync, open_object)
+    core.inbox.families[Family.SYNC] = sync.message
+    members.on_announcement(MetaKind.SYNC_ADD, add_object)
+    members.on_announcement(MetaKind.RANKS, ranks_missing)
+    members.on_epoch.subscribe(sync.set_epoch)
+    members.on_epoch.subscribe(lambda _: review_fence())
+    members.on_node_lost.subscribe(sync.remove_node)
+    pages.events.on_fence_changed.subscribe(review_fence)
+    pages.replicator.on_enabled.append(core.control_block.set_replicated)
+    for event in (job.on_retired, core.sessions.on_gone):
+        event.subscribe(lambda it: sync.remove_worker(it.worker, it.rank, died=not it.left))
+    core.on_tick.subscribe(sync.expire_calls)
+    return sync
+
+
+def _add_fast_paths(core: Core, pages: PageDriver, sync: Sync) -> None:
+    local_barriers = LocalBarriers(core.node_fd)
+    sync.barriers.start(local_barriers)
+    if core.paths.enabled:
+        core.paths.add(sync.delegation.start(core.node_fd))
+        steady = SteadyRounds(pages, sync.barriers, local_barriers)
+        core.loop.before_wait.extend((sync.delegation.delegate, steady.hand_over))
+        pages.fast.before_take_back.append(steady.take_back)
+        pages.fast.after_take_back.append(steady.resume)
+    core.paths.add(local_barriers.path)
