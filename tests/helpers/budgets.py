@@ -93,12 +93,12 @@ def run(seed, kind=Budget):
             if (thread := chance.randrange(40)) < 10 and thread not in waiting:
                 fault(thread)
             if chance.random() < 0.1:
-                budget.guests.append(Demand([chance.choice(keys)], lambda: None, lambda guest: None))
+                budget.offers.append(Demand([chance.choice(keys)], lambda: None, lambda offer: None))
         elif not waiting:
             break
         store.held[chance.choice(sorted(store.mapped))] = MIB
         # The other node is full too, and answers an offer only after its own have been answered.
-        ready = [it for it in budget.batches if it.cost != EvictionCost.SOLE or not budget.guests]
+        ready = [it for it in budget.batches if it.cost != EvictionCost.SOLE or not budget.offers]
         if ready and chance.random() < 0.5:
             store.complete(chance.choice(ready))
         if turn % 5 == 0:
@@ -136,5 +136,5 @@ budgets = {
     "reopened-section-evicted": BudgetMutant((69,), {"_unlink": _stay_in_batch}),
     "pin-closed": BudgetMutant((69,), {"_kept": _only_guarded}),
     "no-guard": BudgetMutant((69,), {"_kept": lambda budget: budget._store.pinned()}),
-    "offers-wait-for-offers": BudgetMutant((70,), {"_refuse_guests": lambda budget: None}),
+    "offers-wait-for-offers": BudgetMutant((70,), {"_refuse_offers": lambda budget: None}),
 }

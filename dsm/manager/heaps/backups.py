@@ -13,9 +13,9 @@ import msgspec
 
 from dsm.base.types import HeapRecord
 from dsm.manager.heaps.pool import NodePool
-from dsm.protocol.replication.journal import RecordKind, StateJournal
 from dsm.protocol.replication.ledger import Key, Ledger, Record
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.tracker import ChangeTracker, RecordKind
 from dsm.protocol.wire.companies import Topic
 from dsm.protocol.wire.memory import heaps
 
@@ -32,10 +32,10 @@ class CompanyPools:
         #: By origin: the replies by serial number, and the lowest serial number that is still unanswered.
         self._replies: defaultdict[int, OrderedDict[int, heaps.NodeReply]] = defaultdict(OrderedDict)
         self._oldest: dict[int, int] = {}
-        self.journal = StateJournal()
-        self.journal.active = True
-        self.journal.keep("oldest", int, self._oldest)
-        self.journal.kinds["reply"] = RecordKind(
+        self.tracker = ChangeTracker()
+        self.tracker.active = True
+        self.tracker.keep("oldest", int, self._oldest)
+        self.tracker.kinds["reply"] = RecordKind(
             heaps.NodeReply,
             lambda: ((origin, serial) for origin, replies in self._replies.items() for serial in replies),
             lambda origin, serial: self._replies[origin].get(serial),
@@ -53,10 +53,10 @@ class CompanyPools:
         origin, replies = request_id.origin, self._replies[request_id.origin]
         self._oldest[origin] = max(request_id.oldest, self._oldest.get(origin, 0))
         while replies and next(iter(replies)) < request_id.oldest:
-            self.journal.mark("reply", origin, replies.popitem(last=False)[0])
+            self.tracker.mark("reply", origin, replies.popitem(last=False)[0])
         replies[request_id.serial] = reply
-        self.journal.mark("reply", origin, request_id.serial)
-        self.journal.mark("oldest", origin)
+        self.tracker.mark("reply", origin, request_id.serial)
+        self.tracker.mark("oldest", origin)
 
 
 class HeapBackups:
@@ -73,7 +73,7 @@ class HeapBackups:
 
     def _enabled(self) -> None:
         for pool in self.companies[self._replicator.node].pools.values():
-            pool.start_journal()
+            pool.start_tracking()
 
     def pools_of(self, heap: int) -> list[NodePool]:
         """Return this node's own pool for a heap, and those that it has inherited."""
@@ -83,7 +83,7 @@ class HeapBackups:
         """Replicate the changes of a pool, and call `then` once they are safe."""
         if self._replicator.group_config.replicas:
             led = self.companies[company]
-            records = [((_REPLIES, *key), value) for key, value in led.journal.changes()]
+            records = [((_REPLIES, *key), value) for key, value in led.tracker.changes()]
             if heap in led.pools:
                 records += [((heap, *key), value) for key, value in led.pools[heap].changes()]
             self._ledger.write(company, records)
@@ -96,16 +96,16 @@ class HeapBackups:
         for company, led in self.companies.items():
             if (pool := led.pools.pop(heap, None)) is not None:
                 if self._replicator.has_backups(company):
-                    records = [*pool.changes(), *pool.journal.records()]
+                    records = [*pool.changes(), *pool.tracker.records()]
                     self._ledger.write(company, [((heap, *key), None) for key, _ in records])
                 pool.close()
 
     def _records(self, company: int) -> Iterator[Record]:
         led = self.companies[company]
-        for key, value in led.journal.records():
+        for key, value in led.tracker.records():
             yield (_REPLIES, *key), value
         for heap, pool in list(led.pools.items()):
-            for key, value in pool.journal.records():
+            for key, value in pool.tracker.records():
                 if pool.closed:
                     break
                 yield (heap, *key), value
@@ -115,7 +115,7 @@ class HeapBackups:
         for key, value in records.items():
             by_heap[int(key[0])][key[1:]] = value
         led = self.companies[company] = CompanyPools()
-        led.journal.restore(by_heap.pop(_REPLIES, {}))
+        led.tracker.restore(by_heap.pop(_REPLIES, {}))
         for heap, saved in by_heap.items():
             if heap in self._destroyed:
                 self._ledger.write(company, [((heap, *key), None) for key in saved])

@@ -20,8 +20,8 @@ from dsm.manager.heaps.extents import Grown, HeapExtents
 from dsm.protocol.memory.block_guards import front_bytes, guarded_bytes
 from dsm.protocol.memory.pool import extent_for
 from dsm.protocol.memory.size_classes import CLASSES, MAX_SMALL_BYTES, SIZES, class_of, span_bytes
-from dsm.protocol.replication.journal import RecordKind, StateJournal
 from dsm.protocol.replication.ledger import Key, Record
+from dsm.protocol.replication.tracker import ChangeTracker, RecordKind
 from dsm.protocol.wire.memory import heaps
 from dsm.system.log import logger
 
@@ -62,7 +62,7 @@ class NodePool:
         #: True if the pool's node has died.  Such a pool only shrinks.
         self.inherited = False
         self._earlier_peak = 0
-        self.journal = StateJournal()
+        self.tracker = ChangeTracker()
 
     @property
     def closed(self) -> bool:
@@ -71,11 +71,11 @@ class NodePool:
 
     # -- records for the backups -------------------------------------------------------------------------
 
-    def start_journal(self) -> None:
+    def start_tracking(self) -> None:
         """Start tracking changes, because the cluster has replicas."""
-        journal, pool, blocks = self.journal, self._pool, self._blocks
-        journal.active = True
-        journal.kinds = {
+        tracker, pool, blocks = self.tracker, self._pool, self._blocks
+        tracker.active = True
+        tracker.kinds = {
             "heap": RecordKind(HeapRecord, lambda: [()], lambda: self.heap, lambda _: None),
             "counters": RecordKind(list[int], lambda: [()], self._saved_counters, self._restore_counters),
             "block": RecordKind(
@@ -88,15 +88,15 @@ class NodePool:
                 blocks.restore,
             ),
         }
-        journal.keep("unrequested", int, self.unrequested)
-        journal.mark("heap")
-        pool.on_change = partial(journal.mark, "block")
-        blocks.on_change.subscribe(partial(journal.mark, "debug"))
+        tracker.keep("unrequested", int, self.unrequested)
+        tracker.mark("heap")
+        pool.on_change = partial(tracker.mark, "block")
+        blocks.on_change.subscribe(partial(tracker.mark, "debug"))
 
     def changes(self) -> list[Record]:
         """Return the records that have changed since the last call."""
-        self.journal.mark("counters")  # workers change them without telling the manager
-        return self.journal.changes()
+        self.tracker.mark("counters")  # workers change them without telling the manager
+        return self.tracker.changes()
 
     def _totals(self) -> list[int]:
         cached = (cache.counted() for cache in self.caches.values())
@@ -116,7 +116,7 @@ class NodePool:
     def inherit(self, records: dict[Key, bytes]) -> None:
         """Rebuild a dead node's pool.  Its workers' cached blocks may be in use, so they stay allocated."""
         self.inherited = True
-        self.journal.restore(records)
+        self.tracker.restore(records)
         self._shrink()
 
     def _shrink(self) -> None:
@@ -154,7 +154,7 @@ class NodePool:
             for run in () if self.closed else body.runs:
                 flags = bytes(flag == "1" for flag in run.used)
                 self._pool.restore(run.address, (SIZES.index(run.size), flags) if flags else run.size)
-                self.journal.mark("block", run.address)
+                self.tracker.mark("block", run.address)
                 self._counted[0] += sum(flags) or 1
                 if run.align:
                     address = run.address + front_bytes(run.align)

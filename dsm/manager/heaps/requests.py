@@ -220,7 +220,7 @@ class HeapRequests:
 
         def ask(question: meta.Question, then: Callable[[meta.Reply], None]) -> None:
             send = partial(self._coordinator.ask, -1, question, then)
-            if pool.journal.active:  # first finish the request, so that its reply is in the same batch
+            if pool.tracker.active:  # first finish the request, so that its reply is in the same batch
                 self._call_later(0, partial(self._backups.when_safe, company, heap.number, send))
             else:
                 send()
@@ -235,7 +235,7 @@ class HeapRequests:
         )
         pool = NodePool(heap, company, extents)
         if self._replicator.group_config.replicas:
-            pool.start_journal()
+            pool.start_tracking()
         for frames in self._frames.values() if company != self._node else ():
             options = frames.region.options
             if (options.use, options.heap, options.home) == ("extent", heap.options.name, company):
@@ -344,7 +344,7 @@ class HeapRequests:
     def _forward(self, session: WorkerSession, number: int, body: Any) -> None:
         """Pass a request on to the pool that owns the block, here or on another node."""
         pool, pass_on = self._pool(body.heap), partial(self._pass_on, session, number, body)
-        if body.node == self._node and not pool.journal.active:
+        if body.node == self._node and not pool.tracker.active:
             self._answer(pool, body, pass_on)
         elif isinstance(body, heaps.HeapBlocks) and not body.patient:
             self._router.ask_briefly(body.node, body, pass_on)
@@ -520,7 +520,7 @@ class HeapRequests:
 
     def _note_unrequested(self, pool: NodePool, body: heaps.HeapUnrequested) -> None:
         pool.unrequested[body.region] = max(0, min(body.nbytes, 1 << 62))
-        pool.journal.mark("unrequested", body.region)
+        pool.tracker.mark("unrequested", body.region)
         self._clean_up_if_grown(pool, pool.unrequested)
 
     def _clean_up_if_grown(self, pool: NodePool, table: dict[int, int]) -> None:
@@ -532,7 +532,7 @@ class HeapRequests:
         for table in (pool.locked_blocks, pool.unrequested):
             for number in [number for number in table if number not in self._frames]:
                 del table[number]
-                pool.journal.mark("unrequested", number)
+                pool.tracker.mark("unrequested", number)
 
 
 def _finishing(handler: Callable[[NodePool, Any], None]) -> PoolHandler:

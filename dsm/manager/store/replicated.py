@@ -51,7 +51,7 @@ class MovableStore(StoreDriver):
         self._host = StoreHost(
             self.dispatcher, replicator, self._to_proxy, time.monotonic, lambda node: node in members.nodes
         )
-        self.dispatcher.journal.keep("disposal", ObjectBlock | int, self._disposals, self._dispose)
+        self.dispatcher.tracker.keep("disposal", ObjectBlock | int, self._disposals, self._dispose)
         core.inbox.families[Family.STORE] = self._message
         replicator.on_new_leader.append(self._new_leader)
 
@@ -179,8 +179,8 @@ class MovableStore(StoreDriver):
 
         def done() -> None:
             del self._disposals[serial]
-            self.dispatcher.journal.mark("disposal", serial)
+            self.dispatcher.tracker.mark("disposal", serial)
 
         self._disposals[serial] = what
-        self.dispatcher.journal.mark("disposal", serial)
+        self.dispatcher.tracker.mark("disposal", serial)
         self._host.effects.append(start)

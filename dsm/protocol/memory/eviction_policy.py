@@ -140,7 +140,7 @@ class Budget:
         self.batches: list[SectionBatch] = []
         #: The demands of this node's workers, and those for pages that other nodes offer.
         self.demands: list[Demand] = []
-        self.guests: list[Demand] = []
+        self.offers: list[Demand] = []
         #: Number of accepted offers in flight.  Their sections may be sparse, and leave room once closed.
         self.arriving = 0
         #: One bit for each other node that is above its limit.
@@ -170,7 +170,7 @@ class Budget:
     @property
     def needs_ticks(self) -> bool:
         """True while anything can time out or should be retried."""
-        return bool(self.demands or self.guests or self.batches or self._guards) or self.used > self.limit
+        return bool(self.demands or self.offers or self.batches or self._guards) or self.used > self.limit
 
     # -- accounting --------------------------------------------------------------------------------------
 
@@ -216,7 +216,7 @@ class Budget:
         """Forget the sections of a region.  Demands for them no longer need any memory."""
         for key in [key for key in self.charges if key[0] == region]:
             self._file(key, 0, EvictionCost.CLEAN)
-        for demand in (*self.demands, *self.guests):
+        for demand in (*self.demands, *self.offers):
             if any(key[0] == region for key in demand.keys):
                 demand.keys = [key for key in demand.keys if key[0] != region]
                 demand.extra = demand.receivers = 0
@@ -305,10 +305,10 @@ class Budget:
             for demand in self.demands:
                 demand.stalled = 0
             self._grant(first)
-        while not first and self.guests and self._lack(self.guests[0]) <= 0:
-            guest = self.guests.pop(0)
-            idle = [key for key in guest.keys if key not in self.opened]
-            self._grant(guest)
+        while not first and self.offers and self._lack(self.offers[0]) <= 0:
+            offer = self.offers.pop(0)
+            idle = [key for key in offer.keys if key not in self.opened]
+            self._grant(offer)
             for key in idle:  # no worker is using them, so they are closed first
                 if key in self.opened:
                     self.opened.move_to_end(key, last=False)
@@ -332,7 +332,7 @@ class Budget:
         is_urgent = missing > 0
         if self._has_grown:
             own = max(own, self.used + self.batch_bytes - self.target)
-        lack = max(own, self._lack(self.guests[0])) if self.guests else own
+        lack = max(own, self._lack(self.offers[0])) if self.offers else own
         if lack <= 0:
             self._has_grown = self._has_closed = False
             return
@@ -347,16 +347,16 @@ class Budget:
             if self._close(factor * amount, floor):
                 return
         for cost in (EvictionCost.CLEAN, EvictionCost.DIRTY):
-            if (is_urgent or self.guests or self._is_worthwhile(cost)) and self._evict(cost, amount):
+            if (is_urgent or self.offers or self._is_worthwhile(cost)) and self._evict(cost, amount):
                 return
         if not active and own > 0 and self._move(amount, missing):
             return
-        if self.guests or not active:
-            is_needed = is_urgent or any(guest.is_urgent for guest in self.guests)
+        if self.offers or not active:
+            is_needed = is_urgent or any(offer.is_urgent for offer in self.offers)
             if self._close(amount, 0 if is_needed else floor):
                 return
         if first or not self.arriving:
-            self._refuse_guests()
+            self._refuse_offers()
         if not active:
             self._has_grown = False
             self._is_exhausted = is_urgent
@@ -387,11 +387,11 @@ class Budget:
             return True
         return self._store.can_move(True) and self._evict(EvictionCost.SOLE, amount, True)
 
-    def _refuse_guests(self) -> None:
+    def _refuse_offers(self) -> None:
         """Offers never wait for this node's own offers, which may be waiting for them (ordering rule 70)."""
-        guests, self.guests = self.guests, []
-        for guest in guests:
-            guest.refused(guest)
+        offers, self.offers = self.offers, []
+        for offer in offers:
+            offer.refused(offer)
 
     def _kept(self) -> set[SectionKey]:
         first = self._first()

@@ -2,6 +2,6 @@
 
 `planning` chooses the members of each company, `chain` delivers a leader's changes to its backups, and
 `replicator` connects the chains to the services whose state they carry.  `ledger` is a ready-made service for
-state that consists of keys and values, and `journal` tracks which of them have changed.
+state that consists of keys and values, and `tracker` records which of them have changed.
 docs/internals/companies.md explains the design.
 """

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from dsm.base.limits import COPY_EXPIRY_S
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.pages import INVALIDATE, Invalidated, PageKey
 
@@ -47,8 +47,8 @@ class PageCopies(StoreService):
         self._frozen: Counter[PageKey | int] = Counter()
         dispatcher.services.append(self)
         dispatcher.handlers[Invalidated] = self._acknowledged
-        self._journal = dispatcher.journal
-        self._journal.kinds["copy"] = RecordKind(
+        self._tracker = dispatcher.tracker
+        self._tracker.kinds["copy"] = RecordKind(
             tuple[PageKey, int, int, float],
             lambda: zip(self._by_serial),
             lambda serial: (
@@ -69,9 +69,9 @@ class PageCopies(StoreService):
         copies = self.pages.setdefault(key, {})
         if session in copies:
             timestamp = max(timestamp, self._by_serial.pop(copies[session].serial).timestamp)
-            self._journal.mark("copy", copies[session].serial)
+            self._tracker.mark("copy", copies[session].serial)
         serial = next(self._dispatcher.serials)
-        self._journal.mark("copy", serial)
+        self._tracker.mark("copy", serial)
         copy = GrantedCopy(key, session, serial, timestamp, self._dispatcher.now + COPY_EXPIRY_S)
         copies[session] = self._by_serial[copy.serial] = copy
         return _CLIENT_EXPIRY_S
@@ -110,7 +110,7 @@ class PageCopies(StoreService):
             self._remove(copy)
 
     def _remove(self, copy: GrantedCopy) -> None:
-        self._journal.mark("copy", copy.serial)
+        self._tracker.mark("copy", copy.serial)
         del self._by_serial[copy.serial], self.pages[copy.key][copy.session]
         if not self.pages[copy.key]:
             del self.pages[copy.key]

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from dsm.errors import DSMError, NodeLostError, Status, WaitTimeoutError, WireError, status_of
-from dsm.protocol.replication.journal import RecordKind, StateJournal
+from dsm.protocol.replication.tracker import ChangeTracker, RecordKind
 from dsm.protocol.wire.store.framing import (
     BeginSession,
     EndSession,
@@ -103,15 +103,15 @@ class Dispatcher:
         #: Tells the driver about output that none of its own calls has caused.
         self.on_late_answer: Callable[[], None] = lambda: None
         #: The state of all services, as records for the backups.
-        self.journal = StateJournal()
-        self.journal.kinds["session"] = RecordKind(
+        self.tracker = ChangeTracker()
+        self.tracker.kinds["session"] = RecordKind(
             tuple[int | None, int],
             lambda: zip(self.sessions),
             lambda session: (it := self.sessions.get(session)) and (it.node, it.notices),
             lambda session, saved: self.sessions.update({session: ClientSession(*saved)}),
         )
-        self.journal.keep("connection", int, self.session_of, self._join)
-        self.journal.keep("gateway", int, self.gateways)
+        self.tracker.keep("connection", int, self.session_of, self._join)
+        self.tracker.keep("gateway", int, self.gateways)
 
     def request_type(self) -> Any:
         """Return the union of all request types, for a `StoreReader`."""
@@ -136,7 +136,7 @@ class Dispatcher:
         """Clean up after a connection has closed."""
         self.now = now
         if self.gateways.pop(connection, None) is not None:
-            self.journal.mark("gateway", connection)
+            self.tracker.mark("gateway", connection)
         session = self.session_of.get(connection)
         if session is None:
             return
@@ -171,13 +171,13 @@ class Dispatcher:
 
     def postpone(self, call: StoreCall, request: StoreRequest) -> None:
         """Keep a request that may wait, and that has no lasting effect until it is answered."""
-        if self.journal.active:
+        if self.tracker.active:
             self.postponed[call] = next(self.serials), self.now, request
-            self.journal.mark("postponed", *call.key)
+            self.tracker.mark("postponed", *call.key)
 
     def _settle(self, call: StoreCall) -> None:
         if self.postponed.pop(call, None):
-            self.journal.mark("postponed", *call.key)
+            self.tracker.mark("postponed", *call.key)
 
     def answer(self, call: StoreCall, value: Any) -> None:
         """Answer a request."""
@@ -203,7 +203,7 @@ class Dispatcher:
     def _greet(self, call: StoreCall, request: Any) -> Any:
         if call.session < 0 and isinstance(request, ServedBy):
             self.gateways.setdefault(call.connection, request.node)
-            self.journal.mark("gateway", call.connection)
+            self.tracker.mark("gateway", call.connection)
             return
         if call.session >= 0 or not isinstance(request, BeginSession | JoinSession):
             raise WireError(
@@ -211,7 +211,7 @@ class Dispatcher:
             )
         if isinstance(request, BeginSession):
             self.sessions.setdefault(request.session, ClientSession(request.node, call.connection))
-            self.journal.mark("session", request.session)
+            self.tracker.mark("session", request.session)
         elif request.session not in self.sessions:
             raise NodeLostError("cannot reach the store: it has closed this client's session. Try again")
         self._join(call.connection, request.session)
@@ -219,7 +219,7 @@ class Dispatcher:
     def _join(self, connection: int, session: int) -> None:
         self.sessions[session].connections.add(connection)
         self.session_of[connection] = session
-        self.journal.mark("connection", connection)
+        self.tracker.mark("connection", connection)
 
     def _withdraw(self, call: StoreCall, request: Withdraw) -> bool:
         other = call.sibling(request.number)
@@ -228,7 +228,7 @@ class Dispatcher:
         return found
 
     def _forget(self, connection: int) -> None:
-        self.journal.mark("connection", connection)
+        self.tracker.mark("connection", connection)
         for call in [each for each in self.postponed if each.connection == connection]:
             self._settle(call)
         self.sessions[self.session_of.pop(connection)].connections.remove(connection)
@@ -240,6 +240,6 @@ class Dispatcher:
             self.outbox.append((connection, 0, None))
             self._forget(connection)
         del self.sessions[session]
-        self.journal.mark("session", session)
+        self.tracker.mark("session", session)
         for service in self.services:
             service.session_ended(session, cleanly)

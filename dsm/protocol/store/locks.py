@@ -15,7 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dsm.errors import ConflictError, DSMError, WaitTimeoutError, WireError
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.pages import PageKey
 
@@ -79,7 +79,7 @@ class PageLocks(StoreService):
         #: Claims that can take their next step, beginning with the one that is taking it.
         self._ready: deque[PageClaim] = deque()
         dispatcher.services.append(self)
-        dispatcher.journal.kinds["lock"] = RecordKind(
+        dispatcher.tracker.kinds["lock"] = RecordKind(
             tuple[int, PageKey, bool, float],
             lambda: (call.key for call in self.claims),
             self._saved,
@@ -109,8 +109,8 @@ class PageLocks(StoreService):
         self._changed(claim)
 
     def _changed(self, claim: PageClaim) -> None:
-        if self._dispatcher.journal.active:
-            self._dispatcher.journal.mark("lock", *claim.call.key)
+        if self._dispatcher.tracker.active:
+            self._dispatcher.tracker.mark("lock", *claim.call.key)
 
     def acquire(self, claim: PageClaim, timeout: float | None) -> None:
         """Lock the pages of a claim and call `claim.granted`, or answer its request with an error."""

@@ -28,7 +28,7 @@ from dsm.errors import (
     WaitTimeoutError,
     WireError,
 )
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall, StoreService
 from dsm.protocol.store.pools import PoolHeaps, PoolService
 from dsm.protocol.store.relay import JobRelay, RelayedJob
@@ -89,7 +89,7 @@ class ObjectService(StoreService):
         #: All waiters by name, in order of arrival.  Those of `NeedObject` also have a deadline.
         self._waiters: defaultdict[str, dict[NameWaiter, None]] = defaultdict(dict)
         self._deadlines: dict[NameWaiter, float] = {}
-        self._mark = dispatcher.journal.mark
+        self._mark = dispatcher.tracker.mark
         self._describe_records()
         self.relay = JobRelay(dispatcher, self._job_succeeded, self._count_job)
         dispatcher.services.append(self)
@@ -113,9 +113,9 @@ class ObjectService(StoreService):
     # -- records for the backups -------------------------------------------------------------------------
 
     def _describe_records(self) -> None:
-        journal = self._dispatcher.journal
-        journal.keep("tag", ObjectTypeInfo, self._tags)
-        journal.kinds["object"] = RecordKind(
+        tracker = self._dispatcher.tracker
+        tracker.keep("tag", ObjectTypeInfo, self._tags)
+        tracker.kinds["object"] = RecordKind(
             tuple[wire.ObjectRecord, int | None, int, str | None],
             lambda: zip(self.objects),
             lambda number: (
@@ -123,13 +123,13 @@ class ObjectService(StoreService):
             ),
             lambda _, saved: self._insert(StoredObject(*saved)),
         )
-        journal.kinds["name"] = RecordKind(
+        tracker.kinds["name"] = RecordKind(
             int,
             lambda: zip(self.names),
             lambda name: (it := self.names.get(name)) and it.record.number,
             lambda name, number: self._name(name, self.objects[number]),
         )
-        journal.kinds["token"] = RecordKind(
+        tracker.kinds["token"] = RecordKind(
             int | tuple[NameWaiter, float | None],
             lambda: ((session, token) for session, tokens in self._tokens.items() for token in tokens),
             self._saved_token,

@@ -12,7 +12,7 @@ from dsm.base.heap_properties import heap_options
 from dsm.base.limits import MAX_OBJECT_POOLS
 from dsm.base.types import HeapOptions
 from dsm.errors import ClosedError, DSMError, LimitError, UsageError
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall
 from dsm.protocol.wire.monitoring.status import ObjectPoolInfo
 from dsm.protocol.wire.store import objects as wire
@@ -39,8 +39,8 @@ class PoolService:
         #: Name -> the requests that wait for the heap of a new pool.
         self._opening: dict[str, list[tuple[StoreCall, wire.OpenPool]]] = {}
         self._dispatcher = dispatcher
-        self._changed = partial(dispatcher.journal.mark, "pool")
-        dispatcher.journal.kinds["pool"] = RecordKind(
+        self._changed = partial(dispatcher.tracker.mark, "pool")
+        dispatcher.tracker.kinds["pool"] = RecordKind(
             tuple[ObjectPoolInfo, HeapOptions],
             lambda: zip(self.totals),
             lambda heap: (pool := self.totals.get(heap)) and (pool, self._options[heap]),

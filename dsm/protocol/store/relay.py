@@ -13,7 +13,7 @@ from typing import Any
 
 from dsm.base.limits import MAX_RELAYED_BYTES
 from dsm.errors import DSMError, FullError, NodeLostError, PageTimeoutError, error_for
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall, StoreService
 from dsm.protocol.wire.store.objects import JOB, AccessObject, CheckPool, CreateObject, JobDone
 
@@ -52,9 +52,9 @@ class JobRelay(StoreService):
         self.agents: set[int] = set()
         self.jobs: dict[int, RelayedJob] = {}
         self._load: Counter[int] = Counter()
-        self._journal = dispatcher.journal
-        self._journal.keep("job", RelayedJob, self.jobs, lambda _, job: self._begin(job))
-        self._journal.kinds["agent"] = RecordKind(
+        self._tracker = dispatcher.tracker
+        self._tracker.keep("job", RelayedJob, self.jobs, lambda _, job: self._begin(job))
+        self._tracker.kinds["agent"] = RecordKind(
             bool,
             lambda: zip(self.agents),
             lambda session: session in self.agents or None,
@@ -91,7 +91,7 @@ class JobRelay(StoreService):
     def _begin(self, job: RelayedJob) -> None:
         self.jobs[job.serial] = job
         self._load[job.session] += job.nbytes
-        self._journal.mark("job", job.serial)
+        self._tracker.mark("job", job.serial)
         self._count(job, 1)
 
     def _done(self, call: StoreCall, request: JobDone) -> None:
@@ -99,7 +99,7 @@ class JobRelay(StoreService):
         if job is None or job.session != call.session:
             return
         del self.jobs[request.serial]
-        self._journal.mark("job", job.serial)
+        self._tracker.mark("job", job.serial)
         self._load[job.session] -= job.nbytes
         try:
             if request.status:
@@ -118,7 +118,7 @@ class JobRelay(StoreService):
 
     def _abandon(self, job: RelayedJob) -> None:
         job.call = None
-        self._journal.mark("job", job.serial)
+        self._tracker.mark("job", job.serial)
 
     def busy(self) -> bool:
         return any(job.call is not None for job in self.jobs.values())
@@ -143,7 +143,7 @@ class JobRelay(StoreService):
 
     def session_ended(self, session: int, cleanly: bool) -> None:
         self.agents.discard(session)
-        self._journal.mark("agent", session)
+        self._tracker.mark("agent", session)
         del self._load[session]
         for serial in [serial for serial, job in self.jobs.items() if job.session == session]:
             job = self.jobs.pop(serial)

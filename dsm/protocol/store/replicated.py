@@ -19,9 +19,9 @@ import msgspec
 
 from dsm.base.limits import MAX_NODES
 from dsm.errors import WireError
-from dsm.protocol.replication.journal import RecordKind
 from dsm.protocol.replication.ledger import Key, Ledger
 from dsm.protocol.replication.replicator import Replicator
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.dispatcher import Dispatcher, StoreCall
 from dsm.protocol.wire.companies import Topic
 from dsm.protocol.wire.store.framing import STORE_COMPANY, Forwarded
@@ -71,18 +71,18 @@ class StoreHost:
         self._kept: defaultdict[int, deque[Forwarded]] = defaultdict(deque)
         #: Actions outside the store, which wait until the current event is safe.
         self.effects: list[Callable[[], None]] = []
-        journal = self._journal = dispatcher.journal
-        journal.active = True
-        journal.keep("proxy", ProxyProgress, self._proxies)
-        journal.kinds["clock"] = RecordKind(float, lambda: [()], lambda: dispatcher.now, self._set_clock)
-        journal.kinds["output"] = RecordKind(
+        tracker = self._tracker = dispatcher.tracker
+        tracker.active = True
+        tracker.keep("proxy", ProxyProgress, self._proxies)
+        tracker.kinds["clock"] = RecordKind(float, lambda: [()], lambda: dispatcher.now, self._set_clock)
+        tracker.kinds["output"] = RecordKind(
             Forwarded,
             lambda: ((node, each.serial) for node, kept in self._kept.items() for each in kept),
             self._output,
             lambda node, _, message: self._kept[node].append(message),
         )
         waiting: Any = tuple
-        journal.kinds["postponed"] = RecordKind(
+        tracker.kinds["postponed"] = RecordKind(
             waiting[int, float, dispatcher.request_type()],
             lambda: (call.key for call in dispatcher.postponed),
             lambda *call: dispatcher.postponed.get(StoreCall(*call)),
@@ -91,7 +91,7 @@ class StoreHost:
         self._ledger = Ledger(
             replicator,
             Topic.STORE,
-            lambda company: journal.records() if company == STORE_COMPANY else (),
+            lambda company: tracker.records() if company == STORE_COMPANY else (),
             self._take_over,
         )
 
@@ -135,10 +135,10 @@ class StoreHost:
         return message.serial <= self._proxies[node].received
 
     def _forget_output(self, node: int, serial: int) -> None:
-        self._journal.mark("proxy", node)
+        self._tracker.mark("proxy", node)
         kept = self._kept[node]
         while kept and kept[0].serial <= serial:
-            self._journal.mark("output", node, kept.popleft().serial)
+            self._tracker.mark("output", node, kept.popleft().serial)
 
     def tick(self) -> bool:
         """Handle the deadlines that have passed; return whether others are pending."""
@@ -146,7 +146,7 @@ class StoreHost:
             return False
         busy = self._dispatcher.tick(self._now())
         if busy and self._now() > self._recorded_at + _CLOCK_S:
-            self._journal.mark("clock")
+            self._tracker.mark("clock")
         self.commit()
         return busy
 
@@ -165,7 +165,7 @@ class StoreHost:
         if company != STORE_COMPANY:
             return
         [term] = [each.term for each in self._replicator.group_config.companies if each.number == company]
-        self._journal.restore(records)
+        self._tracker.restore(records)
         output = [(node, each) for node, kept in self._kept.items() for each in kept]
         self._reveal(output + list(map(self._acknowledgement, self._proxies)), [])
         self._dispatcher.resume(term)
@@ -175,7 +175,7 @@ class StoreHost:
 
     def commit(self, sender: int | None = None) -> None:
         """Replicate the results of an event, and then send them.  `sender` needs an acknowledgement."""
-        journal, output = self._journal, []
+        tracker, output = self._tracker, []
         for address, number, body in self._dispatcher.outbox:
             connection, node = divmod(address, MAX_NODES)
             if (proxy := self._proxies.get(node)) is not None:
@@ -184,18 +184,18 @@ class StoreHost:
                 message = Forwarded(proxy.sent, proxy.received, connection, number, data)
                 self._kept[node].append(message)
                 output.append((node, message))
-                journal.mark("proxy", node)
-                journal.mark("output", node, proxy.sent)
+                tracker.mark("proxy", node)
+                tracker.mark("output", node, proxy.sent)
         self._dispatcher.outbox.clear()
-        if not journal.changed and not self.effects:
+        if not tracker.changed and not self.effects:
             return
         if sender is not None and all(node != sender for node, _ in output):
             output.append(self._acknowledgement(sender))
-        journal.mark("clock")
+        tracker.mark("clock")
         self._recorded_at = self._dispatcher.now
         if self._replicator.has_backups(STORE_COMPANY):
-            self._ledger.write(STORE_COMPANY, journal.changes())
-        journal.changed.clear()
+            self._ledger.write(STORE_COMPANY, tracker.changes())
+        tracker.changed.clear()
         effects, self.effects = self.effects, []
         self._reveal(output, effects)
 

@@ -28,7 +28,7 @@ from dsm.errors import (
     UsageError,
     WireError,
 )
-from dsm.protocol.replication.journal import RecordKind
+from dsm.protocol.replication.tracker import RecordKind
 from dsm.protocol.store.cache import lock_expired
 from dsm.protocol.store.copies import PageCopies
 from dsm.protocol.store.dispatcher import LATER, Dispatcher, StoreCall
@@ -86,14 +86,14 @@ class TableService:
             wire.RenewLock: self._renew,
             wire.CommitPages: self._commit,
         }
-        self._journal = dispatcher.journal
-        self._journal.kinds["table"] = RecordKind(
+        self._tracker = dispatcher.tracker
+        self._tracker.kinds["table"] = RecordKind(
             StoredTable,
             lambda: zip(self.tables),
             lambda number: (table := self.tables.get(number)) and replace(table, pages={}),
             self._restore,
         )
-        self._journal.kinds["page"] = RecordKind(
+        self._tracker.kinds["page"] = RecordKind(
             tuple[bytes, int],
             lambda: ((number, index) for number, table in self.tables.items() for index in table.pages),
             lambda number, index: (table := self.tables.get(number)) and table.pages.get(index),
@@ -115,7 +115,7 @@ class TableService:
             self._set_count(table, request.count)
             self._named[name] = next(self._numbers)
             self.tables[self._named[name]] = table
-            self._journal.mark("table", self._named[name])
+            self._tracker.mark("table", self._named[name])
         table = self.tables[self._named[name]]
         if request.count not in (None, table.count) or request.page_length not in (None, table.page_length):
             raise UsageError(
@@ -152,17 +152,17 @@ class TableService:
             except DSMError as error:
                 self._dispatcher.fail(call, error)
                 return
-            self._journal.mark("table", number)
+            self._tracker.mark("table", number)
             if request.count is None:
                 del self.tables[self._named.pop(table.name)]
-                for index in table.pages if self._journal.active else ():
-                    self._journal.mark("page", number, index)
+                for index in table.pages if self._tracker.active else ():
+                    self._tracker.mark("page", number, index)
             elif count < before:
                 # The table may grow again, and then a version must not stand for different contents.
                 for index, (_, version) in table.pages.items():
                     if count <= index < before:
                         table.pages[index] = b"", version + 1
-                        self._journal.mark("page", number, index)
+                        self._tracker.mark("page", number, index)
             self._dispatcher.answer(call, None)
 
         self._dispatcher.postpone(call, request)
@@ -191,7 +191,7 @@ class TableService:
     def _fetch(self, key: PageKey, known: int | None) -> tuple[bytes | None, int]:
         data, version = self._page(key)
         table = self.tables[key[0]]
-        self._journal.mark("table", key[0])
+        self._tracker.mark("table", key[0])
         table.reads += 1
         table.transfers += version != known
         return None if version == known else data, version
@@ -271,7 +271,7 @@ class TableService:
             version = self._page(key)[1]
             if version != expected:
                 self.tables[key[0]].conflicts += 1
-                self._journal.mark("table", key[0])
+                self._tracker.mark("table", key[0])
                 raise ConflictError(
                     f"cannot commit: {self._describe(key)} has version {version}, not {expected}. Nothing "
                     "was written. Read the page and try again"
@@ -285,8 +285,8 @@ class TableService:
             version = table.pages.get(index, _UNWRITTEN)[1] + 1
             table.pages[index] = data, version
             table.writes += 1
-            if self._journal.active:
-                self._journal.mark("table", number)
-                self._journal.mark("page", number, index)
+            if self._tracker.active:
+                self._tracker.mark("table", number)
+                self._tracker.mark("page", number, index)
             versions.append(version)
         return versions

@@ -201,7 +201,7 @@ class MovingStore(SimulatedStore):
         """Also check that the backups have exactly the leader's state."""
         super().check_idle()
         check_empty(*(self.nodes[node].proxy for node in self._live))
-        state = dict(self.dispatcher.journal.records())
+        state = dict(self.dispatcher.tracker.records())
         assert ("table", TABLE) in state
         for node in self._group_config.companies[0].backups:
             copy = self.nodes[node].host._ledger._copies[0]

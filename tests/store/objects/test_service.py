@@ -27,19 +27,19 @@ class ObjectWorld:
         self.heaps, self.requests, self.answers = {}, {}, {}
         self.records, self.owners, self.holds, self.names, self.jobs = {}, {}, {}, {}, {}
         self.cleaned = []
-        self.dispatcher.journal.active = True
+        self.dispatcher.tracker.active = True
         self.backup = {}
 
     def take_over(self):
         """Replace the service with one that knows only the replicated records."""
-        journal = self.dispatcher.journal
-        journal.changed = {key: value for key, value in journal.changed.items() if key[0] != "postponed"}
-        self.backup = {key: value for key, value in (self.backup | dict(journal.changes())).items() if value}
-        assert self.backup == dict(journal.records())
+        tracker = self.dispatcher.tracker
+        tracker.changed = {key: value for key, value in tracker.changed.items() if key[0] != "postponed"}
+        self.backup = {key: value for key, value in (self.backup | dict(tracker.changes())).items() if value}
+        assert self.backup == dict(tracker.records())
         self.dispatcher = Dispatcher()
         self.service = ObjectService(self.dispatcher, self, KEY)
-        self.dispatcher.journal.active = True
-        self.dispatcher.journal.restore(self.backup)
+        self.dispatcher.tracker.active = True
+        self.dispatcher.tracker.restore(self.backup)
         self.dispatcher.resume(self.fresh())
 
     def create_heap(self, options, then):

@@ -28,7 +28,7 @@ class RecordKind(NamedTuple):
     restore: Callable[..., object]
 
 
-class StateJournal:
+class ChangeTracker:
     """The kinds of records of a service, and the keys that have changed.  It starts inactive."""
 
     def __init__(self) -> None:
