@@ -58,10 +58,7 @@ def _words(program):
     return environment, [*launcher, *words[1:]]
 
 
-@pytest.mark.parametrize(
-    "program", [*PROGRAMS, *_variants()], ids=lambda program: f"{program.page}:{program.name}"
-)
-def test_program(program, tmp_path):
+def _check(program, tmp_path):
     (tmp_path / program.name).write_text(program.text)
     environment, command = _words(program)
     done = subprocess.run(
@@ -72,6 +69,17 @@ def test_program(program, tmp_path):
     assert done.returncode == program.status, said
     if program.prints is not None:
         assert documentation.is_shown(program.prints, done.stdout, done.stderr), said
+
+
+@pytest.mark.parametrize("program", PROGRAMS, ids=lambda program: f"{program.page}:{program.name}")
+def test_program(program, tmp_path):
+    _check(program, tmp_path)
+
+
+@pytest.mark.usefixtures("forked_commands")
+@pytest.mark.parametrize("program", list(_variants()))
+def test_program_with_another_number_of_workers(program, tmp_path):
+    _check(program, tmp_path)
 
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.name)
