@@ -65,7 +65,7 @@ def _missing(quote, source):
 
 
 def test_a_message_missing_from_the_source_is_detected(source):
-    assert _missing("page … of … went for a walk with …", source) == ["went for a walk with"]
+    assert _missing("page … of … had a picnic with …", source) == ["had a picnic with"]
     assert _missing("dsm run: the manager of node … ended with … before its workers did", source) == []
 
 
@@ -128,7 +128,8 @@ def _shell(text):
 def test_verbs_options_and_variables_exist(path, source):
     text = path.read_text()
     prose = "\n".join([documentation.outside(text), *_shell(text)])
-    verbs = set(re.findall(r"(?:`|^)dsm (\w+)", prose, re.MULTILINE))
+    verbs = set(re.findall(r"`dsm (\w+)", prose))
+    verbs |= set(re.findall(r"^dsm (\w+)", "\n".join(_shell(text)), re.MULTILINE))
     assert verbs - VERBS.keys() == set()
     options = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", prose)) - FOREIGN_OPTIONS
     assert {option for option in options if option not in source} == set()
