@@ -40,7 +40,7 @@ class PairedPlan(Plan):
                 cell.phases.append(random.choice(self.threads if random.random() < visits else regulars))
             if random.random() < 0.06:
                 cell.rule, cell.owner = "lock", random.choice(self.locks)
-            # With a third node, a racing write can hide a released one (docs/consistency.md).
+            # With a third node, a racing write can hide a released one (docs/heuristics.md).
             elif len(self.threads) == 2 and random.random() < 0.2:
                 cell.rule = "racy"
             self.cells.append(cell)
