@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 import operator
 import re
-from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm.errors import TooLargeError, UsageError
+
+if TYPE_CHECKING:
+    from datetime import timedelta
+else:
+    from _datetime import timedelta  # the same class; Python 3.11 is slow to import datetime
 
 #: Seconds, text such as ``"1h30m"``, or a `timedelta`.
 Duration = float | str | timedelta

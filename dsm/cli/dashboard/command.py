@@ -12,12 +12,11 @@ import threading
 import webbrowser
 from importlib.util import find_spec
 
-from dsm.base.settings import settings
 from dsm.cli.arguments import duration
 from dsm.cli.dashboard.contact import ClusterContact
 from dsm.cli.dashboard.monitor import ClusterMonitor
 from dsm.errors import UsageError
-from dsm.inspection import socket_name
+from dsm.inspection import default_address
 from dsm.protocol.wire.address import parse_address, show_address
 
 _HOST, _PORT = "127.0.0.1", 7480
@@ -60,9 +59,7 @@ def run(options: argparse.Namespace) -> int:
             return 1
     from dsm.cli.dashboard.web import DashboardSite
 
-    contact = ClusterContact(
-        options.address or (socket_name(settings.node) if "@" in settings.node else None)
-    )
+    contact = ClusterContact(options.address or default_address())
     try:
         host, port = parse_address(options.listen, default_port=_PORT)
         if not contact.find():
